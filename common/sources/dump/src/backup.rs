@@ -99,12 +99,14 @@ impl Plan {
             reads_passwords: server.reads_passwords,
             yield_to_locks: settings.yield_to_locks,
         };
+
+        // Select the databases.
         for name in &settings.databases {
-            if !server
+            let is_available = server
                 .databases
                 .iter()
-                .any(|database| database.0 == *name && database.2)
-            {
+                .any(|(existing, _, accepts_connections, _)| existing == name && *accepts_connections);
+            if !is_available {
                 plan.add_fatal_problem(
                     "databases",
                     format!("{name:?} does not exist or accepts no connections"),
@@ -120,8 +122,11 @@ impl Plan {
                     && !settings.exclude_databases.contains(name)
             })
             .collect();
-        // Count only the databases that accept connections.
-        if !(1..=DATABASES_MAX).contains(&selected.iter().filter(|database| database.2).count()) {
+        let available_count = selected
+            .iter()
+            .filter(|(_, _, accepts_connections, _)| *accepts_connections)
+            .count();
+        if !(1..=DATABASES_MAX).contains(&available_count) {
             plan.add_fatal_problem(
                 "databases",
                 format!("a source must select 1 to {DATABASES_MAX} databases"),
@@ -129,6 +134,8 @@ impl Plan {
             );
             return Ok(plan);
         }
+
+        // Inspect each selected database.
         let mut matched = BTreeSet::new();
         for (name, encoding, accepts_connections, is_template) in selected {
             if !accepts_connections {
@@ -152,28 +159,29 @@ impl Plan {
                 Err(error) => return Err(error.context(format!("database {name:?}"))),
             }
         }
-        for (setting, patterns) in [
-            ("tables", &settings.tables),
-            ("exclude_tables", &settings.exclude_tables),
-        ] {
-            plan.problems
-                .extend(
-                    patterns
-                        .iter()
-                        .filter(|pattern| !matched.contains(*pattern))
-                        .map(|pattern| Problem {
-                            subject: setting.into(),
-                            description: format!("{pattern:?} matches no table"),
-                            remedy: "correct the source; patterns are case-sensitive and have no quotes",
-                            is_fatal: setting == "tables",
-                        }),
-                );
-        }
+        plan.check_patterns_matched(settings, &matched);
         if server.is_standby {
             plan.check_standby(server.cancels_queries)?;
         }
         plan.note_limitations();
         Ok(plan)
+    }
+
+    /// Adds a problem for each table pattern that matched no table in any database.
+    fn check_patterns_matched(&mut self, settings: &Settings, matched: &BTreeSet<String>) {
+        for (setting, patterns) in [
+            ("tables", &settings.tables),
+            ("exclude_tables", &settings.exclude_tables),
+        ] {
+            for pattern in patterns.iter().filter(|pattern| !matched.contains(*pattern)) {
+                self.problems.push(Problem {
+                    subject: setting.into(),
+                    description: format!("{pattern:?} matches no table"),
+                    remedy: "correct the source; patterns are case-sensitive and have no quotes",
+                    is_fatal: setting == "tables",
+                });
+            }
+        }
     }
 
     /// Skips a database that accepts no connections, which makes the snapshot partial. Templates are exempt because
@@ -321,10 +329,10 @@ impl Plan {
                     .iter()
                     .map(|table| format!("--exclude-table-data={table}")),
             );
-            let has_blocked = watch::stream(&client, process, self.yield_to_locks, |output| {
+            let has_blocked_session = watch::stream(&client, process, self.yield_to_locks, |output| {
                 store(&database.path(), output)
             });
-            if has_blocked.map_err(|error| error.context(format!("database {name:?}")))? {
+            if has_blocked_session.map_err(|error| error.context(format!("database {name:?}")))? {
                 warnings.push(format!(
                     "a session had to wait for the dump of database {name:?}; see yield_to_locks"
                 ));

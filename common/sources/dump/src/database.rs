@@ -83,29 +83,33 @@ impl Archive<'_> {
         let replaced = replace.then(|| format!("holdfast_replaced_{id}"));
         let entries = self.entries(&[])?;
         let needs_final_name = !replace && self.is_cron_database(name, &entries)?;
+
+        // Phase 1: create the database and load all rows. A failure drops the database.
         let loaded = self.create(&current_name).and_then(|()| {
             if needs_final_name {
                 // Rename the database now, because `pg_cron` needs its final name. The connection limit keeps the
                 // application out, and does not apply to the superuser that `pg_cron` requires.
                 let limit = format!("ALTER DATABASE {current_name} CONNECTION LIMIT 0;");
-                self.admin(name)
+                self.admin_client(name)
                     .execute(&format!("BEGIN; {limit} {} COMMIT;", rename(&current_name, name)))?;
                 name.clone_into(&mut current_name);
             }
-            self.load_tables(&self.writer(&current_name), &entries)
+            self.load_tables(&self.writable_client(&current_name), &entries)
         });
         let mut failures = loaded.map_err(|error| self.discard(&current_name, error))?;
+
+        // Phase 2: load the remaining objects and give the database its final name. A failure keeps the database.
         let finished = self
-            .load_rest(&self.writer(&current_name), &entries, &mut failures)
+            .load_post_data(&self.writable_client(&current_name), &entries, &mut failures)
             .and_then(|()| {
                 // Queries on a materialized view without data fail, so a failed refresh must not replace a working
                 // database.
-                if let Some(refresh) = failures.iter().find(|failure| replace && failure.is_refresh()) {
+                if replace && let Some(refresh) = failures.iter().find(|failure| failure.is_refresh()) {
                     return Err(refresh.to_error());
                 }
-                failures.extend(self.load_jobs(&self.writer(&current_name), &entries)?);
+                failures.extend(self.load_cron_jobs(&self.writable_client(&current_name), &entries)?);
                 if needs_final_name {
-                    self.admin(name).execute(&format!(
+                    self.admin_client(name).execute(&format!(
                         "ALTER DATABASE {} CONNECTION LIMIT -1;",
                         identifier(name)
                     ))?;
@@ -117,7 +121,8 @@ impl Archive<'_> {
                     self.publish(&current_name, name, replaced.as_deref())
                 }
             });
-        finished.map_err(|error| self.retain(&current_name, name, error))?;
+        finished.map_err(|error| self.keep_unfinished(&current_name, name, error))?;
+
         let mut notes = failure::notes(&failures);
         if needs_final_name && !self.client.server.is_scratch {
             notes.push("the restored jobs of pg_cron now run on the target; see the table cron.job".into());
@@ -149,7 +154,7 @@ impl Archive<'_> {
     }
 
     /// A client for `database` that can write even if transactions are read-only by default.
-    fn writer(&self, database: &str) -> Client {
+    fn writable_client(&self, database: &str) -> Client {
         self.client
             .in_database(database)
             .with_setting("default_transaction_read_only", "off")
@@ -157,20 +162,20 @@ impl Archive<'_> {
 
     /// A client that can rename the database `name`. It connects to another database, because a session cannot rename
     /// its own.
-    fn admin(&self, name: &str) -> Client {
+    fn admin_client(&self, name: &str) -> Client {
         let other = match self.client.database.as_str() {
             "template1" if name == "template1" => "postgres",
             current if current == name => "template1",
             current => current,
         };
-        self.writer(other)
+        self.writable_client(other)
             .with_setting("lock_timeout", table::LOCK_WAIT_MAX)
     }
 
     /// Renames the finished database to `name`, and any existing one to `replaced`. Other sessions are disconnected
     /// first, because monitoring tools connect to every database and would prevent the rename.
     fn publish(&self, temporary: &str, name: &str, replaced: Option<&str>) -> Result<()> {
-        let mut admin = self.admin(name);
+        let mut admin = self.admin_client(name);
         let allow = |allowed| format!("ALTER DATABASE {temporary} ALLOW_CONNECTIONS {allowed};");
         let disconnect = format!(
             "{} SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = '{temporary}' AND usename IS NOT NULL;",
@@ -201,7 +206,7 @@ impl Archive<'_> {
 
     /// Drops an incomplete database, even after a cancellation, and returns `error` with advice or context added.
     fn discard(&self, database: &str, error: DumpError) -> DumpError {
-        let mut client = self.writer(&self.client.database);
+        let mut client = self.writable_client(&self.client.database);
         client.cancel = Arc::default();
         let drop = format!(
             "DROP DATABASE IF EXISTS {} WITH (FORCE); SELECT 0",
@@ -215,7 +220,7 @@ impl Archive<'_> {
     }
 
     /// Keeps an unfinished database that has all its rows, and adds instructions for completing it to the error.
-    fn retain(&self, database: &str, name: &str, error: DumpError) -> DumpError {
+    fn keep_unfinished(&self, database: &str, name: &str, error: DumpError) -> DumpError {
         if error.kind() == ErrorKind::Interrupted || self.client.server.is_scratch {
             return self.discard(database, error);
         }
@@ -232,15 +237,17 @@ impl Archive<'_> {
 
     /// Creates an empty database with the original's encoding, locale, owner and privileges.
     fn create(&self, name: &str) -> Result<()> {
-        let script = self.statements(name, true)?.concat();
-        self.writer(&self.client.database).execute(&script).map(drop)
+        let script = self.database_statements(name, true)?.concat();
+        self.writable_client(&self.client.database)
+            .execute(&script)
+            .map(drop)
     }
 
     /// Applies the database's settings and other properties, which were deferred because they could disturb the load.
     /// Returns those that failed.
     fn set_properties(&self, name: &str) -> Result<Vec<Failure>> {
-        let (admin, mut failures) = (self.admin(name), Vec::new());
-        for statement in self.statements(name, false)? {
+        let (admin, mut failures) = (self.admin_client(name), Vec::new());
+        for statement in self.database_statements(name, false)? {
             if let Err(error) = admin.execute(&statement) {
                 let error = error.unless_cancelled()?.context("a property of the database");
                 failures.push(Failure::new(String::new(), error));
@@ -251,19 +258,19 @@ impl Archive<'_> {
 
     /// The script lines that define the database. With `before_load`, returns those that create it and set its owner
     /// and privileges; otherwise the remaining ones.
-    fn statements(&self, name: &str, before_load: bool) -> Result<Vec<String>> {
+    fn database_statements(&self, name: &str, before_load: bool) -> Result<Vec<String>> {
         let entries = self.entries(&["--create"])?;
         let entries: Vec<_> = entries
             .iter()
             .filter(|entry| entry.is_any(&DATABASE_ENTRIES))
             .collect();
-        let mut script = self.pg_restore(self.client.offline("pg_restore"));
-        script
+        let mut process = self.pg_restore(self.client.offline("pg_restore"));
+        process
             .command
             .args(["--create", "--use-list=/dev/stdin", "--file=-"]);
-        let script = script.output(contents::list(&entries).as_bytes(), Some(QUERY_TIMEOUT))?;
+        let script = process.output(contents::list(&entries).as_bytes(), Some(QUERY_TIMEOUT))?;
         let name = identifier(name);
-        let is_early = |statement: &Statement<'_>| {
+        let runs_before_load = |statement: &Statement<'_>| {
             ["CREATE", "OWNER", "GRANT", "REVOKE"]
                 .iter()
                 .any(|keyword| position(statement, keyword).is_some())
@@ -271,7 +278,7 @@ impl Archive<'_> {
         Ok(sql::split(&script)
             .into_iter()
             .filter_map(|statement| self.retarget(statement, &name))
-            .filter(|statement| is_early(statement) == before_load)
+            .filter(|statement| runs_before_load(statement) == before_load)
             .map(|statement| sql::verbatim(&statement.join(&b' '), &self.source.encoding))
             .collect())
     }
@@ -280,11 +287,16 @@ impl Archive<'_> {
     fn retarget<'s>(&self, mut statement: Statement<'s>, name: &'s str) -> Option<Statement<'s>> {
         let index = position(&statement, "DATABASE")? + 1;
         *statement.get_mut(index)? = name.as_bytes();
-        if let Some(index) = position(&statement, "TABLESPACE").filter(|_| self.no_tablespaces) {
+        if self.no_tablespaces
+            && let Some(index) = position(&statement, "TABLESPACE")
+        {
             // Remove the three words `TABLESPACE = name`.
             statement.drain(index..statement.len().min(index + 3));
         }
-        (!self.no_owner || position(&statement, "ROLE").is_none()).then_some(statement)
+        if self.no_owner && position(&statement, "ROLE").is_some() {
+            return None;
+        }
+        Some(statement)
     }
 
     /// Loads a dump of rows into the existing database `name`, in one transaction.
@@ -294,7 +306,7 @@ impl Archive<'_> {
     pub fn load_rows(&self, name: &str) -> Result<()> {
         // The target's triggers would otherwise change the restored rows.
         let client = self
-            .writer(name)
+            .writable_client(name)
             .with_setting("session_replication_role", "replica");
         check_triggers(&client)?;
         self.load(&client, &["--single-transaction".into()])
@@ -307,7 +319,7 @@ impl Archive<'_> {
     /// If the table or its rows cannot be loaded.
     pub fn extract_table(&self, name: &str, table: &str) -> Result<Vec<String>> {
         self.create(name)?;
-        self.load_one_table(&self.writer(name), table)
+        self.load_one_table(&self.writable_client(name), table)
     }
 
     /// Reads the whole archive and counts its rows. `pg_restore --list` would accept a truncated archive.

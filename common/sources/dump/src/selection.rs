@@ -31,8 +31,10 @@ pub(crate) struct Relation {
     name: String,
     kind: char,
     parent: Option<u32>,
+    /// The tables to which its validated foreign keys refer.
     referenced: Vec<u32>,
     is_readable: bool,
+    /// Whether row security hides rows from the dump's role.
     is_filtered: bool,
 }
 
@@ -70,6 +72,7 @@ pub(crate) fn select(relations: &[Relation], settings: &Settings) -> Selection {
     for table in relations.iter().filter(|relation| relation.kind != 'S') {
         let ancestors =
             std::iter::successors(Some(table), |table| by_oid.get(&table.parent?).copied()).take(DEPTH_MAX);
+        // Whether a pattern matches the table or an ancestor. Also records the patterns that do.
         let mut matches_any = |patterns: &[String]| {
             let matching = patterns
                 .iter()
@@ -84,6 +87,8 @@ pub(crate) fn select(relations: &[Relation], settings: &Settings) -> Selection {
             selection.omitted.push(table.quoted());
         }
     }
+
+    // Look for problems. Only the first occurrence of each kind is reported.
     let mut report = |problem: Option<String>, remedy| {
         selection
             .problems
@@ -105,32 +110,41 @@ pub(crate) fn select(relations: &[Relation], settings: &Settings) -> Selection {
         filtered.map(|table| format!("row security hides rows of {} from the role", table.quoted())),
         "ALTER ROLE the role BYPASSRLS, or exclude the table",
     );
-    let dangling = dumped()
-        .filter(|_| settings.content == Content::All)
-        .find_map(|table| {
-            // If both tables are partitioned, only the parent has constraints for the referenced partitions.
-            let parent = |table: &&Relation| {
-                by_oid
-                    .get(&table.parent?)
-                    .copied()
-                    .filter(|parent| parent.kind == 'p')
-            };
-            let mut keys = std::iter::successors(Some(table), parent)
-                .take(DEPTH_MAX)
-                .flat_map(|table| &table.referenced);
-            let referenced = by_oid.get(keys.find(|oid| omitted.contains(*oid))?)?;
-            Some(format!(
-                "{} has a foreign key to {}, whose rows are not dumped, so the dump could not be restored",
-                table.quoted(),
-                referenced.quoted()
-            ))
-        });
+    let dangling = if settings.content == Content::All {
+        dumped().find_map(|table| dangling_foreign_key(table, &by_oid, &omitted))
+    } else {
+        None
+    };
     report(dangling, "dump both tables or neither");
     report(
         (omitted.len() > OMITTED_MAX).then(|| format!("more than {OMITTED_MAX} tables are excluded")),
         "exclude fewer tables",
     );
     selection
+}
+
+/// Describes a foreign key from `table` to a table whose rows are omitted, if it has one.
+fn dangling_foreign_key(
+    table: &Relation,
+    by_oid: &HashMap<u32, &Relation>,
+    omitted: &BTreeSet<u32>,
+) -> Option<String> {
+    // If both tables are partitioned, only the parent has constraints for the referenced partitions.
+    let partitioned_parent = |table: &&Relation| {
+        by_oid
+            .get(&table.parent?)
+            .copied()
+            .filter(|parent| parent.kind == 'p')
+    };
+    let mut referenced_oids = std::iter::successors(Some(table), partitioned_parent)
+        .take(DEPTH_MAX)
+        .flat_map(|table| &table.referenced);
+    let referenced = by_oid.get(referenced_oids.find(|oid| omitted.contains(*oid))?)?;
+    Some(format!(
+        "{} has a foreign key to {}, whose rows are not dumped, so the dump could not be restored",
+        table.quoted(),
+        referenced.quoted()
+    ))
 }
 
 /// Whether `text` matches `pattern`, in which `*` matches any text.

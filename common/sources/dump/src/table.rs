@@ -1,4 +1,7 @@
 //! Copies a table, or some of its rows, from a scratch server to another server in one transaction.
+//!
+//! The *scratch server* is a temporary server into which the backup has been restored. The *target* is the server that
+//! receives the rows. A table that is missing on the target is created; otherwise the rows are merged into it.
 
 mod description;
 mod merge;
@@ -108,15 +111,7 @@ pub fn copy(source: &Client, target: &Client, request: &Request, dry_run: bool) 
     };
     copy.check(target)?;
     notes.extend(copy.check_triggers()?);
-    let count = verbatim(copy.select("count(*)").as_bytes(), "UTF8");
-    let count = source.execute(&format!(
-        "RESET search_path; {}BEGIN READ ONLY;\n{count}",
-        copy.settings
-    ))?;
-    let selected = count
-        .trim()
-        .parse()
-        .map_err(|_| DumpError::invalid("--where must be a single condition"))?;
+    let selected = copy.count_selected()?;
     if selected == 0 && (request.condition.is_some() || destination.table.is_some()) {
         return Err(DumpError::new(
             ErrorKind::NotFound,
@@ -146,13 +141,18 @@ pub fn copy(source: &Client, target: &Client, request: &Request, dry_run: bool) 
     Ok(outcome)
 }
 
+/// One copy operation.
 struct TableCopy<'c> {
+    /// The scratch server.
     source: &'c Client,
     /// The statements that configure a session that reads rows.
     settings: String,
     request: &'c Request,
+    /// The table on the scratch server.
     table: &'c Table,
+    /// The table's name on the target, and its description if it exists there.
     destination: &'c Lookup,
+    /// The columns that are copied.
     columns: Vec<&'c Column>,
 }
 
@@ -190,6 +190,19 @@ impl TableCopy<'_> {
             ErrorKind::Conflict,
             format!("{name} {problem}; --as NAME restores into a new table"),
         ))
+    }
+
+    /// Counts the rows on the scratch server that match the request's condition.
+    fn count_selected(&self) -> Result<u64> {
+        let count = verbatim(self.select("count(*)").as_bytes(), "UTF8");
+        let output = self.source.execute(&format!(
+            "RESET search_path; {}BEGIN READ ONLY;\n{count}",
+            self.settings
+        ))?;
+        output
+            .trim()
+            .parse()
+            .map_err(|_| DumpError::invalid("--where must be a single condition"))
     }
 
     /// How the result differs from the table in the backup.
@@ -276,6 +289,7 @@ impl TableCopy<'_> {
         }
     }
 
+    /// The query that selects `expressions` from the requested rows on the scratch server.
     fn select(&self, expressions: &str) -> String {
         // A partitioned table ('p') has its rows in its partitions. For other tables, `ONLY` excludes child tables.
         let only = if self.table.kind == 'p' { "" } else { "ONLY" };
@@ -298,12 +312,12 @@ impl TableCopy<'_> {
         // The SQL before the `COPY`, the table that receives the rows, and the SQL after it.
         let (before, into, after) = match self.merge() {
             None => (
-                self.create()?,
+                self.create_script()?,
                 name.as_str(),
                 format!(
                     "{RECORD_ROW_COUNT}{}ANALYZE {name};\n{}",
-                    self.advance_sequences(),
-                    verbatim(self.definition("post-data")?.as_bytes(), "UTF8")
+                    self.advance_sequences_script(),
+                    verbatim(self.dump_section("post-data")?.as_bytes(), "UTF8")
                 ),
             ),
             Some(merge) => (
@@ -311,7 +325,7 @@ impl TableCopy<'_> {
                     "CREATE TEMPORARY TABLE holdfast_rows ON COMMIT DROP AS SELECT {columns} FROM {name} WITH NO DATA;\n"
                 ),
                 ROWS_TABLE,
-                merge.script(self.request.triggers) + &self.advance_sequences(),
+                merge.script(self.request.triggers) + &self.advance_sequences_script(),
             ),
         };
         let (encoding, column_names) = (literal(&self.table.encoding), merge::column_names(&self.columns));
@@ -383,7 +397,7 @@ impl TableCopy<'_> {
 
     /// The script that creates the table on the target. A renamed table gets only the columns, because the names of
     /// indexes and sequences may be in use.
-    fn create(&self) -> Result<String> {
+    fn create_script(&self) -> Result<String> {
         let mut script = String::new();
         if !self.destination.has_schema {
             script += &format!("CREATE SCHEMA {};\n", identifier(&self.destination.schema));
@@ -401,7 +415,7 @@ impl TableCopy<'_> {
         }
         // `pg_dump` writes the privileges last, and assumes that a new table has none. The target's default privileges
         // are therefore revoked just before them.
-        let definition = self.definition("pre-data")?;
+        let definition = self.dump_section("pre-data")?;
         let is_privilege = |line: &&str| line.starts_with("-- Name: ") && line.contains("; Type: ACL; ");
         let lines = definition
             .split_inclusive('\n')
@@ -431,7 +445,7 @@ impl TableCopy<'_> {
     }
 
     /// The SQL of one `pg_dump` section of the table. It is empty for a renamed table.
-    fn definition(&self, section: &str) -> Result<String> {
+    fn dump_section(&self, section: &str) -> Result<String> {
         if self.request.rename.is_some() {
             return Ok(String::new());
         }
@@ -439,13 +453,9 @@ impl TableCopy<'_> {
         process
             .command
             .args(["--encoding=UTF8", "--strict-names", "--section", section]);
-        process.command.args(
-            self.request
-                .no_owner
-                .then_some(["--no-owner", "--no-privileges"])
-                .into_iter()
-                .flatten(),
-        );
+        if self.request.no_owner {
+            process.command.args(["--no-owner", "--no-privileges"]);
+        }
         process
             .command
             .args(self.table.quoted_names().map(|name| format!("--table={name}")));
@@ -466,10 +476,10 @@ impl TableCopy<'_> {
             .replacen(EMPTY_SEARCH_PATH, &set_path, 1))
     }
 
-    /// Moves the table's sequences to their values in the backup, unless they are already beyond them.
+    /// The script that moves the table's sequences to their values in the backup, unless they are already beyond them.
     ///
     /// It reads the sequence itself, because `pg_sequence_last_value` is null after `RESTART WITH`.
-    fn advance_sequences(&self) -> String {
+    fn advance_sequences_script(&self) -> String {
         let table = literal(&self.destination.quoted());
         let statements = self.table.sequences.iter().filter_map(|sequence| {
             let (value, behind) = (sequence.value?, if sequence.is_ascending { "<" } else { ">" });

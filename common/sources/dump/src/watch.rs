@@ -36,42 +36,49 @@ pub(crate) fn stream(
          WHERE NOT l.granted AND a.pid = ANY (pg_blocking_pids(l.pid))",
         literal(&application)
     );
-    let (blocks, is_queue_full) = (&AtomicU64::new(0), &AtomicBool::new(false));
-    // `progress` is the number of blocks read, and the time at which that number last changed.
-    let (mut progress, mut polled, mut has_blocked) = ((0, Instant::now()), Instant::now(), false);
+    // The reader thread below updates these two, and `watch` polls them.
+    let blocks_read = &AtomicU64::new(0);
+    let is_queue_full = &AtomicBool::new(false);
+    let mut blocks_seen = 0;
+    let mut last_progress_at = Instant::now();
+    let mut last_lock_check_at = Instant::now();
+    let mut has_blocked_session = false;
+    // Aborts the dump if it stalls or, with `yield_to_locks`, if it blocks another session.
     let watch = || {
-        if blocks.load(Relaxed) != progress.0 {
-            progress = (blocks.load(Relaxed), Instant::now());
+        if blocks_read.load(Relaxed) != blocks_seen {
+            blocks_seen = blocks_read.load(Relaxed);
+            last_progress_at = Instant::now();
         }
         let (limit, stage) = if is_queue_full.load(Relaxed) {
             (UPLOAD_STALL_MAX, "the upload")
         } else {
             (SILENCE_MAX, "the dump")
         };
-        if progress.1.elapsed() > limit {
+        if last_progress_at.elapsed() > limit {
             let message = format!(
                 "{stage} made no progress for {} minutes; the dump was aborted to release its locks",
                 limit.as_secs() / 60
             );
             return Err(DumpError::new(ErrorKind::Timeout, message));
         }
-        if !has_blocked && polled.elapsed() > LOCK_POLL_INTERVAL {
-            has_blocked = client
+        if !has_blocked_session && last_lock_check_at.elapsed() > LOCK_POLL_INTERVAL {
+            has_blocked_session = client
                 .query::<u64>(&waiting_query)
                 .inspect_err(|error| tracing::debug!(%error, "cannot check for waiting sessions"))
                 .is_ok_and(|count| count > 0);
-            polled = Instant::now();
-            if has_blocked {
+            last_lock_check_at = Instant::now();
+            if has_blocked_session {
                 tracing::warn!("another session is waiting for a lock that the dump holds");
             }
         }
-        if has_blocked && yield_to_locks {
+        if has_blocked_session && yield_to_locks {
             let message =
                 "the dump was aborted because another session waited for one of its locks (yield_to_locks)";
             return Err(DumpError::new(ErrorKind::Unavailable, message));
         }
         Ok(())
     };
+    // A thread reads the output into a bounded queue, from which `store` reads.
     thread::scope(|scope| {
         process.run(watch, |_, mut stdout| {
             let (sender, receiver) = sync_channel(BLOCKS_AHEAD);
@@ -80,7 +87,7 @@ pub(crate) fn stream(
                     let mut block = Vec::with_capacity(BLOCK_LEN);
                     let read = stdout.by_ref().take(BLOCK_LEN as u64).read_to_end(&mut block);
                     let is_last = !matches!(read, Ok(BLOCK_LEN));
-                    blocks.fetch_add(1, Relaxed);
+                    blocks_read.fetch_add(1, Relaxed);
                     // The flag stays set only while `send` blocks, so a stall is then blamed on the upload.
                     is_queue_full.store(true, Relaxed);
                     if sender.send(read.map(|_| block)).is_err() || is_last {
@@ -95,9 +102,10 @@ pub(crate) fn stream(
             })
         })
     })?;
-    Ok(has_blocked)
+    Ok(has_blocked_session)
 }
 
+/// Presents the queue of blocks as one continuous input.
 struct BlockReader {
     receiver: Receiver<io::Result<Vec<u8>>>,
     current: Cursor<Vec<u8>>,

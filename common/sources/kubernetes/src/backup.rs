@@ -1,4 +1,7 @@
 //! Backs up a Kubernetes cluster: lists the selected API objects page by page, and writes them as files.
+//!
+//! A *list* is all objects of one resource, in one namespace or in all. A *gap* is a list, API or object that could not
+//! be read, and makes the snapshot partial.
 
 use crate::{
     Client, ClusterResources, KubeError, Result, Settings,
@@ -80,6 +83,7 @@ pub fn check(client: &Client, settings: &Settings) -> Result<Summary> {
     Reader::new(client, settings, None).read_all()
 }
 
+/// The state of one backup or check.
 struct Reader<'r> {
     client: &'r Client,
     settings: &'r Settings,
@@ -91,11 +95,11 @@ struct Reader<'r> {
     /// The namespaces, custom resource definitions and volumes that the stored objects need, by resource and name.
     related: BTreeSet<(&'static str, String)>,
     /// The namespaces, custom resource definitions and volumes that are already stored.
-    stored: BTreeSet<(&'static str, String)>,
-    /// If the source has filters: `needed` holds the namespaced objects that stored objects refer to, and `provided`
-    /// the stored objects that can satisfy such a reference.
-    needed: BTreeSet<Identity>,
-    provided: BTreeSet<Identity>,
+    stored_related: BTreeSet<(&'static str, String)>,
+    /// The namespaced objects that stored objects refer to. Tracked only if the source has filters.
+    referenced: BTreeSet<Identity>,
+    /// The stored objects that can satisfy such a reference.
+    stored_referable: BTreeSet<Identity>,
 }
 
 impl<'r> Reader<'r> {
@@ -108,9 +112,9 @@ impl<'r> Reader<'r> {
             newest_modified: 0,
             summary: Summary::default(),
             related: BTreeSet::new(),
-            stored: BTreeSet::new(),
-            needed: BTreeSet::new(),
-            provided: BTreeSet::new(),
+            stored_related: BTreeSet::new(),
+            referenced: BTreeSet::new(),
+            stored_referable: BTreeSet::new(),
         }
     }
 
@@ -119,13 +123,13 @@ impl<'r> Reader<'r> {
         settings.check()?;
         let server_version = self.client.server_version()?;
         let discovery = discovery::discover(self.client)?;
-        let named: BTreeSet<_> = settings.namespaces.iter().map(String::as_str).collect();
-        let named: Vec<_> = named
+        let unique_namespaces: BTreeSet<_> = settings.namespaces.iter().map(String::as_str).collect();
+        let namespaces: Vec<_> = unique_namespaces
             .into_iter()
             .filter(|name| settings.selects_namespace(name))
             .collect();
         self.related
-            .extend(named.iter().map(|name| (NAMESPACES, (*name).to_owned())));
+            .extend(namespaces.iter().map(|name| (NAMESPACES, (*name).to_owned())));
         let mut lists_read = 0;
         for resource in discovery
             .resources
@@ -133,7 +137,7 @@ impl<'r> Reader<'r> {
             .filter(|resource| selects(settings, resource))
         {
             let scopes: Vec<_> = if resource.is_namespaced && !settings.namespaces.is_empty() {
-                named.iter().copied().map(Some).collect()
+                namespaces.iter().copied().map(Some).collect()
             } else {
                 vec![None]
             };
@@ -143,7 +147,7 @@ impl<'r> Reader<'r> {
                     .unwrap_or_default();
                 let outcome = self.read_list(resource, namespace);
                 lists_read += usize::from(outcome.is_ok());
-                self.record(format!("{}{scope}", resource.name), outcome)?;
+                self.record_outcome(format!("{}{scope}", resource.name), outcome)?;
             }
         }
         self.read_related()?;
@@ -192,7 +196,7 @@ impl<'r> Reader<'r> {
     /// Adds a note on referenced objects that the filters omit. The filters are the user's choice, so the snapshot is
     /// not partial.
     fn note_omitted_references(&mut self) {
-        let mut omitted = self.needed.difference(&self.provided);
+        let mut omitted = self.referenced.difference(&self.stored_referable);
         let listed: Vec<_> = omitted
             .by_ref()
             .take(LISTED_MAX)
@@ -211,6 +215,7 @@ impl<'r> Reader<'r> {
         }
     }
 
+    /// Collects the references between objects for [`Self::note_omitted_references`].
     fn track_references(&mut self, id: &Identity, object: &Value) {
         let settings = self.settings;
         let is_filtered = settings.selector.is_some()
@@ -221,15 +226,17 @@ impl<'r> Reader<'r> {
             return;
         }
         if references::NAMESPACED.contains(&id.resource.as_str()) {
-            self.provided.insert(id.clone());
+            self.stored_referable.insert(id.clone());
         }
-        let needed = references::of(id, object)
+        let referenced = references::of(id, object)
             .into_iter()
             .filter(|id| id.namespace.is_some());
-        self.needed.extend(needed.take(OBJECTS_MAX - self.needed.len()));
+        self.referenced
+            .extend(referenced.take(OBJECTS_MAX - self.referenced.len()));
     }
 
-    fn record(&mut self, subject: String, outcome: Outcome<()>) -> Result<()> {
+    /// Turns a refused request into a gap, and passes a fatal error on.
+    fn record_outcome(&mut self, subject: String, outcome: Outcome<()>) -> Result<()> {
         match outcome {
             Ok(()) => {}
             Err(Failure::Refused(refusal)) => self.add_gap(&subject, refusal.summary),
@@ -238,6 +245,7 @@ impl<'r> Reader<'r> {
         Ok(())
     }
 
+    /// Adds gaps for selected API groups that are unavailable, and for `resources` patterns that select nothing.
     fn record_discovery_gaps(&mut self, discovery: &Discovery) {
         let settings = self.settings;
         for (group, reason) in &discovery.unavailable {
@@ -275,7 +283,7 @@ impl<'r> Reader<'r> {
     /// Reads one list. All its pages come from a single revision. If that revision expires (HTTP 410), the objects read
     /// so far are discarded and the list restarts.
     fn read_list(&mut self, resource: &Resource, namespace: Option<&str>) -> Outcome<()> {
-        let (start, mut restarts) = (self.object_count, 0);
+        let (count_before, mut restarts) = (self.object_count, 0);
         loop {
             match self.read_pages(resource, namespace) {
                 Err(Failure::Refused(refusal)) if refusal.code == 410 && restarts < RESTARTS_MAX => {}
@@ -283,14 +291,15 @@ impl<'r> Reader<'r> {
             }
             tracing::info!(resource = %escape(&resource.name), "a list expired; restarting it");
             restarts += 1;
-            self.object_count = start;
-            self.stored.retain(|(stored, _)| *stored != resource.name);
+            self.object_count = count_before;
+            self.stored_related.retain(|(stored, _)| *stored != resource.name);
             if let Some(sink) = &mut self.sink {
-                sink.truncate(start);
+                sink.truncate(count_before);
             }
         }
     }
 
+    /// Reads a list from its first page to its last, and adapts the page length to the size of the objects.
     fn read_pages(&mut self, resource: &Resource, namespace: Option<&str>) -> Outcome<()> {
         let url = object::collection_url(&resource.api_version, &resource.name, namespace);
         let selector = encode(self.settings.selector.as_deref().unwrap_or_default());
@@ -330,6 +339,7 @@ impl<'r> Reader<'r> {
         Err(Failure::refused("the list does not end"))
     }
 
+    /// Writes one object to the sink, unless its namespace is not selected.
     fn store(&mut self, resource: &str, mut object: Value) -> Outcome<()> {
         let id = Identity::of(resource, &object).ok_or_else(|| Failure::refused("an object has no name"))?;
         let namespace = id
@@ -344,7 +354,7 @@ impl<'r> Reader<'r> {
                 format!("the source selects more than {OBJECTS_MAX} objects; split it by namespace");
             return Err(KubeError::new(ErrorKind::TooLarge, message).into());
         }
-        self.track_relations(&id, &object);
+        self.track_related(&id, &object);
         self.track_references(&id, &object);
         if object::is_deletion_postponed(resource, &object) {
             self.note_once(
@@ -366,12 +376,13 @@ impl<'r> Reader<'r> {
         Ok(())
     }
 
-    fn track_relations(&mut self, id: &Identity, object: &Value) {
+    /// Records the namespace, definition and volume that an object needs, for [`Self::read_related`].
+    fn track_related(&mut self, id: &Identity, object: &Value) {
         if let Some(resource) = [NAMESPACES, DEFINITIONS, VOLUMES]
             .into_iter()
             .find(|name| *name == id.resource)
         {
-            self.stored.insert((resource, id.name.clone()));
+            self.stored_related.insert((resource, id.name.clone()));
             return;
         }
         self.related
@@ -400,7 +411,7 @@ impl<'r> Reader<'r> {
         for related in std::mem::take(&mut self.related) {
             let (resource, name) = (related.0, &related.1);
             let is_named = resource == NAMESPACES && self.settings.namespaces.contains(name);
-            if self.stored.contains(&related)
+            if self.stored_related.contains(&related)
                 || (matches_any(&self.settings.exclude_resources, resource) && !is_named)
             {
                 continue;
@@ -413,7 +424,7 @@ impl<'r> Reader<'r> {
                 Ok(None) => Ok(()),
                 Err(failure) => Err(failure),
             };
-            self.record(id.to_string(), outcome)?;
+            self.record_outcome(id.to_string(), outcome)?;
         }
         Ok(())
     }

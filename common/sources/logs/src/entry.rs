@@ -29,6 +29,7 @@ pub(crate) struct Entry {
     pub is_complete: bool,
     /// Whether the file repeats data that was stored from another file.
     pub is_copy: bool,
+    /// Whether everything read so far was the NUL bytes of a hole (see `HOLE_MIN`).
     is_in_hole: bool,
     /// Whether the file was drained and had settled when this process last saw it.
     #[serde(skip)]
@@ -91,46 +92,49 @@ impl Entry {
     /// Reads the next bytes and advances past them. Nothing is consumed at the end or before an unfinished line.
     pub fn read(&mut self, files: &mut dyn Files, file: &File) -> Result<Chunk, ReadError> {
         // The window is the data just before the offset. It is read again to check that the file is still the same.
-        let (start, window) = self.position.window();
+        let (start, window_len) = self.position.window();
         // Rotated files are read to their real end and the current file only to its listed size. Lines then keep
         // their order even if the writer switches files after the listing.
-        let listed = file.stamp.size.saturating_sub(self.position.offset);
-        let wanted = if self.is_current {
-            listed.min(CHUNK_LEN as u64) as usize
+        let listed_remaining = file.stamp.size.saturating_sub(self.position.offset);
+        let wanted_len = if self.is_current {
+            listed_remaining.min(CHUNK_LEN as u64) as usize
         } else {
             CHUNK_LEN
         };
         // The extra byte shows whether the file has more data than is wanted.
-        let mut buffer = files.read(file, start, window + wanted + 1)?;
-        let has_grown = buffer.len() > window + wanted;
-        buffer.truncate(window + wanted);
+        let mut buffer = files.read(file, start, window_len + wanted_len + 1)?;
+        let has_grown = buffer.len() > window_len + wanted_len;
+        buffer.truncate(window_len + wanted_len);
         // The first test checks that the data continues the known content. The second notices a truncation during the
         // read.
         if !self.position.precedes(&buffer) || (file.is_plain() && !self.position.is_in(files, file)?) {
             return Err(ReadError::Changed);
         }
-        let new = &buffer[window..];
-        let is_at_end = new.len() < CHUNK_LEN;
-        let is_line_awaited =
+        let new_bytes = &buffer[window_len..];
+        let is_at_end = new_bytes.len() < CHUNK_LEN;
+        let waits_for_line_end =
             file.is_plain() && !self.is_cut_off && (has_grown || file.idle < PARTIAL_LINE_WAIT);
-        // Consume whole lines. An unfinished line is consumed only if it is no longer awaited or fills the whole chunk.
-        let consumed = match new.iter().rposition(|byte| *byte == b'\n') {
-            _ if is_at_end && !is_line_awaited => new.len(),
+        // Consume whole lines. An unfinished line is consumed only if the wait has ended or it fills the whole chunk.
+        let consumed = match new_bytes.iter().rposition(|byte| *byte == b'\n') {
+            _ if is_at_end && !waits_for_line_end => new_bytes.len(),
             Some(last) => last + 1,
             None if is_at_end => 0,
-            None => new.len(),
+            None => new_bytes.len(),
         };
         // The NUL bytes of a hole at the start of the file are consumed, but not stored.
-        let zeros = new[..consumed].iter().take_while(|byte| **byte == 0).count();
+        let zeros = new_bytes[..consumed]
+            .iter()
+            .take_while(|byte| **byte == 0)
+            .count();
         let is_hole = self.is_in_hole || (self.position.offset == 0 && zeros >= HOLE_MIN);
         self.is_in_hole = is_hole && zeros == consumed;
-        self.is_drained = is_at_end && consumed == new.len();
+        self.is_drained = is_at_end && consumed == new_bytes.len();
         self.position.advance(&buffer, consumed);
         self.settle(file);
-        let first = window + if is_hole { zeros } else { 0 };
+        let data_start = window_len + if is_hole { zeros } else { 0 };
         Ok(Chunk {
             buffer,
-            data: first..window + consumed,
+            data: data_start..window_len + consumed,
             consumed,
         })
     }

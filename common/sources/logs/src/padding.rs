@@ -19,17 +19,20 @@ const SEARCH_INTERVAL_MS: u64 = 30_000;
 /// Where the content of each listed file ends. This state is kept only in memory.
 #[derive(Default)]
 pub(crate) struct ContentEnds {
-    plain: HashMap<FileKey, End>,
+    plain: HashMap<FileKey, ContentEnd>,
     /// The stamp and content length of compressed files. Only those in which a read ended with a NUL byte are measured.
     compressed: HashMap<FileKey, (Stamp, u64)>,
 }
 
+/// Where the content of an uncompressed file ends.
 #[derive(Clone, Copy)]
-struct End {
+struct ContentEnd {
+    /// The length of the content, without padding.
     len: u64,
     is_padded: bool,
-    /// The file's stamp and role when it was last searched from its end. `searched_at` is the time of that search.
-    searched: (Stamp, Role),
+    /// The file's stamp and role at the last backward search for the end of its content, and the time of that search.
+    searched_stamp: Stamp,
+    searched_role: Role,
     searched_at: u64,
     /// When `len` of a padded file was last seen to change.
     changed_at: Option<u64>,
@@ -39,22 +42,20 @@ impl ContentEnds {
     /// Returns the listing with the lengths of the content, and the logs that changed while they were measured.
     pub fn measure(&mut self, files: &mut dyn Files, listing: &Listing, now: u64) -> (Listing, Vec<Vec<u8>>) {
         let (mut logs, mut changed) = (listing.logs.clone(), Vec::new());
-        let (plain, compressed) = (
-            std::mem::take(&mut self.plain),
-            std::mem::take(&mut self.compressed),
-        );
+        let previous_plain = std::mem::take(&mut self.plain);
+        let previous_compressed = std::mem::take(&mut self.compressed);
         for (name, listed) in &mut logs {
             for file in listed {
                 if !file.is_plain() {
-                    let known = compressed
+                    let known = previous_compressed
                         .get(&file.key)
                         .filter(|(stamp, _)| *stamp == file.stamp);
                     self.compressed.extend(known.map(|known| (file.key, *known)));
                     continue;
                 }
-                let known = plain
+                let known = previous_plain
                     .get(&file.key)
-                    .filter(|end| end.searched.0.inode == file.stamp.inode);
+                    .filter(|end| end.searched_stamp.inode == file.stamp.inode);
                 match measure_plain(files, file, known.copied(), now) {
                     Ok(end) => {
                         self.plain.insert(file.key, end);
@@ -82,39 +83,53 @@ impl ContentEnds {
 }
 
 /// Finds the end of an uncompressed file's content. `known` is the result of the previous round.
-fn measure_plain(files: &mut dyn Files, file: &File, known: Option<End>, now: u64) -> Result<End, ReadError> {
+fn measure_plain(
+    files: &mut dyn Files,
+    file: &File,
+    known: Option<ContentEnd>,
+    now: u64,
+) -> Result<ContentEnd, ReadError> {
     let (size, is_current) = (file.stamp.size, file.role == Role::Current);
-    let is_unchanged = known.is_some_and(|end| end.searched == (file.stamp, file.role));
-    if let Some(end) =
-        known.filter(|end| is_unchanged && (!end.is_padded || (!is_current && file.is_settled())))
+    let is_unchanged =
+        known.is_some_and(|end| end.searched_stamp == file.stamp && end.searched_role == file.role);
+    // An unchanged stamp does not prove that a padded file is unchanged, unless it is no longer written to.
+    let is_finished = !is_current && file.is_settled();
+    if let Some(end) = known
+        && is_unchanged
+        && (!end.is_padded || is_finished)
     {
         return Ok(end);
     }
-    let padded = known.filter(|end| end.is_padded);
-    let mut end = End {
+    let known_padded = known.filter(|end| end.is_padded);
+    let mut end = ContentEnd {
         len: size,
-        is_padded: padded.is_some(),
-        searched: (file.stamp, file.role),
+        is_padded: known_padded.is_some(),
+        searched_stamp: file.stamp,
+        searched_role: file.role,
         searched_at: now,
         changed_at: None,
     };
-    if ends_with_nul(files, file, size, if end.is_padded { 1 } else { PADDING_MIN })? {
+    let padding_min = if end.is_padded { 1 } else { PADDING_MIN };
+    if ends_with_nul(files, file, size, padding_min)? {
         end.is_padded = true;
         // If possible, scan forwards from the previous end, which is cheaper than searching all the padding backwards.
-        let mut followed = None;
-        if let Some(known) = padded.filter(|end| end.len <= size && (is_current || is_unchanged))
+        let mut scanned_end = None;
+        if let Some(known) = known_padded.filter(|end| end.len <= size && (is_current || is_unchanged))
             && !ends_with_nul(files, file, known.len, 1)?
         {
             let (len, has_more) = next_nul(files, file, known.len)?;
-            let is_due = now.abs_diff(known.searched_at) >= SEARCH_INTERVAL_MS && (has_more || !is_unchanged);
-            followed = (!is_due).then_some(End { len, ..known });
+            let is_search_due =
+                now.abs_diff(known.searched_at) >= SEARCH_INTERVAL_MS && (has_more || !is_unchanged);
+            if !is_search_due {
+                scanned_end = Some(ContentEnd { len, ..known });
+            }
         }
-        match followed {
-            Some(followed) => end = followed,
-            None => end.len = last_content(files, file)?,
+        match scanned_end {
+            Some(scanned_end) => end = scanned_end,
+            None => end.len = search_content_end(files, file)?,
         }
     }
-    end.changed_at = padded.and_then(|known| {
+    end.changed_at = known_padded.and_then(|known| {
         if known.len == end.len {
             known.changed_at
         } else {
@@ -146,7 +161,7 @@ fn next_nul(files: &mut dyn Files, file: &File, mut offset: u64) -> Result<(u64,
         if let Some(at) = bytes.iter().position(|byte| *byte == 0) {
             return Ok((
                 (offset + at as u64).min(file.stamp.size),
-                content_len(&bytes) > at,
+                unpadded_len(&bytes) > at,
             ));
         }
         offset += bytes.len() as u64;
@@ -154,12 +169,12 @@ fn next_nul(files: &mut dyn Files, file: &File, mut offset: u64) -> Result<(u64,
     Ok((file.stamp.size, false))
 }
 
-/// The offset after the last byte that is not NUL.
-fn last_content(files: &mut dyn Files, file: &File) -> Result<u64, ReadError> {
+/// Searches backwards for the offset after the last byte that is not NUL.
+fn search_content_end(files: &mut dyn Files, file: &File) -> Result<u64, ReadError> {
     let mut end = file.stamp.size;
     while end > 0 {
         let start = end.saturating_sub(SEARCH_LEN as u64);
-        let len = content_len(&files.read(file, start, (end - start) as usize)?);
+        let len = unpadded_len(&files.read(file, start, (end - start) as usize)?);
         if len > 0 {
             return Ok(start + len as u64);
         }
@@ -168,7 +183,8 @@ fn last_content(files: &mut dyn Files, file: &File) -> Result<u64, ReadError> {
     Ok(0)
 }
 
-fn content_len(bytes: &[u8]) -> usize {
+/// The length of `bytes` without trailing NUL bytes.
+fn unpadded_len(bytes: &[u8]) -> usize {
     bytes.iter().rposition(|byte| *byte != 0).map_or(0, |at| at + 1)
 }
 
@@ -179,26 +195,27 @@ pub(crate) struct Unpadded<'a> {
 }
 
 impl Unpadded<'_> {
+    /// The length of a compressed file's content without padding. The first call decompresses the whole file.
     fn compressed_len(&mut self, file: &File) -> Result<u64, ReadError> {
         if let Some((_, len)) = self.ends.compressed.get(&file.key) {
             return Ok(*len);
         }
-        let (mut offset, mut content) = (0, 0);
+        let (mut offset, mut content_end) = (0, 0);
         let len = loop {
             let bytes = match self.files.read(file, offset, SEARCH_LEN) {
                 // The damage is permanent, so nothing is trimmed: everything before it counts as content.
                 Err(ReadError::Damaged) if file.is_settled() => break u64::MAX,
                 bytes => bytes?,
             };
-            if let len @ 1.. = content_len(&bytes) {
-                content = offset + len as u64;
+            if let len @ 1.. = unpadded_len(&bytes) {
+                content_end = offset + len as u64;
             }
             offset += bytes.len() as u64;
             if bytes.len() < SEARCH_LEN {
-                break if offset - content < PADDING_MIN as u64 {
+                break if offset - content_end < PADDING_MIN as u64 {
                     offset
                 } else {
-                    content
+                    content_end
                 };
             }
         };
@@ -210,16 +227,17 @@ impl Unpadded<'_> {
 impl Files for Unpadded<'_> {
     fn read(&mut self, file: &File, offset: u64, len: usize) -> Result<Vec<u8>, ReadError> {
         let mut bytes = self.files.read(file, offset, len)?;
-        let before = |end: u64| end.saturating_sub(offset).min(len as u64) as usize;
+        // The number of requested bytes that precede the file offset `end`.
+        let len_before = |end: u64| end.saturating_sub(offset).min(len as u64) as usize;
         if !file.is_plain() {
             if bytes.last() == Some(&0) {
-                bytes.truncate(before(self.compressed_len(file)?));
+                bytes.truncate(len_before(self.compressed_len(file)?));
             }
             return Ok(bytes);
         }
         // Stop at the first NUL byte after the measured end, which may be padding. The next round measures the file
         // again.
-        let measured = before(file.stamp.size).min(bytes.len());
+        let measured = len_before(file.stamp.size).min(bytes.len());
         if let Some(at) = bytes[measured..].iter().position(|byte| *byte == 0) {
             bytes.truncate(measured + at);
         }

@@ -1,4 +1,8 @@
 //! Tracks the read positions in all files of a log source, and advances them in rounds.
+//!
+//! A *log* is a file together with its rotated copies. A *round* matches one listing of the files with the known
+//! positions and reads new data into one stream record. The *cursor* is the stored form of all positions. In this file,
+//! "journal" means the systemd journal.
 
 use crate::{
     entry::Entry,
@@ -252,15 +256,15 @@ impl Tracker {
                 continue;
             }
             let listed = listing.logs.get(&name).map_or(&[][..], Vec::as_slice);
-            if let Some(assigned) = self.match_log(files, &name, listed, now, round) {
-                readable.push((name, assigned));
+            if let Some(entry_files) = self.match_log(files, &name, listed, now, round) {
+                readable.push((name, entry_files));
             }
         }
         // Start where the previous round stopped, so that a busy log cannot starve the others.
         let first = readable.partition_point(|(name, _)| *name < self.next_log);
         readable.rotate_left(first);
-        for (name, assigned) in readable {
-            self.read_log(files, &name, &assigned, now, round);
+        for (name, entry_files) in readable {
+            self.read_log(files, &name, &entry_files, now, round);
         }
     }
 
@@ -280,19 +284,21 @@ impl Tracker {
         }
         let mut moved = Vec::new();
         for (name, log) in &mut self.logs {
-            let own = listing.logs.get(name).map_or(&[][..], Vec::as_slice);
+            let own_files = listing.logs.get(name).map_or(&[][..], Vec::as_slice);
             log.entries.retain(|entry| {
-                let Some(&(other, file)) = by_inode.get(&entry.stamp.inode) else {
+                let Some(&(new_name, file)) = by_inode.get(&entry.stamp.inode) else {
                     return true;
                 };
-                let has_moved = other != name
-                    && own.iter().all(|file| file.stamp.inode != entry.stamp.inode)
+                let is_under_other_name =
+                    new_name != name && own_files.iter().all(|file| file.stamp.inode != entry.stamp.inode);
+                // Inodes are reused, so a changed file must also have the content that the entry has seen.
+                let has_moved = is_under_other_name
                     && (file.stamp == entry.stamp
                         || (file.is_plain()
                             && entry.position.known_len() > 0
                             && entry.position.is_in(files, file) == Ok(true)));
                 if has_moved {
-                    moved.push((other, entry.clone()));
+                    moved.push((new_name, entry.clone()));
                 }
                 !has_moved
             });
@@ -323,7 +329,7 @@ impl Tracker {
         let is_watched = log.checked_at.is_some_and(|at| now.abs_diff(at) < PAUSE_MIN_MS);
         let result =
             Matcher::new(files, listed, &log.entries, &mut log.match_cache).run(is_watched, free_slots);
-        let assigned = match result {
+        let entry_files = match result {
             Ok(matched) => {
                 for reason in matched.gaps {
                     round.add_gap(name, reason, log.checked_at.unwrap_or(self.resumed_from));
@@ -347,7 +353,7 @@ impl Tracker {
         if !log.entries.is_empty() {
             self.logs.insert(name.to_vec(), log);
         }
-        assigned
+        entry_files
     }
 
     /// Reads a log's files, oldest first, until the round is full.
@@ -355,22 +361,24 @@ impl Tracker {
         &mut self,
         files: &mut dyn Files,
         name: &[u8],
-        assigned: &[&File],
+        entry_files: &[&File],
         now: u64,
         round: &mut Round,
     ) {
         let Some(log) = self.logs.get_mut(name) else {
             return;
         };
-        let mut is_blocked = false;
-        for (entry, file) in log.entries.iter_mut().zip(assigned) {
-            while !entry.is_drained && !is_blocked && !round.has_more {
+        let mut has_read_failed = false;
+        for (entry, file) in log.entries.iter_mut().zip(entry_files) {
+            while !entry.is_drained && !has_read_failed && !round.has_more {
                 if round.read_len.max(round.record.len()) >= ROUND_LEN {
                     // Logs take turns: with a NUL byte appended, the name sorts just after this log, so the next round
                     // starts with the following one. A compressed file is finished first, because seeking in it is
                     // slow.
                     self.next_log = name.to_vec();
-                    self.next_log.extend(file.is_plain().then_some(0));
+                    if file.is_plain() {
+                        self.next_log.push(0);
+                    }
                     round.has_more = true;
                     break;
                 }
@@ -399,13 +407,14 @@ impl Tracker {
                             // No file has this size, so the next round compares the content.
                             entry.stamp.size = u64::MAX;
                         }
-                        is_blocked = true;
+                        has_read_failed = true;
                     }
                 }
             }
             if !entry.is_drained {
                 round.backlog += file.stamp.size.saturating_sub(entry.position.offset);
             }
+            // Keep a file open while more data may arrive, so that it remains readable if it is deleted.
             if file.is_plain() && !entry.is_complete {
                 files.hold(name, file);
             } else {

@@ -80,15 +80,16 @@ impl Replay {
     /// # Errors
     /// `Corrupt` if the records do not contain commands.
     pub fn push(&mut self, time: UnixMillis, bytes: &[u8], output: &mut Vec<u8>) -> Result<bool> {
-        let Some(target) = self
-            .target
-            .filter(|target| time > *target || self.increment_at_target.is_some())
-        else {
-            if bytes.is_empty() {
-                self.confirmed_at = self.confirmed_at.max(time);
+        let target = match self.target {
+            Some(target) if time > target || self.increment_at_target.is_some() => target,
+            // There is no target, or it has not been reached yet.
+            _ => {
+                if bytes.is_empty() {
+                    self.confirmed_at = self.confirmed_at.max(time);
+                }
+                self.splitter.feed(bytes, output)?;
+                return Ok(true);
             }
-            self.splitter.feed(bytes, output)?;
-            return Ok(true);
         };
         // This record is past the target. Fix the end of the increment, and read on only to find the next heartbeat.
         self.increment_at_target = self.increment_at_target.or(Some(self.splitter.complete()));

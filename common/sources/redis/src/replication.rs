@@ -97,15 +97,17 @@ pub struct Transfer<R> {
     position: Option<(String, u64)>,
 }
 
+/// How the end of the payload is recognised.
 enum Framing {
     /// The number of bytes that remain.
     Length(u64),
-    /// The payload ends with `marker`. `position` is the first unread byte of `pending`, whose last `MARKER_LEN` bytes
-    /// are withheld because they may be the marker.
+    /// A diskless transfer, whose length is unknown. The payload ends with `marker`.
     Marker {
         marker: Vec<u8>,
+        /// Received bytes. The last `MARKER_LEN` of them are withheld, because they may be the marker.
         pending: Vec<u8>,
-        position: usize,
+        /// The number of bytes at the start of `pending` that have been returned.
+        consumed: usize,
         deadline: Instant,
     },
 }
@@ -128,7 +130,7 @@ impl<R: BufRead> Transfer<R> {
             Some(marker) if marker.len() == MARKER_LEN => Framing::Marker {
                 marker: marker.into(),
                 pending: Vec::new(),
-                position: 0,
+                consumed: 0,
                 deadline: Instant::now() + DISKLESS_TIMEOUT,
             },
             _ => Framing::Length(length.parse().map_err(|_| malformed())?),
@@ -188,14 +190,14 @@ impl<R: BufRead> Read for Transfer<R> {
             Framing::Marker {
                 marker,
                 pending,
-                position,
+                consumed,
                 deadline,
             } => {
                 if Instant::now() >= *deadline {
                     return Err(too_slow().into());
                 }
-                while pending.len() - *position <= MARKER_LEN {
-                    pending.drain(..std::mem::take(position));
+                while pending.len() - *consumed <= MARKER_LEN {
+                    pending.drain(..std::mem::take(consumed));
                     if pending == marker {
                         return Ok(0);
                     }
@@ -207,8 +209,8 @@ impl<R: BufRead> Read for Transfer<R> {
                     pending.extend_from_slice(received);
                     self.input.consume(len);
                 }
-                let len = (&pending[*position..pending.len() - MARKER_LEN]).read(buffer)?;
-                *position += len;
+                let len = (&pending[*consumed..pending.len() - MARKER_LEN]).read(buffer)?;
+                *consumed += len;
                 Ok(len)
             }
         }

@@ -121,7 +121,7 @@ impl Topology {
         Ok(())
     }
 
-    /// The ACL rule that is needed to rule out a slot migration, if a primary has taken part in one and denies the query.
+    /// The ACL rule needed to rule out a slot migration, if a primary has taken part in one and denies the query.
     #[must_use]
     pub fn missing_migration_rule(&self) -> Option<&'static str> {
         self.shards.iter().find_map(|shard| shard.migrations.missing_rule)
@@ -133,37 +133,43 @@ impl Topology {
     /// `Unavailable` if no server with the requested role has current data.
     pub fn connect(&self, client: &Client, shard: &Shard, from: ReadFrom) -> Result<Connection> {
         let mut primary = client.connect(&shard.primary)?;
-        let info = primary.info()?;
+        let primary_info = primary.info()?;
         let unavailable = |reason: &str| {
             Err(RedisError::new(
                 ErrorKind::Unavailable,
                 format!("{} {reason}", shard.primary),
             ))
         };
-        if info.number("loading") != 0 {
+        if primary_info.number("loading") != 0 {
             return unavailable("is still loading its data; try again later");
         }
-        if info.is_replica() {
+        if primary_info.is_replica() {
             return if self.mode != Mode::Standalone || from == ReadFrom::Primary {
                 unavailable("is a replica, but a primary was expected; a failover may be in progress")
-            } else if info.text("master_link_status") != "up" {
+            } else if primary_info.text("master_link_status") != "up" {
                 unavailable("is a replica that is disconnected from its primary, so its data may be stale")
             } else {
                 Ok(primary)
             };
         }
-        let follows = |replica_info: &Info| {
+        if from == ReadFrom::Primary {
+            return Ok(primary);
+        }
+
+        // Use the first replica that catches up with the primary's current offset.
+        let is_linked_to_primary = |replica_info: &Info| {
             replica_info.text("master_link_status") == "up"
-                && replica_info.text("master_replid") == info.text("master_replid")
+                && replica_info.text("master_replid") == primary_info.text("master_replid")
         };
-        for address in shard.replicas.iter().filter(|_| from != ReadFrom::Primary) {
+        for address in &shard.replicas {
             let caught_up = client.connect(address).and_then(|mut replica| {
                 let replica_info =
                     replica.wait_for("catch up with its primary", CATCH_UP_TIMEOUT, |replica_info| {
-                        !follows(replica_info)
-                            || replica_info.number("slave_repl_offset") >= info.number("master_repl_offset")
+                        !is_linked_to_primary(replica_info)
+                            || replica_info.number("slave_repl_offset")
+                                >= primary_info.number("master_repl_offset")
                     })?;
-                Ok(follows(&replica_info).then_some(replica))
+                Ok(is_linked_to_primary(&replica_info).then_some(replica))
             });
             match caught_up {
                 Ok(Some(replica)) => return Ok(replica),
@@ -182,6 +188,7 @@ impl Topology {
     }
 }
 
+/// Asks a Sentinel for the primary and the usable replicas of the configured group.
 fn sentinel_shard(client: &Client, sentinel: &mut Connection) -> Result<Shard> {
     type Fields = BTreeMap<String, String>;
     let address = |fields: &Fields| {
@@ -221,6 +228,7 @@ fn cluster_nodes(connection: &mut Connection) -> Result<Vec<Node>> {
     cluster::parse_nodes(&connection.query::<String>(cmd("CLUSTER").arg("NODES"))?)
 }
 
+/// Asks a cluster node for the shards, and checks with each primary that no slots are being migrated.
 fn cluster_shards(client: &Client, seed: &mut Connection) -> Result<Vec<Shard>> {
     let mut nodes = cluster_nodes(seed)?;
     if !cluster::covers_all_slots(&nodes) {
@@ -242,12 +250,12 @@ fn cluster_shards(client: &Client, seed: &mut Connection) -> Result<Vec<Shard>> 
         }
         let mut primary = client.connect(&address(node))?;
         // A node reports a migration only about itself, so ask each primary.
-        let (own_view, migrations) = (cluster_nodes(&mut primary)?, Migrations::read(&mut primary)?);
-        if migrations.is_active
-            || !own_view
-                .iter()
-                .any(|own| own.is_myself && !own.is_migrating && own.slots == node.slots)
-        {
+        let nodes_seen_by_primary = cluster_nodes(&mut primary)?;
+        let migrations = Migrations::read(&mut primary)?;
+        let confirms_slots = nodes_seen_by_primary
+            .iter()
+            .any(|seen| seen.is_myself && !seen.is_migrating && seen.slots == node.slots);
+        if migrations.is_active || !confirms_slots {
             return Err(resharding_error());
         }
         let replicas = nodes

@@ -1,7 +1,7 @@
 //! Runs `pg_restore` on parts of an archive: definitions first, then rows, then constraints and triggers.
 //!
 //! A failed statement is *peripheral* if the database is usable without it. Such failures become notes instead of
-//! errors.
+//! errors. An *entry* is one item in the archive's table of contents.
 
 use super::{
     Archive,
@@ -23,9 +23,9 @@ const PRE_DATA: &str = "--section=pre-data";
 const DATA: &str = "--section=data";
 const POST_DATA: &str = "--section=post-data";
 /// The kinds of entry for foreign keys and for the objects that they need.
-const KEYS: [&str; 3] = ["INDEX", "CONSTRAINT", "FK CONSTRAINT"];
+const KEY_ENTRIES: [&str; 3] = ["INDEX", "CONSTRAINT", "FK CONSTRAINT"];
 /// The kinds of post-data entry whose failure may be peripheral.
-const OPTIONAL: [&str; 7] = [
+const OPTIONAL_ENTRIES: [&str; 7] = [
     "COMMENT",
     "DEFAULT ACL",
     "EVENT TRIGGER",
@@ -34,7 +34,8 @@ const OPTIONAL: [&str; 7] = [
     "ROW SECURITY",
     "STATISTICS",
 ];
-const REFRESH: &str = "MATERIALIZED VIEW DATA";
+/// The kind of entry that refreshes a materialized view.
+const REFRESH_ENTRY: &str = "MATERIALIZED VIEW DATA";
 
 impl Archive<'_> {
     /// Loads the definitions and rows of all tables. Returns the peripheral statements that failed.
@@ -46,34 +47,36 @@ impl Archive<'_> {
         let is_superuser: bool = client.query("SELECT to_json(current_setting('is_superuser')::bool)")?;
         let (privileges, other): (Vec<_>, Vec<_>) =
             (other.into_iter()).partition(|entry| !is_superuser && entry.is_any(&["ACL"]));
-        let mut failures = self.try_load(client, &[PRE_DATA], &other)?;
+        let mut failures = self.load_tolerating_errors(client, &[PRE_DATA], &other)?;
         require_peripheral(&failures)?;
         self.load_entries(client, &[&self.jobs_option(), DATA], &other)?;
         failures.extend(self.load_extension_data(client, &extension_data, &failures)?);
         // `pg_restore` assigns a privilege entry to the section of the preceding entry. This list has only privileges,
         // so no section is selected.
-        failures.extend(self.try_load(client, &[], &privileges)?);
+        failures.extend(self.load_tolerating_errors(client, &[], &privileges)?);
         Ok(failures)
     }
 
-    /// Creates indexes, constraints and triggers, and analyses the tables. Adds the statements that failed to `failures`.
+    /// Creates indexes, constraints and triggers, and analyses the tables. Adds failed statements to `failures`.
     ///
     /// # Errors
     /// If one of `failures` is not peripheral. Everything else has then been loaded, except scheduled jobs.
-    pub(super) fn load_rest(
+    pub(super) fn load_post_data(
         &self,
         client: &Client,
         entries: &[Entry],
         failures: &mut Vec<Failure>,
     ) -> Result<()> {
-        let (refreshes, other): (Vec<_>, Vec<_>) = entries.iter().partition(|entry| entry.is_any(&[REFRESH]));
+        let (refreshes, other): (Vec<_>, Vec<_>) =
+            entries.iter().partition(|entry| entry.is_any(&[REFRESH_ENTRY]));
         // The messages of parallel workers can be interleaved, so the statements whose failure is tolerated run in
         // sequence.
-        let (optional, essential): (Vec<_>, Vec<_>) =
-            other.into_iter().partition(|entry| entry.is_any(&OPTIONAL));
+        let (optional, essential): (Vec<_>, Vec<_>) = other
+            .into_iter()
+            .partition(|entry| entry.is_any(&OPTIONAL_ENTRIES));
         let jobs = self.jobs_option();
-        failures.extend(self.try_load(client, &[&jobs, POST_DATA], &essential)?);
-        failures.extend(self.try_load(client, &[POST_DATA], &optional)?);
+        failures.extend(self.load_tolerating_errors(client, &[&jobs, POST_DATA], &essential)?);
+        failures.extend(self.load_tolerating_errors(client, &[POST_DATA], &optional)?);
         failures.extend(self.refresh_views(client, &refreshes)?);
         // `ANALYZE` evaluates index expressions, so it needs the search path.
         let path = literal(self.search_path.unwrap_or_default());
@@ -88,14 +91,17 @@ impl Archive<'_> {
     /// Computes the materialized views, with the source's time zone and the target's monetary locale.
     fn refresh_views(&self, client: &Client, views: &[&Entry]) -> Result<Vec<Failure>> {
         let (mut client, mut failures) = (client.clone(), Vec::new());
-        if let Some(zone) = self.source.time_zone.as_deref().filter(|_| !views.is_empty()) {
+        if !views.is_empty()
+            && let Some(zone) = self.source.time_zone.as_deref()
+        {
             let in_zone = client.with_setting("TimeZone", zone);
+            // Test that the target knows this time zone.
             match in_zone.query::<u8>("SELECT 0") {
                 Ok(_) => client = in_zone,
                 Err(error) => failures.push(Failure::new("SET TimeZone".into(), error.unless_cancelled()?)),
             }
         }
-        match tolerate(self.run_entries(&client, &[&self.jobs_option(), POST_DATA], views)) {
+        match failed_statements(self.run_entries(&client, &[&self.jobs_option(), POST_DATA], views)) {
             Ok(failed) => failures.extend(failed),
             Err(error) => failures.push(Failure::new(
                 "REFRESH MATERIALIZED VIEW".into(),
@@ -109,11 +115,11 @@ impl Archive<'_> {
     }
 
     /// Loads the jobs of `pg_cron`, which may start at once.
-    pub(super) fn load_jobs(&self, client: &Client, entries: &[Entry]) -> Result<Vec<Failure>> {
+    pub(super) fn load_cron_jobs(&self, client: &Client, entries: &[Entry]) -> Result<Vec<Failure>> {
         // The jobs are rows of an extension table.
         let mut jobs = contents::split_extension_data(entries).0;
         jobs.retain(|entry| entry.is_cron_data());
-        self.try_load(client, &[DATA], &jobs)
+        self.load_tolerating_errors(client, &[DATA], &jobs)
     }
 
     /// Loads the rows of extension tables. The tables of a skipped extension do not exist, so their rows are skipped
@@ -124,7 +130,7 @@ impl Archive<'_> {
         data: &[&Entry],
         earlier: &[Failure],
     ) -> Result<Vec<Failure>> {
-        let mut failures = self.try_load(client, &[DATA], data)?;
+        let mut failures = self.load_tolerating_errors(client, &[DATA], data)?;
         if earlier.iter().any(Failure::is_extension) {
             for failure in &mut failures {
                 failure.is_optional = failure.error.to_string().contains(" does not exist");
@@ -139,18 +145,19 @@ impl Archive<'_> {
         let entries = self.entries(&[])?;
         let needed = entries
             .iter()
-            .filter(|entry| !entry.is_any(&[REFRESH, "EVENT TRIGGER"]));
+            .filter(|entry| !entry.is_any(&[REFRESH_ENTRY, "EVENT TRIGGER"]));
         let (keys, other): (Vec<_>, Vec<_>) =
-            needed.partition(|entry| entry.is_any(&KEYS) || entry.is_key_comment());
-        let mut failures = self.try_load(client, &[PRE_DATA], &other)?;
+            needed.partition(|entry| entry.is_any(&KEY_ENTRIES) || entry.is_key_comment());
+        let mut failures = self.load_tolerating_errors(client, &[PRE_DATA], &other)?;
+        // If the table does not exist, report the failed statement that mentions it as the cause.
         let table = Table::require(client, table).map_err(|error| {
             let name = sql::unquote(table.rsplit('.').next().unwrap_or_default().as_bytes());
-            let concerns_table =
+            let mentions_name =
                 |failure: &&Failure| failure.mentions(&name) || failure.mentions(&name.to_lowercase());
             failures
                 .iter()
-                .find(concerns_table)
-                .map_or(error, |cause| explain(cause, &failures))
+                .find(mentions_name)
+                .map_or(error, |cause| error_with_cause(cause, &failures))
         })?;
         let concerns_table = |failure: &Failure| {
             table
@@ -161,10 +168,10 @@ impl Archive<'_> {
         if let Some(failure) = (failures.iter())
             .find(|failure| concerns_table(failure) && failure.statement.contains(" ATTACH PARTITION "))
         {
-            return Err(explain(failure, &failures));
+            return Err(error_with_cause(failure, &failures));
         }
         // The referenced tables remain empty, so foreign keys are created first and are not checked.
-        failures.extend(self.try_load(client, &[], &keys)?);
+        failures.extend(self.load_tolerating_errors(client, &[], &keys)?);
         let mut arguments = vec!["--data-only".to_owned()];
         for (schema, name) in table.relations() {
             arguments.extend([format!("--schema={schema}"), format!("--table={name}")]);
@@ -176,7 +183,7 @@ impl Archive<'_> {
         .map_err(|error| {
             error.advise("if the table needs rows of other tables, add `--where true` to load them too")
         })?;
-        failures.extend(self.try_load(client, &[POST_DATA], &other)?);
+        failures.extend(self.load_tolerating_errors(client, &[POST_DATA], &other)?);
         failures.retain(concerns_table);
         let notes = failure::notes(&failures).into_iter();
         Ok(notes.map(|note| format!("the scratch server {note}")).collect())
@@ -202,8 +209,13 @@ impl Archive<'_> {
     }
 
     /// Runs `pg_restore` on `entries`, continues after errors, and returns them.
-    fn try_load(&self, client: &Client, arguments: &[&str], entries: &[&Entry]) -> Result<Vec<Failure>> {
-        tolerate(self.run_entries(&self.in_dump_locale(client), arguments, entries))
+    fn load_tolerating_errors(
+        &self,
+        client: &Client,
+        arguments: &[&str],
+        entries: &[&Entry],
+    ) -> Result<Vec<Failure>> {
+        failed_statements(self.run_entries(&self.in_dump_locale(client), arguments, entries))
     }
 
     fn run_entries(&self, client: &Client, arguments: &[&str], entries: &[&Entry]) -> Result<()> {
@@ -267,7 +279,7 @@ impl Archive<'_> {
 }
 
 /// Returns the failed statements of a `pg_restore` run that finished, or the error of one that did not.
-fn tolerate(result: Result<()>) -> Result<Vec<Failure>> {
+fn failed_statements(result: Result<()>) -> Result<Vec<Failure>> {
     result.map_or_else(DumpError::into_failures, |()| Ok(Vec::new()))
 }
 
@@ -278,13 +290,13 @@ fn require_peripheral(failures: &[Failure]) -> Result<()> {
         return Ok(());
     };
     Err(match essential.count() {
-        0 => explain(first, failures),
-        more => explain(first, failures).advise(format!("{more} more statements failed")),
+        0 => error_with_cause(first, failures),
+        more => error_with_cause(first, failures).advise(format!("{more} more statements failed")),
     })
 }
 
 /// Converts a failure to an error. If an extension was skipped, the error starts with that likely cause.
-fn explain(failure: &Failure, all: &[Failure]) -> DumpError {
+fn error_with_cause(failure: &Failure, all: &[Failure]) -> DumpError {
     match all.iter().find(|other| other.is_extension()) {
         Some(extension) => extension
             .to_error()

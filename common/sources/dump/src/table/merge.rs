@@ -10,7 +10,8 @@ pub(super) const ROWS_TABLE: &str = "pg_temp.holdfast_rows";
 /// Sets the `psql` variable `written` to the number of rows that the last statement changed.
 pub(super) const RECORD_ROW_COUNT: &str = "\\set written :ROW_COUNT\n";
 
-/// How to treat the triggers of an existing table. Either choice can be wrong for an application, so there is no default.
+/// How to treat the triggers of an existing table. Either choice can be wrong for an application, so there is no
+/// default.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Triggers {
@@ -35,12 +36,16 @@ pub(super) fn column_names(columns: &[&Column]) -> String {
 pub(super) struct Merge<'m> {
     /// The quoted name of the table.
     pub name: String,
+    /// The existing table on the target.
     pub table: &'m Table,
+    /// The columns that are restored.
     pub columns: &'m [&'m Column],
+    /// Whether rows with the same primary key are overwritten instead of kept.
     pub replace: bool,
 }
 
 impl Merge<'_> {
+    /// The triggers and rules that the merge could fire.
     fn triggers(&self) -> impl Iterator<Item = &Trigger> {
         let all = self.table.triggers.iter();
         all.filter(|trigger| trigger.on_insert || (self.replace && trigger.on_update))
@@ -76,7 +81,10 @@ impl Merge<'_> {
 
     /// The merge script, which also sets the `psql` variable `written`.
     pub fn script(&self, triggers: Option<Triggers>) -> String {
-        match triggers.filter(|_| self.triggers().next().is_some()) {
+        if self.triggers().next().is_none() {
+            return self.upsert();
+        }
+        match triggers {
             None => self.upsert(),
             Some(Triggers::Fire) => self.update_and_insert(),
             // Run deferred constraint checks at once, because a table cannot be altered while some are pending.
@@ -106,6 +114,7 @@ impl Merge<'_> {
         self.triggers().map(statement).collect()
     }
 
+    /// The `INSERT` of all rows of the temporary table, without a final semicolon.
     fn insert(&self) -> String {
         let columns = list(self.columns.iter().map(|column| identifier(&column.name)));
         format!(
@@ -126,6 +135,7 @@ impl Merge<'_> {
         (!assignments.is_empty()).then_some(assignments)
     }
 
+    /// The script that inserts the rows and resolves key conflicts, with `ON CONFLICT` if the table allows it.
     fn upsert(&self) -> String {
         if self.table.key.is_empty() {
             return format!("{};\n{RECORD_ROW_COUNT}", self.insert());

@@ -1,4 +1,6 @@
 //! Runs a restore: writes the objects in order, retries refused ones, and reads everything back.
+//!
+//! An *item* is an object in the restore plan, and is referred to by its index.
 
 use super::{
     caveats,
@@ -54,7 +56,7 @@ pub fn run(
     // An unreadable webhook that is not selected must not prevent the restore.
     let mutators = plan::pod_mutators(files).unwrap_or_default();
     let volumes = items.iter().filter(|item| item.id.resource == VOLUMES);
-    let mut run = Run {
+    let mut run = RestoreRun {
         writer: Writer {
             client,
             files,
@@ -96,7 +98,8 @@ pub fn run(
     run.report(dry_run, omitted)
 }
 
-struct Run<'r> {
+/// The state of one restore or dry run.
+struct RestoreRun<'r> {
     writer: Writer<'r>,
     items: &'r [Item],
     audience: Audience,
@@ -106,9 +109,9 @@ struct Run<'r> {
     failures: BTreeMap<usize, String>,
 }
 
-impl Run<'_> {
+impl RestoreRun<'_> {
     /// Records the outcome of a step, and returns whether it succeeded.
-    fn record(&mut self, index: usize, outcome: Outcome<()>) -> Result<bool> {
+    fn record_outcome(&mut self, index: usize, outcome: Outcome<()>) -> Result<bool> {
         let refusal = match outcome {
             Ok(()) => {
                 self.failures.remove(&index);
@@ -169,6 +172,7 @@ impl Run<'_> {
         }
     }
 
+    /// Fails if a namespaced object of the plan already exists in the target, apart from those that every cluster has.
     fn refuse_existing(&self) -> Result<()> {
         let namespaced = self
             .items
@@ -195,10 +199,11 @@ impl Run<'_> {
     fn preview(&mut self) -> Result<()> {
         (0..self.items.len()).try_for_each(|index| {
             let outcome = self.preview_item(index);
-            self.record(index, outcome).map(drop)
+            self.record_outcome(index, outcome).map(drop)
         })
     }
 
+    /// Determines and notes the action for one item, without writing anything.
     fn preview_item(&mut self, index: usize) -> Outcome<()> {
         let items = self.items;
         let (id, writer) = (&items[index].id, &mut self.writer);
@@ -232,20 +237,23 @@ impl Run<'_> {
         let definitions_end = items.partition_point(|item| item.id.resource == DEFINITIONS);
         let workloads_start = items.partition_point(|item| order::is_prerequisite(&item.id.resource));
         let restrictions_start = items.partition_point(|item| !order::is_restriction(&item.id.resource));
-        self.retry((0..definitions_end).collect(), Self::write)?;
+        self.run_with_retries((0..definitions_end).collect(), Self::write)?;
         self.await_definitions(definitions_end)?;
-        self.retry((definitions_end..workloads_start).collect(), Self::write)?;
-        self.retry((workloads_start..restrictions_start).collect(), Self::write)?;
-        self.retry(self.written(0..restrictions_start), Self::complete)?;
+        self.run_with_retries((definitions_end..workloads_start).collect(), Self::write)?;
+        self.run_with_retries((workloads_start..restrictions_start).collect(), Self::write)?;
+        self.run_with_retries(self.written_items(0..restrictions_start), Self::complete)?;
         // Restrictions such as admission webhooks come last, because a webhook whose backend is not running refuses all
         // further writes.
-        self.retry((restrictions_start..items.len()).collect(), Self::write)?;
-        self.retry(self.written(restrictions_start..items.len()), Self::complete)?;
+        self.run_with_retries((restrictions_start..items.len()).collect(), Self::write)?;
+        self.run_with_retries(
+            self.written_items(restrictions_start..items.len()),
+            Self::complete,
+        )?;
         self.read_back()
     }
 
     /// The items that were changed and have not failed.
-    fn written(&self, range: std::ops::Range<usize>) -> Vec<usize> {
+    fn written_items(&self, range: std::ops::Range<usize>) -> Vec<usize> {
         let is_written = |index: &usize| {
             self.actions[*index].is_some_and(|action| !matches!(action, Action::Keep | Action::Omit))
         };
@@ -264,14 +272,18 @@ impl Run<'_> {
         self.writer.complete(&self.items[index])
     }
 
-    /// Repeats a step for the refused items while it makes progress.
-    fn retry(&mut self, mut pending: Vec<usize>, step: fn(&mut Self, usize) -> Outcome<()>) -> Result<()> {
+    /// Runs `step` for each pending item, and repeats it for the refused ones while that makes progress.
+    fn run_with_retries(
+        &mut self,
+        mut pending: Vec<usize>,
+        step: fn(&mut Self, usize) -> Outcome<()>,
+    ) -> Result<()> {
         let mut idle_rounds = 0;
         for _ in 0..ROUNDS_MAX {
             let mut refused = Vec::new();
             for &index in &pending {
                 let outcome = step(self, index);
-                if !self.record(index, outcome)? {
+                if !self.record_outcome(index, outcome)? {
                     refused.push(index);
                 }
             }
@@ -289,9 +301,10 @@ impl Run<'_> {
         Ok(())
     }
 
+    /// Waits until the custom resource definitions, which are the first `count` items, are established.
     fn await_definitions(&mut self, count: usize) -> Result<()> {
         let (client, started) = (self.writer.client, Instant::now());
-        for index in self.written(0..count) {
+        for index in self.written_items(0..count) {
             let url = self.items[index].id.url();
             let outcome = loop {
                 match client.get(&url) {
@@ -305,13 +318,14 @@ impl Run<'_> {
                     Err(failure) => break Err(failure),
                 }
             };
-            self.record(index, outcome)?;
+            self.record_outcome(index, outcome)?;
         }
         Ok(())
     }
 
+    /// Checks that the cluster has not deleted any written object again.
     fn read_back(&mut self) -> Result<()> {
-        let (client, written) = (self.writer.client, self.written(0..self.items.len()));
+        let (client, written) = (self.writer.client, self.written_items(0..self.items.len()));
         if !written.is_empty() {
             client.pause(SETTLE_TIME)?;
         }
@@ -322,16 +336,20 @@ impl Run<'_> {
                     Some(live) if !object::is_terminating(&live) => Ok(()),
                     _ => Err(Failure::refused("the cluster deleted it after it was restored")),
                 });
-            self.record(index, outcome)?;
+            self.record_outcome(index, outcome)?;
         }
         Ok(())
     }
 
+    /// Builds the report, or a `Partial` error that contains it if any item failed.
     fn report(mut self, dry_run: bool, mut omitted: u64) -> Result<Report> {
         let (mut created, mut updated, mut kept, mut has_claims) = (0, 0, 0, false);
         for (index, item) in self.items.iter().enumerate() {
             has_claims |= item.id.resource == CLAIMS;
-            match self.actions[index].filter(|_| !self.failures.contains_key(&index)) {
+            if self.failures.contains_key(&index) {
+                continue;
+            }
+            match self.actions[index] {
                 Some(Action::Create) => created += 1,
                 Some(Action::Replace) if !dry_run => {
                     updated += 1;

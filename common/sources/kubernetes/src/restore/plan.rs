@@ -1,4 +1,6 @@
-//! Selects, validates and orders the objects of a snapshot before anything is written. Only identities are kept in memory.
+//! Selects, validates and orders the objects of a snapshot before anything is written.
+//!
+//! Only the identity of each object is kept in memory. Its content is read again when it is restored.
 
 use super::{
     caveats, helm, mapping,
@@ -65,7 +67,7 @@ impl Item {
             return Ok(json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": self.id.name}}));
         };
         let (id, object) = read_object(files, file)?;
-        Ok(renamed(options, &id, object)?.1)
+        Ok(map_namespaces(options, &id, object)?.1)
     }
 }
 
@@ -132,6 +134,11 @@ impl Plan {
             namespaces: BTreeSet::new(),
             related: BTreeSet::new(),
         };
+        let covers_some_namespaces = !options.namespaces.is_empty()
+            || !options.map_namespaces.is_empty()
+            || (manifest.selects_namespaces && options.resources.is_empty());
+
+        // Add the selected objects, and remember the cluster-scoped objects that are not selected.
         let mut unselected = BTreeMap::new();
         for file in 0..files.paths().len() {
             let path = files.paths()[file].clone();
@@ -145,10 +152,7 @@ impl Plan {
                 let (id, object) = read_object(files, file)?;
                 if selection.select(&id, &object) {
                     // If only some namespaces are restored, others may depend on the cluster-scoped objects.
-                    let is_scoped = !(options.namespaces.is_empty() && options.map_namespaces.is_empty());
-                    let is_scoped =
-                        is_scoped || (manifest.selects_namespaces && options.resources.is_empty());
-                    let is_shared = (is_scoped && namespace.is_none())
+                    let is_shared = (covers_some_namespaces && namespace.is_none())
                         || (sanitise::is_protected(&id) && !options.selects_by_name(&id));
                     plan.add(files, options, file, &id, object, is_shared)?;
                     continue;
@@ -158,6 +162,8 @@ impl Plan {
                 unselected.insert(path, file);
             }
         }
+
+        // Add the unselected cluster-scoped objects that the selected ones need.
         for file in selection
             .related
             .iter()
@@ -175,6 +181,7 @@ impl Plan {
             plan.add_missing_namespaces();
         }
         plan.sort()?;
+        // An object that is restored is not required from the target.
         for Item { id, .. } in &plan.items {
             // `required` always uses the API version `v1`, whichever version was saved.
             plan.required.remove(&Identity {
@@ -217,6 +224,7 @@ impl Plan {
         Ok(())
     }
 
+    /// Adds an object to the plan, unless the cluster generates it or it must not be restored.
     fn add(
         &mut self,
         files: &mut dyn Files,
@@ -248,7 +256,7 @@ impl Plan {
             self.notes.add(reason, id);
             return Ok(());
         }
-        let (id, object) = renamed(options, id, object)?;
+        let (id, object) = map_namespaces(options, id, object)?;
         let is_built_in = sanitise::is_built_in(&id, &object) && !options.selects_by_name(&id);
         if !is_built_in {
             self.required.extend(references::of(&id, &object));
@@ -263,6 +271,7 @@ impl Plan {
         Ok(())
     }
 
+    /// Adds a plain Namespace object for each namespace that has items but is not an item itself.
     fn add_missing_namespaces(&mut self) {
         let mut missing: BTreeSet<_> = self
             .items
@@ -281,6 +290,7 @@ impl Plan {
         }));
     }
 
+    /// Sorts the items into the order of creation. Fails if renaming namespaces gives two objects the same identity.
     fn sort(&mut self) -> Result<()> {
         fn key(item: &Item) -> (&str, &Option<String>, &str) {
             (&item.id.resource, &item.id.namespace, &item.id.name)
@@ -309,7 +319,7 @@ struct Selection<'s> {
 }
 
 impl Selection<'_> {
-    fn is_wanted(&self, namespace: &str) -> bool {
+    fn selects_namespace(&self, namespace: &str) -> bool {
         self.options.namespaces.is_empty() || self.options.namespaces.iter().any(|name| name == namespace)
     }
 
@@ -324,17 +334,18 @@ impl Selection<'_> {
             .iter()
             .any(|filter| matches(split_filter(filter).0, resource));
         match namespace {
-            Some(namespace) => self.is_wanted(namespace) && (resources.is_empty() || is_named),
+            Some(namespace) => self.selects_namespace(namespace) && (resources.is_empty() || is_named),
             None => is_named || (resources.is_empty() && (namespaces.is_empty() || resource == NAMESPACES)),
         }
     }
 
+    /// Whether the filters select an object. If so, records its namespace and the objects that it needs.
     fn select(&mut self, id: &Identity, object: &Value) -> bool {
         let namespace = id
             .namespace
             .as_ref()
             .or((id.resource == NAMESPACES).then_some(&id.name));
-        if namespace.is_some_and(|name| !self.is_wanted(name)) {
+        if namespace.is_some_and(|name| !self.selects_namespace(name)) {
             return false;
         }
         let mut is_selected = self.options.resources.is_empty();
@@ -419,6 +430,7 @@ fn read_manifest(files: &mut dyn Files) -> Result<Manifest> {
     Ok(manifest)
 }
 
+/// Reads an object, and checks that its identity matches the path of its file.
 fn read_object(files: &mut dyn Files, file: usize) -> Result<(Identity, Value)> {
     let object = yaml::parse(&files.read(file)?).unwrap_or_default();
     let path = &files.paths()[file];
@@ -432,7 +444,8 @@ fn read_object(files: &mut dyn Files, file: usize) -> Result<(Identity, Value)> 
     }
 }
 
-fn renamed(options: &Options, id: &Identity, mut object: Value) -> Result<(Identity, Value)> {
+/// Applies the namespace mapping to an object, and returns it with its identity in the target.
+fn map_namespaces(options: &Options, id: &Identity, mut object: Value) -> Result<(Identity, Value)> {
     mapping::apply(&options.map_namespaces, &mut object);
     let id = helm::rename(&options.map_namespaces, &id.resource, &mut object)
         .and_then(|()| Identity::of(&id.resource, &object))

@@ -1,4 +1,6 @@
 //! Writes one object: first its content, and later its owners, status and field managers.
+//!
+//! `saved` is the object in the snapshot, and `live` is the object of the same name in the target cluster.
 
 use super::{
     caveats, helm,
@@ -21,6 +23,7 @@ use std::collections::HashSet;
 const MANAGER: &str = "holdfast-restore";
 const CLAIM_TEMPLATES: &str = "/spec/volumeClaimTemplates";
 
+/// How a restore treats one object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Action {
     Create,
@@ -131,8 +134,10 @@ impl Writer<'_> {
         Ok(false)
     }
 
+    /// Writes the content of an object, and records its UID in the target for the objects that it owns.
     pub(super) fn write(&mut self, item: &Item) -> Outcome<Action> {
-        let (id, (action, saved, live)) = (&item.id, self.inspect(item)?);
+        let id = &item.id;
+        let (action, saved, live) = self.inspect(item)?;
         let stored = match action {
             Action::Create => self.create(id, saved)?,
             Action::Replace => self.replace(id, saved, &live)?,
@@ -220,16 +225,16 @@ impl Writer<'_> {
     /// Sends an object, and retries with adjustments if it is refused. Each retry removes a port or disables strict
     /// validation, so the loop terminates.
     fn send(&mut self, method: &str, url: &str, id: &Identity, mut object: Value) -> Outcome<Value> {
-        let (mut validation, mut ports) = ("Strict", Vec::new());
+        let (mut validation, mut released_ports) = ("Strict", Vec::new());
         let stored = loop {
             let url = format!("{url}?fieldManager={MANAGER}&fieldValidation={validation}");
             let refusal = match self.client.write(method, &url, &object) {
                 Err(Failure::Refused(refusal)) => refusal,
                 stored => break stored?,
             };
-            let before = ports.len();
+            let released_before = released_ports.len();
             if id.resource == "services" {
-                ports.extend(sanitise::release_ports(
+                released_ports.extend(sanitise::release_ports(
                     &mut object,
                     &refusal.fields,
                     &refusal.message,
@@ -237,7 +242,7 @@ impl Writer<'_> {
             }
             if validation == "Strict" && refusal.message.contains("strict decoding error") {
                 validation = "Ignore";
-            } else if ports.len() == before {
+            } else if released_ports.len() == released_before {
                 return Err(Failure::Refused(refusal));
             }
         };
@@ -245,7 +250,7 @@ impl Writer<'_> {
             self.notes
                 .add("restored without fields that the target does not know", id);
         }
-        for port in ports.iter().filter_map(Value::as_u64) {
+        for port in released_ports.iter().filter_map(Value::as_u64) {
             self.notes.add(
                 "node ports that were unavailable and were reassigned",
                 format!("{port} of {id}"),
@@ -266,7 +271,7 @@ impl Writer<'_> {
 
     fn patch_metadata(&mut self, id: &Identity, saved: &Value) -> Outcome<()> {
         let (client, url) = (self.client, id.url());
-        let patch = |subresource: &str, patch: Value| {
+        let send_patch = |subresource: &str, patch: Value| {
             client
                 .write(
                     "PATCH",
@@ -276,25 +281,25 @@ impl Writer<'_> {
                 .map(drop)
         };
         let mut references = Vec::new();
-        let wanted = items(saved, "/metadata/ownerReferences");
-        for reference in wanted {
+        let saved_references = items(saved, "/metadata/ownerReferences");
+        for reference in saved_references {
             references.extend(self.owners.resolve(client, &mut self.served, id, reference)?);
         }
-        let lacks_owner = references.len() < wanted.len();
+        let lacks_owner = references.len() < saved_references.len();
         if !references.is_empty() {
             let live = client.get(&url)?;
             let existing = items(&live, "/metadata/ownerReferences");
             let merged = owners::merge(existing, references);
             if merged != existing {
                 let version = &live["metadata"]["resourceVersion"];
-                patch(
+                send_patch(
                     "",
                     json!({"metadata": {"resourceVersion": version, "ownerReferences": merged}}),
                 )?;
             }
         }
         if self.options.status && saved["status"].is_object() && self.is_custom(id)? {
-            match patch("/status", json!({"status": saved["status"]})) {
+            match send_patch("/status", json!({"status": saved["status"]})) {
                 // Without this subresource, the status was written with the object.
                 Err(Failure::Refused(refusal)) if refusal.code == 404 => {}
                 outcome => outcome?,
@@ -310,7 +315,7 @@ impl Writer<'_> {
             // A list with one empty entry clears the managers. An empty list would be ignored.
             managers.push(json!({}));
         }
-        patch("", json!({"metadata": {"managedFields": managers}}))?;
+        send_patch("", json!({"metadata": {"managedFields": managers}}))?;
         if lacks_owner {
             self.notes
                 .add("restored without an owner that does not exist in the target", id);
@@ -318,6 +323,7 @@ impl Writer<'_> {
         Ok(())
     }
 
+    /// Whether the target has a custom resource definition for the object's resource.
     fn is_custom(&self, id: &Identity) -> Outcome<bool> {
         let definition = Identity::cluster_scoped(object::DEFINITIONS, &id.resource);
         Ok(id.resource.matches('.').count() > 1 && self.client.find(&definition.url())?.is_some())
