@@ -1,5 +1,7 @@
 //! Finds the parts of a segment that its previous version already contains, without reading the old bytes.
 //!
+//! A *segment* is a contiguous range of a file, and its *signature* holds a hash of each of its blocks.
+//!
 //! The method depends on how the file is split. Fixed-length segments are compared block by block at equal offsets. The
 //! chaining values of their 8 KiB blocks are inner nodes of the BLAKE3 tree whose root is the segment's hash, so the
 //! list can be verified against that hash.
@@ -189,15 +191,17 @@ pub fn compare_aligned(old: &[[u8; HASH_LEN]], new: &[[u8; HASH_LEN]], len: usiz
 /// `Primitive` if the rsync matcher rejects its own signatures.
 pub fn compare_shifted(keys: &VaultKeys, old: &[&Signature], new: &[u8]) -> Result<Vec<Part>, RepoError> {
     const FAILED: RepoError = RepoError::Primitive("the rsync matcher");
+    // Combine the old signatures into one, so that a single pass searches for all of their blocks.
     let mut serialized = RSYNC_MAGIC.to_vec();
     serialized.extend_from_slice(&(BLOCK_LEN as u32).to_be_bytes());
     serialized.extend_from_slice(&(MD4_LEN as u32).to_be_bytes());
+    // For each block in the combined signature: its segment, its offset in that segment, and its keyed hash.
     let mut old_blocks = Vec::new();
     for (segment, signature) in old.iter().enumerate() {
         if let Signature::Shifted { rsync, strong } = signature {
             serialized.extend_from_slice(rsync);
             let blocks = strong.iter().enumerate();
-            old_blocks.extend(blocks.map(|(at, hash)| (segment, at * BLOCK_LEN, hash)));
+            old_blocks.extend(blocks.map(|(block, hash)| (segment, block * BLOCK_LEN, hash)));
         }
     }
     #[expect(
@@ -208,27 +212,32 @@ pub fn compare_shifted(keys: &VaultKeys, old: &[&Signature], new: &[u8]) -> Resu
     let index: IndexedSignature<'_> = signature.index();
     let mut delta = Vec::new();
     fast_rsync::diff(&index, new, &mut delta).map_err(|_| FAILED)?;
+    // Convert the delta to parts. A copied block counts as old only if its keyed hash confirms the match.
     let mut parts = PartList::default();
-    let mut at = 0;
+    let mut new_offset = 0;
     for command in Commands::new(&delta).ok_or(FAILED)? {
         match command.ok_or(FAILED)? {
             Command::Literal(len) => {
-                parts.add(None, at..at + len);
-                at += len;
+                parts.add(None, new_offset..new_offset + len);
+                new_offset += len;
             }
             Command::Copy { offset, len } => {
                 for block in 0..len / BLOCK_LEN {
-                    let range = at..at + BLOCK_LEN;
+                    let range = new_offset..new_offset + BLOCK_LEN;
                     let bytes = new.get(range.clone()).ok_or(FAILED)?;
                     let old_block = old_blocks.get(offset / BLOCK_LEN + block);
                     let confirmed = old_block.filter(|(_, _, hash)| keys.data_id(bytes).0 == **hash);
                     parts.add(confirmed.map(|(segment, offset, _)| (*segment, *offset)), range);
-                    at += BLOCK_LEN;
+                    new_offset += BLOCK_LEN;
                 }
             }
         }
     }
-    if at == new.len() { Ok(parts.0) } else { Err(FAILED) }
+    if new_offset == new.len() {
+        Ok(parts.0)
+    } else {
+        Err(FAILED)
+    }
 }
 
 /// Collects parts, merging contiguous neighbours.
@@ -263,6 +272,7 @@ impl PartList {
     }
 }
 
+/// A command of an rsync delta: a number of new bytes, or a range of the old data.
 enum Command {
     Literal(usize),
     Copy { offset: usize, len: usize },
@@ -280,9 +290,9 @@ impl<'d> Commands<'d> {
         Some(Self { rest, ended: false })
     }
 
-    /// Reads a big-endian number of `1 << class` bytes.
-    fn number(&mut self, class: u8) -> Option<usize> {
-        let (bytes, rest) = self.rest.split_at_checked(1 << class)?;
+    /// Reads a big-endian number of `1 << width_log2` bytes.
+    fn number(&mut self, width_log2: u8) -> Option<usize> {
+        let (bytes, rest) = self.rest.split_at_checked(1 << width_log2)?;
         self.rest = rest;
         let value = bytes
             .iter()
@@ -302,13 +312,13 @@ impl<'d> Commands<'d> {
         self.rest = rest;
         match *op {
             len @ 0x01..=0x40 => self.literal(len.into()),
-            class @ 0x41..=0x44 => {
-                let len = self.number(class - 0x41)?;
+            opcode @ 0x41..=0x44 => {
+                let len = self.number(opcode - 0x41)?;
                 self.literal(len)
             }
-            classes @ 0x45..=0x54 => {
-                let offset = self.number((classes - 0x45) / 4)?;
-                let len = self.number((classes - 0x45) % 4)?;
+            opcode @ 0x45..=0x54 => {
+                let offset = self.number((opcode - 0x45) / 4)?;
+                let len = self.number((opcode - 0x45) % 4)?;
                 Some(Command::Copy { offset, len })
             }
             _ => None,

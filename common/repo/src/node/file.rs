@@ -1,4 +1,6 @@
 //! Encodes a file with many chunks as a tree of bounded nodes. Node boundaries depend on the chunk IDs.
+//!
+//! A *leaf* lists segments of the file, and an *index node* lists leaves or other index nodes.
 
 use crate::{
     blob::{Kind, Link, Links},
@@ -11,10 +13,11 @@ use crate::{
 };
 use holdfast_core::{ChunkId, limits::NODE_DEPTH_MAX};
 
-/// The minimum number of entries before a node may end at a boundary, the average distance between boundaries, and the
-/// maximum number of entries.
+/// Minimum number of entries before a node may end at a boundary.
 const NODE_ENTRIES_MIN: usize = 256;
+/// On average, one chunk ID in this many is a boundary.
 const NODE_CUT_ONE_IN: u32 = 512;
+/// Maximum number of entries, and of links, in a node.
 const NODE_ENTRIES_MAX: usize = 1024;
 /// A writer ends a leaf once its payload exceeds this size.
 const LEAF_BYTES_MAX: usize = 512 * 1024;
@@ -67,8 +70,11 @@ pub struct FileBuilder {
     leaf: Leaf,
     /// The chunks so far, while they could still be stored inline in the directory entry.
     inline: Vec<ChunkRef>,
+    /// Whether the content can no longer be stored inline.
     needs_node: bool,
+    /// The ID and content length of each finished node that has no parent yet.
     children: Vec<(ChunkId, u64)>,
+    /// The finished nodes that the caller has not taken yet.
     nodes: Vec<NodeDraft>,
 }
 
@@ -86,7 +92,7 @@ impl FileBuilder {
     /// `Malformed` for a segment that a reader would reject.
     pub fn push(&mut self, keys: &VaultKeys, segment: impl Into<Segment>) -> Result<(), RepoError> {
         let segment = segment.into();
-        if self.is_full_for(&segment) {
+        if self.must_end_leaf_before(&segment) {
             self.end_leaf(keys);
         }
         match &segment {
@@ -102,11 +108,11 @@ impl FileBuilder {
     }
 
     /// Whether the current leaf must end before `segment`, because of a limit or because the segment is a boundary.
-    fn is_full_for(&self, segment: &Segment) -> bool {
+    fn must_end_leaf_before(&self, segment: &Segment) -> bool {
         let Leaf { encoder, count, .. } = &self.leaf;
         *count >= NODE_ENTRIES_MAX
             || (*count >= NODE_ENTRIES_MIN && segment.hash().is_some_and(|hash| is_boundary(&hash)))
-            || *count > 0 && encoder.links.len() + encoder.links_for(segment) > NODE_ENTRIES_MAX
+            || (*count > 0 && encoder.links.len() + encoder.links_for(segment) > NODE_ENTRIES_MAX)
             || encoder.body.len() > LEAF_BYTES_MAX
     }
 
@@ -156,15 +162,15 @@ impl FileBuilder {
     /// Builds one level of index nodes over `level`, and appends them to `children`.
     fn index_level(&mut self, keys: &VaultKeys, level: &[(ChunkId, u64)]) {
         let mut start = 0;
-        for at in 1..=level.len() {
-            let len = at - start;
-            if at < level.len()
-                && len < NODE_ENTRIES_MAX
-                && !(len >= NODE_ENTRIES_MIN && is_boundary(&level[at].0))
-            {
+        for end in 1..=level.len() {
+            let len = end - start;
+            let ends_node = end == level.len()
+                || len >= NODE_ENTRIES_MAX
+                || (len >= NODE_ENTRIES_MIN && is_boundary(&level[end].0));
+            if !ends_node {
                 continue;
             }
-            let group = &level[start..at];
+            let group = &level[start..end];
             let mut payload = Vec::new();
             put_head(&mut payload, NODE_VERSION, INDEX, group.len());
             for (_, bytes) in group {
@@ -184,7 +190,7 @@ impl FileBuilder {
                 .fold(0_u64, |sum, (_, bytes)| sum.saturating_add(*bytes));
             self.children.push((draft.id, bytes));
             self.nodes.push(draft);
-            start = at;
+            start = end;
         }
     }
 }
