@@ -10,6 +10,7 @@ pub mod job_state {
     pub const OFFERED: &str = "offered";
     pub const RUNNING: &str = "running";
     pub const SUCCEEDED: &str = "succeeded";
+    /// The job finished, but part of its work could not be done.
     pub const PARTIAL: &str = "partial";
     pub const FAILED: &str = "failed";
     /// The agent was lost, and the job cannot safely be restarted automatically.
@@ -17,11 +18,13 @@ pub mod job_state {
     pub const CANCELLED: &str = "cancelled";
 }
 
-/// The states of a group's run that clients act on.
+/// The states of a group run, which is one backup of every source in a group. Only the states that clients act on are
+/// listed.
 pub mod group_run_state {
     pub const RUNNING: &str = "running";
+    /// Every source of the group was backed up, and the run can be restored.
     pub const GOOD: &str = "good";
-    /// The run is good, but a member's data is in doubt, for example after an anomaly or a failed test restore.
+    /// The run can be restored, but a source's data is in doubt, for example after an anomaly or a failed test restore.
     pub const SUSPECT: &str = "suspect";
     pub const CANCELLED: &str = "cancelled";
 }

@@ -1,4 +1,6 @@
 //! The connection to the cluster, and queries that several commands share.
+//!
+//! An *address* in the snapshot queries is an [`Address`]: `SOURCE@latest`, `SOURCE@TIME` or `SOURCE@SNAPSHOT`.
 
 use crate::{
     Notice, Notices,
@@ -112,7 +114,7 @@ impl Cluster {
         self.addresses.in_order().into_iter().next().unwrap_or_default()
     }
 
-    /// Lists the controllers, and remembers their addresses.
+    /// Lists the controllers, and remembers their network addresses.
     pub async fn members(&self) -> Result<Vec<v1::Member>> {
         let answer = self
             .call(Control::list_members, &v1::ListRequest::default())
@@ -195,12 +197,12 @@ impl Cluster {
             id: bytes_of(requested_id.as_bytes()),
         };
         let answer = self.call(Control::list_snapshots, &request).await?;
-        let found = answer
+        let message = answer
             .snapshots
             .into_iter()
             .next()
             .ok_or_else(|| no_snapshot(&requested_id.to_string()))?;
-        let found = SnapshotRow::try_from(found)?;
+        let found = SnapshotRow::try_from(message)?;
         if found.id != requested_id {
             return Err(unexpected_snapshot(&found, &format!("snapshot {requested_id}")));
         }
@@ -257,12 +259,15 @@ impl Cluster {
             if let Some(explicit) = &self.explicit_snapshots {
                 explicit.lock().insert(requested_id);
             }
-            if let Some(warning) = latest::warning(&found).filter(|_| purpose == Purpose::Restore) {
+            if purpose == Purpose::Restore
+                && let Some(warning) = latest::describe_anomaly_or_failed_test(&found)
+            {
                 self.notices.once(Notice::Warning(warning));
             }
             return Ok(found);
         }
         let all = self.snapshots(Some(&address.source), false).await?;
+        // Warn if this machine has already seen a newer snapshot than the cluster lists now.
         if let Some(newest) = all.first() {
             self.context
                 .note_head(&address.source.to_string(), newest.sequence, &self.notices)?;
@@ -284,6 +289,10 @@ impl Cluster {
         self.choose(Purpose::Restore, address, needs_complete, all).await
     }
 
+    /// Like [`Self::latest`], for any purpose.
+    ///
+    /// The choice depends on the [`Measure`], the quantity (files, keys or bytes) that shows whether a snapshot has
+    /// lost most of its data. Each kind of source has its own measure.
     async fn choose(
         &self,
         purpose: Purpose,
@@ -291,7 +300,7 @@ impl Cluster {
         needs_complete: bool,
         all: &[SnapshotRow],
     ) -> Result<Choice> {
-        let choose = |measure| {
+        let choose_with = |measure| {
             let rule = if needs_complete {
                 Rule::complete(measure)
             } else {
@@ -300,25 +309,22 @@ impl Cluster {
             // When examining, do not skip a snapshot that has shrunk a lot, because it is worth a test. File sources
             // are the exception: they are compared with the last complete state.
             let rule = rule.accepting_loss(purpose == Purpose::Examine && measure != Measure::Files);
-            latest::choose_by(&address.source, address.at, (rule, purpose), all)
+            latest::choose_by(&address.source, address.at, rule, purpose, all)
         };
-        let outcome = |measure| {
-            choose(measure)
-                .ok()
-                .map(|choice| (choice.snapshot.id, choice.note))
+        let outcome_with = |measure| {
+            let choice = choose_with(measure).ok()?;
+            Some((choice.snapshot.id, choice.note))
         };
-        // The `Measure` of shrinkage depends on the source's kind. If every measure yields the same choice, the request
-        // for the kind can be skipped.
-        let unmeasured_choice = outcome(Measure::None);
-        let others = [Measure::Files, Measure::Keys, Measure::Bytes];
-        if others
+        // If every measure yields the same choice, the controller need not be asked for the source's kind.
+        let unmeasured_outcome = outcome_with(Measure::None);
+        let is_measure_irrelevant = [Measure::Files, Measure::Keys, Measure::Bytes]
             .into_iter()
-            .all(|measure| outcome(measure) == unmeasured_choice)
-        {
-            return choose(Measure::None);
+            .all(|measure| outcome_with(measure) == unmeasured_outcome);
+        if is_measure_irrelevant {
+            return choose_with(Measure::None);
         }
         // The kind of a deleted source is unknown. `Measure::None` selects a complete snapshot, which suits every kind.
-        choose(match self.source(&address.source).await? {
+        choose_with(match self.source(&address.source).await? {
             Some(v1::Source { spec: Some(spec), .. }) => Measure::of_kind(&spec.kind),
             Some(v1::Source { files: Some(_), .. }) => Measure::Files,
             _ => Measure::None,
@@ -338,6 +344,7 @@ impl Cluster {
             .and_then(|found| Some(found.files?.exclude)))
     }
 
+    /// Looks up the definition of a source; `None` if it does not exist or was deleted.
     pub async fn source(&self, source: &SourceRef) -> Result<Option<v1::Source>> {
         let wanted = Some(wire_source(source));
         let sources = self.sources().await?;
@@ -351,7 +358,8 @@ impl Cluster {
             .is_some_and(|explicit| explicit.lock().contains(&snapshot))
     }
 
-    /// A vault's keys for reading. If the current epoch is not available, the keyring's older keys are returned with a warning.
+    /// A vault's keys for reading. If the current key epoch is not available, the keyring's older keys are returned
+    /// with a warning.
     pub async fn vault_keys(&self, vault: VaultId) -> Result<VaultKeys> {
         let current = self.vault(vault).await;
         match current.and_then(|found| self.context.current_keys(&found)) {

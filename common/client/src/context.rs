@@ -35,7 +35,7 @@ const USER_CERTIFICATE: &str = "user.crt";
 const USER_KEY: &str = "user.key";
 const USER_ROOT: &str = "ca.crt";
 const KEYRING_DIR: &str = "keyring";
-/// Holds the highest snapshot sequence number seen for each source.
+/// Holds the *head* of each source: the highest snapshot sequence number that this machine has seen.
 const HEADS_FILE: &str = "heads.json";
 const FILE_MAX: usize = 64 * 1024;
 const HEADS_MAX: usize = 16 * 1024 * 1024;
@@ -134,7 +134,7 @@ impl Context {
             write(USER_CERTIFICATE, chain.as_bytes())?;
             write(USER_KEY, pem::encode_key(self.tls.key().pkcs8()).as_bytes())?;
             write(USER_ROOT, pem::encode_certificate(&self.root).as_bytes())?;
-            return self.save_file(self.addresses.clone());
+            return self.save_context_file(self.addresses.clone());
         }
         self.tls.save(&self.dir.join(IDENTITY_FILE)).map_err(lift)?;
         write(
@@ -147,10 +147,10 @@ impl Context {
         )?;
         write(SEALING_KEY_FILE, self.sealing.to_text().as_bytes())?;
         // Write this file last, because its presence marks the directory as complete.
-        self.save_file(self.addresses.clone())
+        self.save_context_file(self.addresses.clone())
     }
 
-    fn save_file(&self, addresses: Vec<String>) -> Result<()> {
+    fn save_context_file(&self, addresses: Vec<String>) -> Result<()> {
         let file = ContextFile {
             version: VERSION,
             cluster: self.cluster,
@@ -173,7 +173,7 @@ impl Context {
     pub fn learn_addresses(&self, reported: &[String], notices: &Notices) {
         if let Some(addresses) = merged(reported, &self.addresses, STORED_ADDRESSES_MAX)
             && !reported.is_empty()
-            && let Err(error) = self.save_file(addresses)
+            && let Err(error) = self.save_context_file(addresses)
         {
             notices.warn(format!("cannot save the controllers' new addresses: {error}"));
         }
@@ -210,35 +210,36 @@ impl Context {
             )
             .with_hint("upgrade holdfastctl"));
         }
-        let (tls, root, signing, sealing) =
-            if dir.join(USER_KEY).exists() && !dir.join(IDENTITY_FILE).exists() {
-                let key = pem::private_key(&read(USER_KEY)?).map_err(lift)?;
-                let chain = pem::certificates(&read(USER_CERTIFICATE)?).map_err(lift)?;
-                let tls = TlsKey::from_pkcs8(&key)
-                    .and_then(|key| TlsIdentity::new(chain, key))
-                    .map_err(lift)?;
-                if tls.identity().role != Role::User {
-                    return Err(invalid(format!(
-                        "{} is not a user's certificate",
-                        dir.join(USER_CERTIFICATE).display()
-                    )));
-                }
-                (
-                    tls,
-                    read(USER_ROOT)?,
-                    SigningKey::generate(),
-                    SealingKey::generate(),
-                )
-            } else {
-                check_private(&dir.join(IDENTITY_FILE))?;
-                let signing = pem::private_key(&read(SIGNING_KEY_FILE)?).map_err(lift)?;
-                (
-                    TlsIdentity::load(&dir.join(IDENTITY_FILE)).map_err(lift)?,
-                    read(ROOT_CERTIFICATE_FILE)?,
-                    SigningKey::from_pkcs8(&signing),
-                    read(SEALING_KEY_FILE)?.parse().map_err(lift)?,
-                )
-            };
+        let is_user = dir.join(USER_KEY).exists() && !dir.join(IDENTITY_FILE).exists();
+        let (tls, root_pem, signing, sealing) = if is_user {
+            let key = pem::private_key(&read(USER_KEY)?).map_err(lift)?;
+            let chain = pem::certificates(&read(USER_CERTIFICATE)?).map_err(lift)?;
+            let tls = TlsKey::from_pkcs8(&key)
+                .and_then(|key| TlsIdentity::new(chain, key))
+                .map_err(lift)?;
+            if tls.identity().role != Role::User {
+                return Err(invalid(format!(
+                    "{} is not a user's certificate",
+                    dir.join(USER_CERTIFICATE).display()
+                )));
+            }
+            // A user has no signing or sealing key, so placeholders are generated.
+            (
+                tls,
+                read(USER_ROOT)?,
+                SigningKey::generate(),
+                SealingKey::generate(),
+            )
+        } else {
+            check_private(&dir.join(IDENTITY_FILE))?;
+            let signing_pkcs8 = pem::private_key(&read(SIGNING_KEY_FILE)?).map_err(lift)?;
+            (
+                TlsIdentity::load(&dir.join(IDENTITY_FILE)).map_err(lift)?,
+                read(ROOT_CERTIFICATE_FILE)?,
+                SigningKey::from_pkcs8(&signing_pkcs8),
+                read(SEALING_KEY_FILE)?.parse().map_err(lift)?,
+            )
+        };
         Ok(Self {
             cluster: file.cluster,
             cluster_name: file.cluster_name,
@@ -250,7 +251,7 @@ impl Context {
                 .map(|key| key.parse().map_err(lift))
                 .collect::<Result<_>>()?,
             tls,
-            root: pem::certificates(&root).map_err(lift)?.swap_remove(0),
+            root: pem::certificates(&root_pem).map_err(lift)?.swap_remove(0),
             signing: signing.map_err(lift)?,
             sealing,
             dir,

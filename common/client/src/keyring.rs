@@ -1,5 +1,6 @@
 //! The administrator's keyring, which has a key file and a `VaultNote` for each vault. Missing keys are obtained from
-//! the vault's *key object*: the signed and encrypted copy of its keys that the controllers store.
+//! the vault's *key object*: the signed and encrypted copy of its keys that the controllers store. Each key
+//! rotation adds a numbered key, an *epoch*, to the vault's keys.
 
 use crate::{
     context::{Context, check_private},
@@ -57,16 +58,18 @@ impl Context {
     /// Loads all vault notes. A vault that was last used with an older Holdfast release has no note.
     pub fn vault_notes(&self) -> Result<VaultNotes> {
         let dir = self.keyring_dir();
-        let listing = || io(format!("list {}", dir.display()));
+        let listing_error = || io(format!("list {}", dir.display()));
         let mut notes = VaultNotes::new();
-        for entry in fs::read_dir(&dir).map_err(listing())? {
-            let path = entry.map_err(listing())?.path();
-            let vault = path.file_stem().and_then(|stem| stem.to_str()?.parse().ok());
-            let (Some(vault), true) = (
-                vault,
-                path.extension()
-                    .is_some_and(|extension| extension == NOTE_EXTENSION),
-            ) else {
+        for entry in fs::read_dir(&dir).map_err(listing_error())? {
+            let path = entry.map_err(listing_error())?.path();
+            // A note's file is named `VAULT_ID.json`. Skip all other files.
+            if path
+                .extension()
+                .is_none_or(|extension| extension != NOTE_EXTENSION)
+            {
+                continue;
+            }
+            let Some(vault) = path.file_stem().and_then(|stem| stem.to_str()?.parse().ok()) else {
                 continue;
             };
             let note = serde_json::from_slice(&durable::read(&path, KEY_FILE_LEN_MAX).map_err(lift)?)
@@ -81,11 +84,11 @@ impl Context {
     pub fn note_vault(&self, vault: VaultId, name: &Name, agent: Option<&Name>) -> Result<()> {
         let mut notes = self.vault_notes()?;
         let before = notes.clone();
-        let noted = notes.entry(vault).or_insert_with(|| VaultNote {
+        let vault_note = notes.entry(vault).or_insert_with(|| VaultNote {
             name: name.clone(),
             agents: BTreeSet::new(),
         });
-        noted.name = name.clone();
+        vault_note.name = name.clone();
         if let Some(agent) = agent {
             for (id, note) in &mut notes {
                 if *id == vault {
@@ -227,10 +230,10 @@ impl Context {
     pub fn open_keys_with(&self, key: &SealingKey, vault: &VaultRow) -> Result<VaultKeys> {
         let trusted = &self.admin_public_keys;
         // If no key object is authentic, open the primary one anyway, to get the error that explains why.
-        let object = self.newest_keys(vault).map(|(.., object)| object);
-        let (object, vault) = (object.unwrap_or(&vault.key_object), vault.id);
-        let (_, bytes) = sealed::open(object, key, trusted, vault, SealedKind::VaultKeys).map_err(lift)?;
-        let keys = decode(&bytes, vault)?;
+        let authentic = self.newest_keys(vault).map(|(.., object)| object);
+        let object = authentic.unwrap_or(&vault.key_object);
+        let (_, bytes) = sealed::open(object, key, trusted, vault.id, SealedKind::VaultKeys).map_err(lift)?;
+        let keys = decode(&bytes, vault.id)?;
         self.keep_keys(&keys)?;
         Ok(keys)
     }

@@ -1,4 +1,7 @@
 //! Selects a snapshot when the user specifies no ID, and explains the choice.
+//!
+//! [`select`] makes the choice. A [`Flaw`] is a reason to distrust a snapshot, and a [`Rule`] specifies which flaws are
+//! tolerated. This module converts the controller's snapshot rows for `select`, and turns the result into messages.
 
 use crate::{
     Notice, Notices,
@@ -17,7 +20,8 @@ use holdfast_restore::latest::{
 #[derive(Debug)]
 pub struct Choice {
     pub snapshot: SnapshotRow,
-    /// Caveats that the user should know before relying on the snapshot, worded to follow "using …".
+    /// A message for the user, if the snapshot has flaws or a newer one was skipped. Callers print "using " before it,
+    /// as in "using snapshot ID from TIME, which failed its test restore".
     pub note: Option<String>,
 }
 
@@ -31,31 +35,28 @@ pub enum Purpose {
     Examine,
 }
 
-/// Chooses among a source's snapshots, which are sorted newest first.
+/// Chooses the snapshot to restore from `all`, a source's snapshots sorted newest first. A [`LatestRule`] is a name for
+/// one of the commonly used [`Rule`]s.
 pub fn choose(source: &SourceRef, at: At, latest_rule: LatestRule, all: &[SnapshotRow]) -> Result<Choice> {
-    choose_by(source, at, (latest_rule.rule(), Purpose::Restore), all)
+    choose_by(source, at, latest_rule.rule(), Purpose::Restore, all)
 }
 
 /// Like [`choose`], for any rule and purpose.
 pub(crate) fn choose_by(
     source: &SourceRef,
     at: At,
-    (rule, purpose): (Rule, Purpose),
+    rule: Rule,
+    purpose: Purpose,
     all: &[SnapshotRow],
 ) -> Result<Choice> {
-    let is_in_time = |row: &SnapshotRow| match at {
-        At::Latest => true,
-        At::Time(time) => row.finished_millis <= time,
-        At::Snapshot(id) => row.id == id,
-    };
     let visible = || all.iter().filter(|row| row.is_visible());
-    let eligible: Vec<&SnapshotRow> = visible().filter(|row| is_in_time(row)).collect();
+    let eligible: Vec<&SnapshotRow> = visible().filter(|row| matches_address(row, at)).collect();
     let candidates: Vec<Candidate> = eligible.iter().map(|row| candidate(row, purpose)).collect();
     let selection = select(&candidates, rule);
     if let Some(index) = selection.chosen {
         return Ok(Choice {
             snapshot: eligible[index].clone(),
-            note: note(&eligible, index, &selection, rule),
+            note: explain_choice(&eligible, index, &selection, rule),
         });
     }
     Err(match visible().next() {
@@ -73,23 +74,31 @@ pub(crate) fn choose_by(
     })
 }
 
+/// Whether a snapshot satisfies `at`, the part of an address after the `@`.
+fn matches_address(row: &SnapshotRow, at: At) -> bool {
+    match at {
+        At::Latest => true,
+        At::Time(time) => row.finished_millis <= time,
+        At::Snapshot(id) => row.id == id,
+    }
+}
+
 /// Refuses to overwrite data with the snapshot `chosen` if a newer one was skipped because of an anomaly or a failed
 /// test restore. Both can be false alarms, in which case the restore would replace good, newer data.
 pub(crate) fn refuse_rollback(at: At, chosen: SnapshotId, all: &[SnapshotRow]) -> Result<()> {
-    let is_in_time = |row: &SnapshotRow| match at {
-        At::Latest => true,
-        At::Time(time) => row.finished_millis <= time,
-        At::Snapshot(_) => false,
-    };
-    let newer = all.iter().take_while(|row| row.id != chosen);
+    // Nothing was skipped if the user specified the snapshot by ID.
+    if matches!(at, At::Snapshot(_)) {
+        return Ok(());
+    }
+    let newer_rows = all.iter().take_while(|row| row.id != chosen);
     // A snapshot without files has no newer data to lose.
     let is_empty = |row: &SnapshotRow| row.stats.as_ref().is_some_and(|stats| stats.files == 0);
-    let mut skipped = newer.filter(|row| is_in_time(row) && is_base(row) && !is_empty(row));
-    match skipped.find_map(|row| Some((row, warning(row)?))) {
+    let mut skipped = newer_rows.filter(|row| matches_address(row, at) && is_base(row) && !is_empty(row));
+    match skipped.find_map(|row| Some((row, describe_anomaly_or_failed_test(row)?))) {
         None => Ok(()),
-        Some((newer, finding)) => Err(fault(
+        Some((newer, flaw_text)) => Err(fault(
             ErrorKind::Conflict,
-            format!("{finding}, and this restore would overwrite data with an older snapshot; nothing was restored"),
+            format!("{flaw_text}, and this restore would overwrite data with an older snapshot; nothing was restored"),
         )
         .with_hint(format!(
             "name the snapshot: {0}@{chosen} for the older one, or {0}@{1} for the newer one",
@@ -117,21 +126,22 @@ pub(crate) fn bases(
     let Some(index) = selection.chosen else {
         return Vec::new();
     };
-    if let Some(note) = note(&rows, index, &selection, rule) {
+    if let Some(note) = explain_choice(&rows, index, &selection, rule) {
         notices.once(Notice::Note(format!("using {note}")));
     }
     let usable = rows.into_iter().skip(index).filter(|row| is_base(row));
     usable.cloned().collect()
 }
 
-/// A warning about a snapshot that the user specified by ID, if automatic selection would have avoided it.
-pub(crate) fn warning(row: &SnapshotRow) -> Option<String> {
+/// Returns a sentence such as "snapshot ID of SOURCE failed its test restore" if the snapshot has an anomaly or a
+/// failed test restore. Automatic selection avoids such a snapshot.
+pub(crate) fn describe_anomaly_or_failed_test(row: &SnapshotRow) -> Option<String> {
     let selection = select(
         &[candidate(row, Purpose::Restore)],
         Rule::interactive(Measure::Files),
     );
-    let flaw =
-        (selection.doubts.into_iter()).find(|flaw| matches!(flaw, Flaw::FailedTest | Flaw::Anomaly))?;
+    let mut flaws = selection.doubts.into_iter();
+    let flaw = flaws.find(|flaw| matches!(flaw, Flaw::FailedTest | Flaw::Anomaly))?;
     Some(format!(
         "snapshot {} of {} {}",
         row.id,
@@ -140,10 +150,11 @@ pub(crate) fn warning(row: &SnapshotRow) -> Option<String> {
     ))
 }
 
-/// Converts a row into the input of the selection rules. Findings that only matter for a restore are omitted for
+/// Converts a row into the input of [`select`]. Flaws that matter only for a restore are omitted for
 /// `Purpose::Examine`.
 fn candidate(row: &SnapshotRow, purpose: Purpose) -> Candidate {
     let is_restore = purpose == Purpose::Restore;
+    let last_test = if is_restore { row.last_test.as_ref() } else { None };
     Candidate {
         finished_at: row.finished_millis,
         counts: row.stats.as_ref().map(|stats| Counts {
@@ -151,63 +162,83 @@ fn candidate(row: &SnapshotRow, purpose: Purpose) -> Candidate {
             bytes: stats.bytes,
         }),
         loss_accepted: row.findings.loss_accepted,
-        restored_in_test: (row.last_test.as_ref().filter(|_| is_restore))
-            .map(|test| test.verdict != "failed"),
+        restored_in_test: last_test.map(|test| test.verdict != "failed"),
         partial: row.partial,
         damaged_root: row.findings.damaged_root,
         damaged_packs: is_restore && row.findings.damaged_packs,
-        // Gaps are not checked here. The restore finds them when it reads the journal, which takes keys that the
-        // catalog lacks.
+        // A row does not show whether the archived WAL has a gap after the snapshot. Finding one means reading the
+        // journal with the vault's keys, which the catalog does not have. The restore detects gaps later.
         gap: false,
         anomaly: is_restore && row.anomaly.is_some(),
         follows_anomaly: is_restore && row.findings.follows_anomaly,
     }
 }
 
-/// Describes the chosen snapshot's flaws and why a newer one was skipped; `None` if there is nothing to report.
-fn note(rows: &[&SnapshotRow], index: usize, selection: &Selection, rule: Rule) -> Option<String> {
-    let chosen = rows[index];
-    let stats = |row: &SnapshotRow| row.stats.unwrap_or_default();
-    let doubts = selection.doubts.iter().map(|flaw| match flaw {
+/// Builds the text of [`Choice::note`] for the snapshot `rows[chosen_index]`. Returns `None` if it has no flaws and no
+/// newer snapshot was skipped.
+fn explain_choice(
+    rows: &[&SnapshotRow],
+    chosen_index: usize,
+    selection: &Selection,
+    rule: Rule,
+) -> Option<String> {
+    let chosen = rows[chosen_index];
+    let about_chosen = flaws_clause(chosen, &selection.doubts);
+    let about_skipped = match selection.skipped.first() {
+        Some(&(index, flaw)) => skipped_clause(rows[index], flaw, chosen, rule),
+        None => String::new(),
+    };
+    if about_chosen.is_empty() && about_skipped.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "snapshot {} from {}{}{}",
+        chosen.id,
+        short_time(chosen.finished_millis),
+        about_chosen,
+        about_skipped
+    ))
+}
+
+/// Lists the chosen snapshot's flaws, as in ", which failed its test restore, and …". Empty if it has none.
+fn flaws_clause(chosen: &SnapshotRow, flaws: &[Flaw]) -> String {
+    let descriptions = flaws.iter().map(|flaw| match flaw {
         Flaw::Partial => format!(
             "is partial: {} could not be read (holdfastctl describe snapshots {})",
-            count_of(stats(chosen).unreadable, "path"),
+            count_of(chosen.stats.unwrap_or_default().unreadable, "path"),
             chosen.id
         ),
-        flaw => flaw.describe().into(),
+        _ => flaw.describe().into(),
     });
-    let doubts = doubts.reduce(|all, next| format!("{all}, and {next}"));
-    let skipped = selection.reasons().next().map(|(newest, flaw)| {
-        let newest = rows[newest];
-        let (newest_files, chosen_files) = (stats(newest).files, stats(chosen).files);
-        // The agent marks a snapshot as partial if a root directory has lost most of its files. A partial snapshot with
-        // fewer than half of the files is therefore explained like one that shrank.
-        let lacks_files = flaw == Flaw::Shrunk || (flaw == Flaw::Partial && newest_files < chosen_files / 2);
-        let reason = if lacks_files && rule.measure == Measure::Files {
-            format!(
-                "has only {} compared with {chosen_files} in this one, which suggests an unmounted disk",
-                count_of(newest_files, "file")
-            )
-        } else {
-            flaw.describe().into()
-        };
-        match flaw {
-            Flaw::DamagedRoot => format!(": the newest snapshot, {}, {reason}", newest.id),
-            _ => format!(
-                ": the newest snapshot {reason}; to use it anyway, specify {}@{}",
-                newest.source, newest.id
-            ),
-        }
-    });
-    (doubts.is_some() || skipped.is_some()).then(|| {
+    match descriptions.reduce(|all, next| format!("{all}, and {next}")) {
+        Some(list) => format!(", which {list}"),
+        None => String::new(),
+    }
+}
+
+/// Explains that `newest` was skipped because of `flaw`, as in ": the newest snapshot is partial; to use it anyway, …".
+fn skipped_clause(newest: &SnapshotRow, flaw: Flaw, chosen: &SnapshotRow, rule: Rule) -> String {
+    let newest_files = newest.stats.unwrap_or_default().files;
+    let chosen_files = chosen.stats.unwrap_or_default().files;
+    // The agent marks a snapshot as partial if a root directory has lost most of its files. A partial snapshot with
+    // fewer than half of the files is therefore explained like one that shrank.
+    let lacks_files = flaw == Flaw::Shrunk || (flaw == Flaw::Partial && newest_files < chosen_files / 2);
+    let description = if lacks_files && rule.measure == Measure::Files {
         format!(
-            "snapshot {} from {}{}{}",
-            chosen.id,
-            short_time(chosen.finished_millis),
-            doubts.map_or_else(String::new, |doubts| format!(", which {doubts}")),
-            skipped.unwrap_or_default()
+            "has only {} compared with {chosen_files} in this one, which suggests an unmounted disk",
+            count_of(newest_files, "file")
         )
-    })
+    } else {
+        flaw.describe().into()
+    };
+    match flaw {
+        // A snapshot whose root object is damaged cannot be restored, so it is not offered.
+        Flaw::DamagedRoot => format!(": the newest snapshot, {}, {description}", newest.id),
+        _ => format!(
+            ": the newest snapshot {description}; to use it anyway, specify {}@{}",
+            newest.source, newest.id
+        ),
+    }
 }
 
 #[cfg(test)]

@@ -165,7 +165,8 @@ pub fn misprint_in(text: &str) -> Option<Misprint> {
 /// Finds the misprint that makes a text fail to parse, if that is the cause. Names and comments may contain such
 /// characters on purpose. `fails_at` is as for [`find_faulty_line`].
 pub fn misprint(text: &str, fails_at: impl Fn(&str) -> Option<usize>) -> Option<Misprint> {
-    let corrected = |line: &str| {
+    let repair = |line: &str| {
+        // A line without a misprint needs no repair.
         misprint_in(line)?;
         let corrected = line.chars().map(|char| match substitution(char) {
             Some((_, meant)) => meant.to_owned(),
@@ -173,7 +174,7 @@ pub fn misprint(text: &str, fails_at: impl Fn(&str) -> Option<usize>) -> Option<
         });
         Some(corrected.collect())
     };
-    let line = find_faulty_line(text, fails_at, corrected)?;
+    let line = find_faulty_line(text, fails_at, repair)?;
     let found = misprint_in(text.split('\n').nth(line - 1)?)?;
     Some(Misprint { line, ..found })
 }
@@ -189,22 +190,23 @@ pub fn find_faulty_line(
 ) -> Option<usize> {
     let error_line = fails_at(text)?;
     let lines: Vec<&str> = text.split_inclusive('\n').collect();
-    let is_faulty = |suspect: usize, repaired: &str| {
-        let repaired = [&lines[..suspect], &[repaired], &lines[suspect + 1..]].concat();
-        fails_at(&repaired.concat()).is_none_or(|line| line > error_line)
+    let repair_helps = |index: usize, repaired_line: &str| {
+        let repaired_lines = [&lines[..index], &[repaired_line], &lines[index + 1..]].concat();
+        fails_at(&repaired_lines.concat()).is_none_or(|line| line > error_line)
     };
+    // The index, starting at 0, and the repaired text of each line that can be repaired.
     let mut suspects: Vec<(usize, String)> = lines
         .iter()
         .enumerate()
-        .filter_map(|(number, line)| Some((number, repair(line)?)))
+        .filter_map(|(index, line)| Some((index, repair(line)?)))
         .collect();
-    // A parser stops at or after the faulty line, so try the lines up to the error first.
-    suspects.sort_by_key(|(number, _)| (*number >= error_line, number.abs_diff(error_line)));
+    // A parser stops at or after the faulty line, so try the lines up to the error first, and the nearest first.
+    suspects.sort_by_key(|(index, _)| (*index >= error_line, index.abs_diff(error_line)));
     suspects.truncate(SUSPECT_LINES_MAX);
-    let faulty = suspects
+    let (faulty_index, _) = suspects
         .into_iter()
-        .find(|(suspect, repaired)| is_faulty(*suspect, repaired))?;
-    Some(faulty.0 + 1)
+        .find(|(index, repaired_line)| repair_helps(*index, repaired_line))?;
+    Some(faulty_index + 1)
 }
 
 #[cfg(test)]

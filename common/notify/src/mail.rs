@@ -57,9 +57,9 @@ pub(crate) async fn send(config: &Email, message: &Message) -> Result<(), SendEr
         _ => None,
     };
     let mail = compose(&from, &to, message)?;
-    let name = ClientId::Domain(from.email.domain().to_owned());
+    let client_name = ClientId::Domain(from.email.domain().to_owned());
     let mut connection = attempt
-        .connect((&host, port), config.tls(&host, port), &name)
+        .connect(&host, port, config.tls(&host, port), &client_name)
         .await?;
     if let Some(credentials) = &credentials {
         const AUTH_MECHANISMS: &[Mechanism] = &[Mechanism::Plain, Mechanism::Login];
@@ -81,10 +81,10 @@ pub(crate) async fn send(config: &Email, message: &Message) -> Result<(), SendEr
                 .hint("check user and password_file; many providers require an \"app password\"")
         })?;
     }
-    let refused = attempt.submit(&mut connection, &from, &to, &mail).await?;
+    let partial_refusal = attempt.submit(&mut connection, &from, &to, &mail).await?;
     // The mail has been accepted, so a failed `QUIT` does not matter.
     let _ = connection.quit().await;
-    refused.map_or(Ok(()), |error| Err(error.partly_delivered()))
+    partial_refusal.map_or(Ok(()), |error| Err(error.partly_delivered()))
 }
 
 fn compose(from: &Mailbox, to: &[Mailbox], message: &Message) -> Result<Vec<u8>, SendError> {
@@ -115,16 +115,18 @@ fn compose(from: &Mailbox, to: &[Mailbox], message: &Message) -> Result<Vec<u8>,
 }
 
 impl Attempt {
+    /// Connects and sets up TLS. `client_name` is sent in the `EHLO` greeting.
     async fn connect(
         &self,
-        server: (&str, u16),
+        host: &str,
+        port: u16,
         tls: Tls,
-        name: &ClientId,
+        client_name: &ClientId,
     ) -> Result<AsyncSmtpConnection, SendError> {
         let parameters = match tls {
             Tls::None => None,
             Tls::Starttls | Tls::Implicit => {
-                let parameters = TlsParameters::new(server.0.to_owned());
+                let parameters = TlsParameters::new(host.to_owned());
                 Some(parameters.map_err(|error| self.smtp_error("cannot set up TLS", &error))?)
             }
         };
@@ -132,22 +134,27 @@ impl Attempt {
             Tls::Implicit => (parameters, None),
             Tls::Starttls | Tls::None => (None, parameters),
         };
-        let connection =
-            AsyncSmtpConnection::connect_tokio1(server, Some(CONNECT_TIMEOUT), name, implicit_tls, None);
+        let connection = AsyncSmtpConnection::connect_tokio1(
+            (host, port),
+            Some(CONNECT_TIMEOUT),
+            client_name,
+            implicit_tls,
+            None,
+        );
         let mut connection = connection
             .await
-            .map_err(|error| self.connect_error(server.1, &error))?;
+            .map_err(|error| self.connect_error(port, &error))?;
         if let Some(parameters) = starttls {
             if !connection.can_starttls() {
                 let reason = format!(
                     "{} does not offer encryption (STARTTLS) on port {}",
-                    self.server, server.1
+                    self.server, port
                 );
                 return Err(SendError::never(reason)
                     .hint("try port 465, or set tls = \"none\" if the network is trusted"));
             }
-            let encrypted = connection.starttls(parameters, name).await;
-            encrypted.map_err(|error| self.connect_error(server.1, &error))?;
+            let encrypted = connection.starttls(parameters, client_name).await;
+            encrypted.map_err(|error| self.connect_error(port, &error))?;
         }
         Ok(connection)
     }
@@ -199,6 +206,7 @@ impl Attempt {
                 .with_deferred(deferred.map(|(address, _)| address.to_string()).collect())
         });
         match refusal {
+            // With no recipient left, there is nothing to send.
             Some(refusal) if !is_any_accepted => return Err(refusal),
             _ => {}
         }

@@ -2,13 +2,16 @@
 //!
 //! Untrusted text (names, paths, errors) is reduced to one line, so that it cannot forge a line of the message or a
 //! mail header. `chat.rs` escapes the markup of each service.
+//!
+//! The *subject line* is the title of the whole message. The *subject* of a problem is what it affects, such as a
+//! source or a store.
 
 use crate::message::{Message, Problem};
 use holdfast_core::count_of;
 use std::collections::HashMap;
 
 /// Maximum length of a subject line in characters, which is more than a phone shows.
-const SUBJECT_MAX: usize = 150;
+const SUBJECT_LINE_MAX: usize = 150;
 
 /// A service's size limit (`max`), and how much each character counts towards it (`cost`).
 #[derive(Clone, Copy)]
@@ -30,13 +33,15 @@ impl TextBudget {
             return text.to_owned();
         }
         let mut left = self.max.saturating_sub((self.cost)('…'));
-        let mut fits = |char| {
-            let rest = left.checked_sub((self.cost)(char));
-            left = rest.unwrap_or_default();
-            rest.is_some()
-        };
-        let end = text.char_indices().find(|(_, char)| !fits(*char));
-        let end = end.map_or(text.len(), |(at, _)| at);
+        let mut end = text.len();
+        for (at, char) in text.char_indices() {
+            let cost = (self.cost)(char);
+            if cost > left {
+                end = at;
+                break;
+            }
+            left -= cost;
+        }
         format!("{}…", text[..end].trim_end())
     }
 }
@@ -56,18 +61,24 @@ impl RenderedMessage {
     /// thirds.
     pub(crate) fn new(message: &Message, budget: TextBudget) -> Self {
         let report = message.report.as_deref().map(sanitize_lines).unwrap_or_default();
-        let share = if report.is_empty() {
+        let body_max = if report.is_empty() {
             budget.max
         } else {
             budget.max / 3 * 2
         };
-        let body = body(message, TextBudget { max: share, ..budget });
-        let left = budget
-            .max
-            .saturating_sub(budget.cost_of(&body) + budget.cost_of("\n\n"));
+        let body_budget = TextBudget {
+            max: body_max,
+            ..budget
+        };
+        let body = body(message, body_budget);
+        let used = budget.cost_of(&body) + budget.cost_of("\n\n");
+        let report_budget = TextBudget {
+            max: budget.max.saturating_sub(used),
+            ..budget
+        };
         Self {
             subject: subject(message),
-            report: TextBudget { max: left, ..budget }.truncate(&report),
+            report: report_budget.truncate(&report),
             body,
         }
     }
@@ -153,7 +164,7 @@ impl ProblemGroup<'_> {
     }
 
     /// Renders the group as a list item, with its start time and, unless it is resolved, its remedy.
-    fn entry(&self, budget: &TextBudget, is_solved: bool) -> String {
+    fn entry(&self, budget: &TextBudget, is_resolved: bool) -> String {
         // Limit each text, so that one problem cannot crowd out all others.
         let budget = TextBudget {
             max: budget.max / 4,
@@ -161,11 +172,11 @@ impl ProblemGroup<'_> {
         };
         let mut entry = format!("• {}", budget.truncate(&self.headline(budget.subjects_max)));
         if let Some(since) = date(self.since) {
-            let began = if is_solved { "started" } else { "since" };
+            let began = if is_resolved { "started" } else { "since" };
             entry.push_str(&format!(" ({began} {since})"));
         }
         let remedy = sanitize_line(&self.problem.remedy);
-        if !is_solved && !remedy.is_empty() {
+        if !is_resolved && !remedy.is_empty() {
             entry.push_str(&format!("\n  Next step: {}", budget.truncate(&remedy)));
         }
         entry.push('\n');
@@ -188,7 +199,7 @@ pub(crate) fn subject(message: &Message) -> String {
         name => name,
     };
     let budget = TextBudget {
-        max: SUBJECT_MAX,
+        max: SUBJECT_LINE_MAX,
         cost: |_| 1,
         subjects_max: 1,
     };
@@ -202,6 +213,7 @@ pub(crate) fn subject(message: &Message) -> String {
     ))
 }
 
+/// Describes a single problem, or counts several.
 fn summary(message: &Message) -> String {
     let (new, solved) = (group_problems(&message.new), group_problems(&message.solved));
     let remaining = match message.open {
@@ -227,53 +239,62 @@ fn summary(message: &Message) -> String {
     }
 }
 
-/// Lists as many problems as fit in the budget.
+/// Lists as many problems as fit in the budget, followed by the footer.
 fn body(message: &Message, budget: TextBudget) -> String {
+    let footer = footer(message);
+    let lists_max = budget.max.saturating_sub(budget.cost_of(&footer));
+    // Reserve a quarter of the space for resolved problems, and leave the rest to new ones.
+    let reserved = if message.solved.is_empty() {
+        0
+    } else {
+        lists_max / 4
+    };
+    let new_budget = TextBudget {
+        max: lists_max - reserved,
+        ..budget
+    };
+    let mut text = section(&message.new, new_budget, false);
+    let resolved_budget = TextBudget {
+        max: lists_max.saturating_sub(budget.cost_of(&text)),
+        ..budget
+    };
+    text.push_str(&section(&message.solved, resolved_budget, true));
+    text.push_str(&footer);
+    text.trim().to_owned()
+}
+
+/// The last line of the body, which counts the open problems that the message does not list. It may be empty.
+fn footer(message: &Message) -> String {
     let (new, solved) = (&message.new, &message.solved);
-    let footer = match message.open {
+    match message.open {
         _ if message.is_test => {
             "This is a test. Holdfast notifications for this cluster will arrive here.".into()
         }
         0 if new.is_empty() && !solved.is_empty() => "No problems remain.".into(),
         0 => String::new(),
         open => {
-            let other = if new.is_empty() && solved.is_empty() {
+            let noun = if new.is_empty() && solved.is_empty() {
                 "problem"
             } else {
                 "other problem"
             };
             let verb = if open == 1 { "remains" } else { "remain" };
-            format!("{} {verb}.", count_of(open, other))
+            format!("{} {verb}.", count_of(open, noun))
         }
-    };
-    let left = budget.max.saturating_sub(budget.cost_of(&footer));
-    // Reserve a quarter of the space for resolved problems, and leave the rest to new ones.
-    let resolved_share = if solved.is_empty() { 0 } else { left / 4 };
-    let mut text = section(
-        new,
-        TextBudget {
-            max: left - resolved_share,
-            ..budget
-        },
-        false,
-    );
-    let left = left.saturating_sub(budget.cost_of(&text));
-    text.push_str(&section(solved, TextBudget { max: left, ..budget }, true));
-    text.push_str(&footer);
-    text.trim().to_owned()
+    }
 }
 
 /// Lists new or resolved problems. Those that do not fit in the budget are counted in a last line.
-fn section(problems: &[Problem], budget: TextBudget, is_solved: bool) -> String {
+fn section(problems: &[Problem], budget: TextBudget, is_resolved: bool) -> String {
     if problems.is_empty() {
         return String::new();
     }
-    let mut text = if is_solved { "\nResolved:\n" } else { "" }.to_owned();
+    let mut text = if is_resolved { "\nResolved:\n" } else { "" }.to_owned();
     let overflow_line = |unlisted: usize| format!("• and {unlisted} more\n");
     let mut unlisted = problems.len();
     let mut budget_left = budget.max.saturating_sub(budget.cost_of(&text));
     for group in group_problems(problems) {
-        let entry = group.entry(&budget, is_solved);
+        let entry = group.entry(&budget, is_resolved);
         let unlisted_after = unlisted - group.subjects.len();
         let overflow_line_cost = if unlisted_after == 0 {
             0

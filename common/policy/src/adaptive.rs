@@ -65,8 +65,17 @@ pub struct Interval {
 enum Limit {
     Minimum,
     Maximum,
+    /// The time in which the target amount of data changes.
     Rate,
+    /// The samples cover too short a period for a longer interval; see `EXTRAPOLATION_MAX`.
     History,
+}
+
+/// The amount of new data in a period, and the length of that period.
+#[derive(Clone, Copy)]
+struct Growth {
+    new_bytes: u64,
+    millis: u64,
 }
 
 impl Adaptive {
@@ -120,22 +129,28 @@ impl Bounds {
     pub fn interval(&self, samples: &[Sample]) -> Interval {
         let size = samples.first().map_or(0, |newest| newest.size);
         let target = self.target.unwrap_or(size / TARGET_DIVISOR).max(1);
-        let (mut new, mut period) = (0_u64, 0_u64);
-        // Running totals of new bytes and elapsed time, from the newest backup backwards.
-        let mut observed = Vec::new();
+        let mut total = Growth {
+            new_bytes: 0,
+            millis: 0,
+        };
+        // Running totals, from the newest backup backwards.
+        let mut totals = Vec::new();
         for pair in samples.windows(2).take(Self::SAMPLES - 1) {
+            let (newer, older) = (pair[0], pair[1]);
             // Backups out of order come from a wrong clock, and give no rate.
-            let Some(elapsed) = pair[0].at.checked_sub(pair[1].at).filter(|elapsed| *elapsed > 0) else {
+            if newer.at <= older.at {
                 break;
-            };
-            (new, period) = (new.saturating_add(pair[0].new), period + elapsed);
-            observed.push((new, period));
+            }
+            total.new_bytes = total.new_bytes.saturating_add(newer.new);
+            total.millis += newer.at - older.at;
+            totals.push(total);
         }
+        let time_to_target_at = |growth: Growth| scale(target, growth.millis, growth.new_bytes);
         // The first total gives the latest rate, and the last total gives the average rate.
-        let observed = observed.first().into_iter().chain(observed.last());
-        let fastest = observed.min_by_key(|(new, period)| scale(target, *period, *new));
-        let time_to_target = fastest.map_or(0, |(new, period)| scale(target, *period, *new));
-        let history_limit = period.saturating_mul(EXTRAPOLATION_MAX);
+        let latest_and_average = totals.first().into_iter().chain(totals.last()).copied();
+        let fastest = latest_and_average.min_by_key(|growth| time_to_target_at(*growth));
+        let time_to_target = fastest.map_or(0, time_to_target_at);
+        let history_limit = total.millis.saturating_mul(EXTRAPOLATION_MAX);
         let unbounded = time_to_target.min(history_limit);
         let (millis, limit) = if unbounded >= self.max {
             (self.max, Limit::Maximum)
@@ -154,7 +169,7 @@ impl Bounds {
             },
             limit,
             target,
-            rate: fastest.map(|(new, period)| scale(*new, HOUR, *period)),
+            rate: fastest.map(|growth| scale(growth.new_bytes, HOUR, growth.millis)),
         }
     }
 }

@@ -1,12 +1,12 @@
 //! Anomaly detection: compares each backup with the history of its source.
 //!
 //! A backup is *suspect* if most of the data has disappeared (a *collapse*), or if compressible data was replaced by
-//! *dense* data, which compresses badly and may be ciphertext. In this module, `good` is the profile of the last normal
-//! backup, and `now` is that of the backup being assessed.
+//! *dense* data, which compresses badly and may be ciphertext. A *profile* holds the counts and sizes of one backup.
+//! In this module, `good` is the profile of the last normal backup, and `now` is that of the backup being assessed.
 //!
 //! Controllers run this code while they apply a Raft log entry, and all must reach the same result. It therefore uses
-//! only integers, and a change of its results needs a new cluster level. Agents supply the numbers, so all arithmetic
-//! saturates.
+//! only integers, and a change of its results needs a new cluster level (the feature version that all controllers
+//! support). Agents supply the numbers, so all arithmetic saturates.
 
 mod measures;
 #[cfg(test)]
@@ -21,19 +21,19 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 
 /// The number of normal backups that form the baseline.
-const WINDOW: usize = 5;
+const BASELINE_LEN: usize = 5;
 /// Minimum number of files, repositories or objects for a decrease to be significant. Smaller counts fluctuate in
 /// ordinary use.
-const FEW_FILES: u64 = 10;
+const SIGNIFICANT_FILES: u64 = 10;
 /// Minimum number of Git objects for a decrease to be significant.
-const FEW_GIT_OBJECTS: u64 = 30;
+const SIGNIFICANT_GIT_OBJECTS: u64 = 30;
 /// Minimum number of keys or rows for a decrease to be significant.
-const FEW_ITEMS: u64 = 100;
+const SIGNIFICANT_ITEMS: u64 = 100;
 /// Minimum number of bytes for a decrease to be significant.
-const FEW_BYTES: u64 = 64 << 10;
+const SIGNIFICANT_BYTES: u64 = 64 << 10;
 /// Minimum size of a command's output for a decrease to be significant. Its size is the only measure of a command.
-const FEW_OUTPUT_BYTES: u64 = 1 << 10;
-/// Minimum size at which a source with fewer than `FEW_FILES` files is compared by size.
+const SIGNIFICANT_OUTPUT_BYTES: u64 = 1 << 10;
+/// Minimum size at which a source with fewer than `SIGNIFICANT_FILES` files is compared by size.
 const LARGE_FILES_BYTES: u64 = 16 << 20;
 /// The factor by which the size of a file source must shrink to count as a collapse. It exceeds the usual factor of
 /// ten, because rotation with compression can shrink a directory of logs by more than that.
@@ -113,11 +113,16 @@ impl History {
             self.normal.push(Profile::after(None, backup));
             return Assessment::Normal;
         };
-        let now = Profile::after(Some(suspect.as_ref().map_or(&good, |(last, _)| last)), backup);
+        let previous = suspect.as_ref().map_or(&good, |(profile, _)| profile);
+        let now = Profile::after(Some(previous), backup);
+        let new_encryption = || {
+            let anomaly = detect_encryption(&good, &now)?;
+            is_rewritten(&good, &now).then_some(anomaly)
+        };
         let found = suspect
             .and_then(|(_, anomaly)| persisting_anomaly(anomaly, &good, &now))
             .or_else(|| self.detect_collapse(&good, &now))
-            .or_else(|| detect_encryption(&good, &now).filter(|_| is_rewritten(&good, &now)));
+            .or_else(new_encryption);
         if let Some(anomaly) = found {
             self.suspect = Some((now, anomaly));
             return match suspect {
@@ -130,9 +135,12 @@ impl History {
             self.normal.clear();
         }
         self.normal.push(now);
-        self.normal.drain(..self.normal.len().saturating_sub(WINDOW));
+        self.normal
+            .drain(..self.normal.len().saturating_sub(BASELINE_LEN));
         match suspect {
-            Some((last, anomaly)) if has_returned(anomaly, &good, &last, &now) => Assessment::Recovered,
+            Some((last, anomaly)) if is_former_data_back(anomaly, &good, &last, &now) => {
+                Assessment::Recovered
+            }
             _ => Assessment::Normal,
         }
     }
@@ -206,8 +214,10 @@ impl History {
 fn is_emptied(unit: Unit, good: &Profile, now: &Profile) -> bool {
     match unit {
         Unit::Files | Unit::Repositories | Unit::Objects | Unit::GitObjects => true,
-        Unit::Keys | Unit::Rows => good.items >= Some(FEW_FILES) || good.bytes.total >= FEW_BYTES,
-        Unit::Bytes | Unit::Output => good.bytes.total >= FEW_BYTES && now.is_comparable_to(good),
+        Unit::Keys | Unit::Rows => {
+            good.items >= Some(SIGNIFICANT_FILES) || good.bytes.total >= SIGNIFICANT_BYTES
+        }
+        Unit::Bytes | Unit::Output => good.bytes.total >= SIGNIFICANT_BYTES && now.is_comparable_to(good),
     }
 }
 
@@ -216,19 +226,19 @@ fn is_emptied(unit: Unit, good: &Profile, now: &Profile) -> bool {
 fn collapsed_from(unit: Unit, median_count: u64, good: &Profile, now: &Profile) -> Option<u64> {
     let (good_count, count) = (good.count(unit)?, now.count(unit)?);
     // Also compare with the median, because the last backup may have been taken while a deletion was in progress.
-    let (high, low) = (good_count.max(median_count), good_count.min(median_count));
+    let (former_max, former_min) = (good_count.max(median_count), good_count.min(median_count));
     let minimum = match unit {
-        Unit::Files | Unit::Repositories | Unit::Objects => FEW_FILES,
-        Unit::GitObjects => FEW_GIT_OBJECTS,
-        Unit::Keys | Unit::Rows => FEW_ITEMS,
-        Unit::Output => FEW_OUTPUT_BYTES,
+        Unit::Files | Unit::Repositories | Unit::Objects => SIGNIFICANT_FILES,
+        Unit::GitObjects => SIGNIFICANT_GIT_OBJECTS,
+        Unit::Keys | Unit::Rows => SIGNIFICANT_ITEMS,
+        Unit::Output => SIGNIFICANT_OUTPUT_BYTES,
         // Removing a few large files is ordinary, so more than half of the files must also have changed or disappeared.
         Unit::Bytes if now.kind == DataKind::Files => {
-            let is_significant =
-                low >= LARGE_FILES_BYTES || (low >= FEW_BYTES && good.files.total >= FEW_FILES);
+            let is_significant = former_min >= LARGE_FILES_BYTES
+                || (former_min >= SIGNIFICANT_BYTES && good.files.total >= SIGNIFICANT_FILES);
             let is_widespread = now.files.kept.saturating_mul(2) < good.files.total;
-            return (is_significant && is_widespread && count.saturating_mul(FILE_BYTES_FACTOR) < low)
-                .then_some(low);
+            return (is_significant && is_widespread && count.saturating_mul(FILE_BYTES_FACTOR) < former_min)
+                .then_some(former_min);
         }
         // Compaction shrinks the data but keeps the items, so the item count must also have fallen by more than half.
         // Without an item count, only a much larger loss of bytes is suspect.
@@ -237,11 +247,11 @@ fn collapsed_from(unit: Unit, median_count: u64, good: &Profile, now: &Profile) 
                 Some((before, items)) => items.saturating_mul(2) < before && lost_most(good_count, count),
                 None => count.saturating_mul(FILE_BYTES_FACTOR) < good_count,
             };
-            return (good_count >= FEW_BYTES && has_collapsed).then_some(good_count);
+            return (good_count >= SIGNIFICANT_BYTES && has_collapsed).then_some(good_count);
         }
-        Unit::Bytes => FEW_BYTES,
+        Unit::Bytes => SIGNIFICANT_BYTES,
     };
-    (high >= minimum && lost_most(high, count)).then_some(high)
+    (former_max >= minimum && lost_most(former_max, count)).then_some(former_max)
 }
 
 /// Returns the previous backup's anomaly, with updated numbers, if it still applies to `now`. An anomaly that cannot be
@@ -251,12 +261,17 @@ fn collapsed_from(unit: Unit, median_count: u64, good: &Profile, now: &Profile) 
 /// tiny source, it ends with any count above zero.
 fn persisting_anomaly(anomaly: Anomaly, good: &Profile, now: &Profile) -> Option<Anomaly> {
     match anomaly {
-        Anomaly::Collapse { unit, before, .. } => match now.count(unit) {
-            Some(0) => Some(0),
-            Some(count) => (count.saturating_mul(2) < before && !is_tiny(good)).then_some(count),
-            None => return Some(anomaly),
+        Anomaly::Collapse { unit, before, .. } => {
+            let Some(count) = now.count(unit) else {
+                return Some(anomaly);
+            };
+            let persists = count == 0 || (count.saturating_mul(2) < before && !is_tiny(good));
+            persists.then_some(Anomaly::Collapse {
+                unit,
+                before,
+                now: count,
+            })
         }
-        .map(|now| Anomaly::Collapse { unit, before, now }),
         Anomaly::Incompressible { .. } if now.is_comparable_to(good) => detect_encryption(good, now),
         Anomaly::Incompressible { .. } => Some(anomaly),
     }
@@ -271,26 +286,32 @@ fn detect_encryption(good: &Profile, now: &Profile) -> Option<Anomaly> {
         return None;
     }
     [
-        (Unit::Files, good.files, now.files, FEW_FILES),
-        (Unit::Bytes, good.bytes, now.bytes, FEW_BYTES),
+        (Unit::Files, good.files, now.files, SIGNIFICANT_FILES),
+        (Unit::Bytes, good.bytes, now.bytes, SIGNIFICANT_BYTES),
     ]
     .into_iter()
-    .find_map(|(unit, before, now, minimum)| {
-        let replaced = (1..DENSITY_PERCENT.len()).find_map(|level| {
-            // Compressible data is below threshold `level - 1`, and dense data reaches threshold `level`. The class
-            // between them is ignored, so that data that drifts across one threshold does not count.
-            let compressible = |tally: Tally| tally.total.saturating_sub(tally.dense[level - 1]);
-            let lost = compressible(before).saturating_sub(compressible(now));
-            let gained = now.dense[level].saturating_sub(before.dense[level]);
-            // Ransomware may compress before it encrypts, so that far fewer bytes are gained than lost. Such a backup
-            // is recognised because at least nine tenths of its data has become dense.
-            let is_all_dense = gained >= minimum / 8 && gained >= now.total / 10 * 9;
-            // The loss must reach the minimum, a tenth of all data and a third of the compressible data.
-            (lost >= minimum.max(before.total / 10).max(compressible(before) / 3)
-                && (gained >= lost / 2 || (is_all_dense && unit == Unit::Bytes)))
-                .then_some(lost)
-        })?;
+    .find_map(|(unit, before, after, minimum)| {
+        let replaced = replaced_by_dense(unit, before, after, minimum)?;
         Some(Anomaly::Incompressible { unit, replaced })
+    })
+}
+
+/// Returns the amount of compressible data, in `unit`, that dense data has replaced between two backups. Returns `None`
+/// if that amount is not significant at any threshold of [`DENSITY_PERCENT`].
+fn replaced_by_dense(unit: Unit, before: Tally, after: Tally, minimum: u64) -> Option<u64> {
+    (1..DENSITY_PERCENT.len()).find_map(|threshold| {
+        // Dense data reaches this threshold, and compressible data is below the previous one. The data between them is
+        // ignored, so that data that drifts across one threshold does not count.
+        let compressible = |tally: Tally| tally.total.saturating_sub(tally.dense[threshold - 1]);
+        let lost = compressible(before).saturating_sub(compressible(after));
+        let gained = after.dense[threshold].saturating_sub(before.dense[threshold]);
+        // The loss must reach the minimum, a tenth of all data and a third of the compressible data.
+        let is_significant = lost >= minimum.max(before.total / 10).max(compressible(before) / 3);
+        // Ransomware may compress before it encrypts, so that far fewer bytes are gained than lost. Such a backup is
+        // recognised because at least nine tenths of its data has become dense.
+        let is_all_dense = gained >= minimum / 8 && gained >= after.total / 10 * 9;
+        let is_replaced = gained >= lost / 2 || (is_all_dense && unit == Unit::Bytes);
+        (is_significant && is_replaced).then_some(lost)
     })
 }
 
@@ -299,20 +320,22 @@ fn detect_encryption(good: &Profile, now: &Profile) -> Option<Anomaly> {
 /// If `good` skipped unchanged files, their density is an estimate. The estimate rises when they are merely read again,
 /// for example after `chown`.
 fn is_rewritten(good: &Profile, now: &Profile) -> bool {
-    let gained =
-        (now.bytes.dense.iter().zip(good.bytes.dense)).map(|(now, before)| now.saturating_sub(before));
-    good.bytes.kept == 0 || now.new_bytes >= gained.max().unwrap_or(0) / 2
+    let gains =
+        (now.bytes.dense.iter().zip(good.bytes.dense)).map(|(after, before)| after.saturating_sub(before));
+    let good_read_all_files = good.bytes.kept == 0;
+    good_read_all_files || now.new_bytes >= gains.max().unwrap_or(0) / 2
 }
 
 /// Whether the data from before the anomaly is back, as opposed to other data of the same size. At least three quarters
 /// of the missing bytes must have reappeared as chunks that the vault already had.
-fn has_returned(anomaly: Anomaly, good: &Profile, suspect: &Profile, now: &Profile) -> bool {
+fn is_former_data_back(anomaly: Anomaly, good: &Profile, suspect: &Profile, now: &Profile) -> bool {
     let (missing, appeared) = match anomaly {
         Anomaly::Collapse { .. } if is_tiny(good) => return true,
         Anomaly::Collapse { .. } => (
             good.bytes.total.saturating_sub(suspect.bytes.total),
             now.bytes.total.saturating_sub(suspect.bytes.total),
         ),
+        // Every file that this backup had to read counts as one that was encrypted and has been replaced.
         Anomaly::Incompressible { .. } => {
             let read = now.bytes.total.saturating_sub(now.bytes.kept);
             (read, read)
@@ -323,7 +346,9 @@ fn has_returned(anomaly: Anomaly, good: &Profile, suspect: &Profile, now: &Profi
 
 /// Whether a source is a very small directory. Such a directory, like a mail spool, may be empty from time to time.
 fn is_tiny(profile: &Profile) -> bool {
-    profile.kind == DataKind::Files && profile.entries < FEW_FILES && profile.bytes.total < FEW_BYTES
+    profile.kind == DataKind::Files
+        && profile.entries < SIGNIFICANT_FILES
+        && profile.bytes.total < SIGNIFICANT_BYTES
 }
 
 impl Assessment {

@@ -137,17 +137,21 @@ pub fn retention_reasons(
     if let Some(first @ 1..) = complete.first().copied() {
         reasons[first].push(Reason::Newest);
     }
+
     let last = rules.last as usize;
     // `last` retains the newest N snapshots and also the newest N complete ones, so partial ones displace nothing.
     let older_complete = complete.iter().copied().take(last).filter(|index| *index >= last);
     for index in (0..last.min(newest_first.len())).chain(older_complete) {
         reasons[index].push(Reason::Last);
     }
-    for (snapshot, reasons) in newest_first.iter().zip(&mut reasons) {
+
+    for (snapshot, snapshot_reasons) in newest_first.iter().zip(&mut reasons) {
         if !rules.within.is_zero() && u128::from(age(newest, snapshot)) <= rules.within.as_millis() {
-            reasons.push(Reason::Within);
+            snapshot_reasons.push(Reason::Within);
         }
     }
+
+    // The periodic rules, `hourly` to `yearly`, work in local time.
     let times: Vec<Zoned> = newest_first
         .iter()
         .map(|snapshot| zoned(snapshot.at, zone))
@@ -163,6 +167,8 @@ pub fn retention_reasons(
             reasons[index].push(reason);
         }
     }
+
+    // `at_least` adds the newest complete snapshots that no other rule retains, until there are enough.
     let retained_complete = complete
         .iter()
         .filter(|index| !reasons[**index].is_empty())
@@ -185,16 +191,17 @@ pub fn retention_reasons(
 fn age(newest: &RetentionCandidate, snapshot: &RetentionCandidate) -> u64 {
     // `None` if the snapshot is dated later than the newest one, because the clock was ahead when it was taken.
     let by_date = newest.at.checked_sub(snapshot.at);
-    let by_monotonic = newest.counted.zip(snapshot.counted);
-    let by_monotonic = by_monotonic.map(|(newest, snapshot)| newest.saturating_sub(snapshot));
+    let monotonic_times = newest.counted.zip(snapshot.counted);
+    let by_monotonic = monotonic_times.map(|(newest_at, snapshot_at)| newest_at.saturating_sub(snapshot_at));
     by_date.into_iter().chain(by_monotonic).min().unwrap_or_default()
 }
 
 /// Returns the indexes of the snapshots that a periodic rule (`hourly` to `yearly`) retains: the last complete snapshot
 /// of each of `count` periods. `times` holds the local time of each snapshot.
 ///
-/// A period's candidate may be partial, or dated later than the newest snapshot. Such a period does not use up `count`,
-/// and its candidate is retained only while the period is among the newest ones.
+/// The snapshot that represents a period (see `last_of_periods`) may be partial, or dated later than the newest
+/// snapshot. Such a period does not use up `count`, and its snapshot is retained only while the period is among the
+/// newest ones.
 fn retained_by_period_rule(
     newest_first: &[RetentionCandidate],
     times: &[Zoned],
@@ -206,12 +213,14 @@ fn retained_by_period_rule(
     let counts_current_period = matches!(rule, Reason::Hourly | Reason::Daily);
     let newest_periods = count as usize + usize::from(!counts_current_period);
     let mut remaining = count;
+    // `rank` numbers the periods that have snapshots; 0 is the newest.
     for (rank, index) in last_of_periods(newest_first, times, rule).into_iter().enumerate() {
         if remaining == 0 {
             break;
         }
         let (snapshot, time) = (&newest_first[index], &times[index]);
-        if snapshot.is_whole && snapshot.at <= newest_first[0].at {
+        let is_dated_in_future = snapshot.at > newest_first[0].at;
+        if snapshot.is_whole && !is_dated_in_future {
             // A period uses up the count only if it is over according to the snapshot's `age`. The date of the newest
             // snapshot alone is not trusted, because a clock that is ahead would end periods early.
             let is_over = || {
@@ -247,9 +256,9 @@ fn last_of_periods(newest_first: &[RetentionCandidate], times: &[Zoned], rule: R
                 last.push(index);
             }
             Entry::Occupied(entry) => {
-                let last = &mut last[*entry.get()];
-                if !newest_first[*last].is_whole && newest_first[index].is_whole {
-                    *last = index;
+                let chosen = &mut last[*entry.get()];
+                if !newest_first[*chosen].is_whole && newest_first[index].is_whole {
+                    *chosen = index;
                 }
             }
         }

@@ -1,7 +1,8 @@
 //! Selects the snapshot to restore when none is named.
 //!
 //! `holdfastctl`, the console, recovery plans, drills, health and retention all call [`select`]. They differ only in the
-//! [`Rule`] that they pass, and in how they word the result.
+//! [`Rule`] that they pass, and in how they word the result. A [`Flaw`] is a reason to distrust a snapshot. The rule
+//! *tolerates* some flaws, which are then only reported. Any other flaw makes `select` prefer an older snapshot.
 
 use crate::FileCountBaseline;
 use holdfast_core::UnixMillis;
@@ -39,6 +40,7 @@ impl Measure {
         }
     }
 
+    /// The quantity to compare; `None` if snapshots are not compared.
     fn size(self, Counts { files, bytes }: Counts) -> Option<u64> {
         match self {
             Self::Files => Some(files),
@@ -224,7 +226,7 @@ pub struct Selection {
 }
 
 impl Selection {
-    /// The newest skipped candidate for each reason.
+    /// The entries of `skipped`, with only the newest candidate for each flaw.
     pub fn reasons(&self) -> impl Iterator<Item = (usize, Flaw)> {
         let mut seen = std::collections::BTreeSet::new();
         (self.skipped.iter().copied()).filter(move |(_, flaw)| seen.insert(*flaw))
@@ -241,38 +243,45 @@ pub fn select(newest_first: &[Candidate], rule: Rule) -> Selection {
         .iter()
         .map(|snapshot| snapshot.flaws().collect())
         .collect();
-    let (usable, usable_candidates): (Vec<usize>, Vec<Candidate>) =
+
+    // Add `Flaw::Shrunk`, which needs a comparison with the older usable candidates.
+    let (usable_indexes, usable_candidates): (Vec<usize>, Vec<Candidate>) =
         (newest_first.iter().copied().enumerate())
             .filter(|(_, candidate)| candidate.is_usable(rule))
             .unzip();
     let mut baseline = None;
-    for (index, has_shrunk) in usable.iter().zip(shrunk(&usable_candidates, rule.measure)) {
+    for (index, has_shrunk) in usable_indexes
+        .iter()
+        .zip(shrunk(&usable_candidates, rule.measure))
+    {
         if has_shrunk {
             flaws[*index].push(Flaw::Shrunk);
         } else {
             baseline.get_or_insert(*index);
         }
     }
+
+    // Choose by the most severe flaw that the rule does not tolerate.
     let worst_flaw =
         |index: usize| (flaws[index].iter().copied().filter(|flaw| !rule.tolerates(*flaw))).max();
     // `None` (no flaw) sorts before every flaw, and `min_by_key` returns the first, and so the newest, of equals.
-    let chosen = usable.into_iter().min_by_key(|index| worst_flaw(*index));
+    let chosen = usable_indexes.into_iter().min_by_key(|index| worst_flaw(*index));
     let newer = 0..chosen.unwrap_or(newest_first.len());
-    let mut doubts = Vec::new();
+
+    let mut chosen_flaws = Vec::new();
     if let Some(index) = chosen {
-        doubts.clone_from(&flaws[index]);
-        let mut test_results = newest_first[index..]
-            .iter()
-            .map(|snapshot| snapshot.restored_in_test);
-        // The chosen snapshot is untested, and the newest test of an older snapshot failed.
-        if test_results.next() == Some(None) && test_results.flatten().next() == Some(false) {
-            doubts.push(Flaw::AfterFailedTest);
+        chosen_flaws.clone_from(&flaws[index]);
+        let is_untested = newest_first[index].restored_in_test.is_none();
+        let older = &newest_first[index + 1..];
+        let newest_older_test = older.iter().find_map(|snapshot| snapshot.restored_in_test);
+        if is_untested && newest_older_test == Some(false) {
+            chosen_flaws.push(Flaw::AfterFailedTest);
         }
-        doubts.sort_by(|a, b| b.cmp(a));
+        chosen_flaws.sort_by(|a, b| b.cmp(a));
     }
     Selection {
         chosen,
-        doubts,
+        doubts: chosen_flaws,
         skipped: newer
             .filter_map(|index| Some((index, worst_flaw(index)?)))
             .collect(),

@@ -27,12 +27,9 @@ impl ChangeBaseline {
     /// Records a run that found `new_bytes` new bytes in a source of `total` bytes. A surge needs far more new data
     /// than the average, and more than a third of `total`. The run that starts a surge is not added to the average.
     pub fn note(&mut self, at: UnixMillis, new_bytes: u64, total: u64) {
-        let is_surge = new_bytes
-            > self
-                .bytes
-                .max(BYTES_MIN / SURGE_FACTOR)
-                .saturating_mul(SURGE_FACTOR)
-            && new_bytes > total / 3;
+        // The lower bound makes the threshold about `BYTES_MIN` for a source that hardly changes.
+        let usual_bytes = self.bytes.max(BYTES_MIN / SURGE_FACTOR);
+        let is_surge = new_bytes > usual_bytes.saturating_mul(SURGE_FACTOR) && new_bytes > total / 3;
         if self.runs >= RUNS_MIN && is_surge && self.surged_at == 0 {
             self.surged_at = at;
             return;

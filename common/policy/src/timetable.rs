@@ -17,9 +17,10 @@ const MINUTE: u64 = 60_000;
 const RETRY_PAUSES_MS: [u64; 3] = [10 * MINUTE, 30 * MINUTE, 90 * MINUTE];
 /// A run whose start would be delayed by more than this counts as missed.
 const LATE_MAX_MS: u64 = 60 * MINUTE;
-/// Minimum and maximum of the grace period between a run's scheduled start and the time at which its snapshot is
-/// overdue. Within these bounds, the grace period is a quarter of the time between runs.
-const GRACE_MS: (u64, u64) = (15 * MINUTE, 6 * 60 * MINUTE);
+/// Bounds of the grace period between a run's scheduled start and the time at which its snapshot is overdue. Within
+/// these bounds, the grace period is a quarter of the time between runs.
+const GRACE_MIN_MS: u64 = 15 * MINUTE;
+const GRACE_MAX_MS: u64 = 6 * 60 * MINUTE;
 
 /// A policy's timing settings, which together determine when runs start.
 ///
@@ -101,12 +102,13 @@ impl Timetable {
         // The schedule's times do not include the source's offset, so it is removed for each query and then added
         // again.
         let without_offset = |at: UnixMillis| at.saturating_sub(offset);
-        let due = schedule.due(without_offset(progress.planned), without_offset(now));
-        let due = due.and_then(|due| {
+        let scheduled = schedule.due(without_offset(progress.planned), without_offset(now));
+        let due_run = scheduled.and_then(|due| {
             let planned = due.planned.saturating_add(offset);
             Some(run(planned, self.start_time(planned, now)?, due.missed))
         });
-        let next = due.or_else(|| {
+        // If no run is due, or the policy skips the missed one, take the next scheduled time.
+        let next = due_run.or_else(|| {
             let planned = schedule.next(without_offset(now))?.saturating_add(offset);
             Some(run(planned, self.opens(planned), 0))
         });
@@ -123,15 +125,18 @@ impl Timetable {
         now: UnixMillis,
     ) -> Option<Run> {
         let is_new = predecessor_finished > progress.planned && predecessor_finished <= now;
-        let next = is_new.then(|| {
-            Some(Run {
-                planned: predecessor_finished,
-                begins: self.start_time(predecessor_finished, now)?,
-                missed: 0,
-                is_retry: false,
-            })
+        let begins = if is_new {
+            self.start_time(predecessor_finished, now)
+        } else {
+            None
+        };
+        let next = begins.map(|begins| Run {
+            planned: predecessor_finished,
+            begins,
+            missed: 0,
+            is_retry: false,
         });
-        self.or_retry(next.flatten(), progress, now)
+        self.or_retry(next, progress, now)
     }
 
     /// Returns `next`, or a retry of the failed last run if that comes first.
@@ -179,7 +184,7 @@ impl Timetable {
     pub fn overdue_at(&self, source: &str, finished: UnixMillis) -> Option<UnixMillis> {
         let next = self.next_planned(source, finished)?;
         let second_next = self.next_planned(source, next).unwrap_or(next);
-        let grace = ((second_next - next) / 4).clamp(GRACE_MS.0, GRACE_MS.1);
+        let grace = ((second_next - next) / 4).clamp(GRACE_MIN_MS, GRACE_MAX_MS);
         Some(self.opens(next).saturating_add(grace))
     }
 
@@ -195,11 +200,11 @@ impl Timetable {
     fn start_time(&self, at: UnixMillis, now: UnixMillis) -> Option<UnixMillis> {
         let earliest = self.opens(at);
         // If the run is already due, the window may have closed again since its earliest start.
-        let possible = self.opens(now.max(earliest));
-        let is_late = possible - earliest > LATE_MAX_MS;
+        let earliest_from_now = self.opens(now.max(earliest));
+        let is_late = earliest_from_now - earliest > LATE_MAX_MS;
         match self.missed {
             Missed::Skip if is_late => None,
-            _ if possible > now => Some(possible),
+            _ if earliest_from_now > now => Some(earliest_from_now),
             _ => Some(earliest),
         }
     }

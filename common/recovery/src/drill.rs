@@ -150,16 +150,19 @@ pub(crate) fn rewrite(
     };
     if let Operation::Restore(step) = &mut operation {
         let is_group = step.group.is_some();
-        let agent = settings
-            .and_then(|settings| settings.agent.as_ref())
-            .filter(|_| replacement.is_none());
+        // The drill's `agent` setting overrides the agents of the plan's steps, but not the agent of a replacement.
+        let drill_agent = match replacement {
+            Some(_) => None,
+            None => settings.and_then(|settings| settings.agent.as_ref()),
+        };
         for target in step.targets_mut() {
-            let directory = drill_directory(&task.name, target.source.as_ref().filter(|_| is_group));
+            let member = if is_group { target.source.as_ref() } else { None };
+            let directory = drill_directory(&task.name, member);
             // Keep only the options that select the data, and drop those that could affect production. The `to` path is
             // only for display, and is not passed to the agent's job.
             *target = RestoreStep {
                 source: target.source.clone(),
-                agent: agent.or(target.agent.as_ref()).cloned(),
+                agent: drill_agent.or(target.agent.as_ref()).cloned(),
                 to: Some(format!("/SCRATCH/drill-{plan}/{directory}")),
                 replay: target.replay,
                 timeline: target.timeline,

@@ -1,5 +1,8 @@
 //! The transitions of a recovery run that the controller makes: which step starts next, and how the end of a step
 //! affects the run.
+//!
+//! A run is in its main *phase* or in its undo phase. The steps of a phase are grouped into numbered *stages*. A step
+//! is *repeatable* if it cannot change a host, such as a check or a notification.
 
 use crate::{
     run::{Finding, Phase, Run, RunKind, RunState, StepRun, StepState},
@@ -33,7 +36,7 @@ impl Run {
         if !self.state.is_active() {
             return None;
         }
-        let is_open = |step: &&StepRun| {
+        let is_unfinished = |step: &&StepRun| {
             matches!(
                 step.state,
                 StepState::Pending | StepState::Running | StepState::Waiting
@@ -41,7 +44,7 @@ impl Run {
         };
         let current_stage = self
             .current_steps()
-            .filter(is_open)
+            .filter(is_unfinished)
             .map(|step| step.task.stage)
             .min();
         let is_any_running = self.current_steps().any(|step| step.state == StepState::Running);
@@ -57,25 +60,26 @@ impl Run {
         self.state = RunState::Running;
         if current_stage.is_none() && failure.is_none() {
             self.complete(now);
-        } else if let Some(reason) =
-            failure.or(self.stop.as_ref().map(|stop| format!("stopped by {}", stop.by)))
-        {
+            return None;
+        }
+        let stop_reason = self.stop.as_ref().map(|stop| format!("stopped by {}", stop.by));
+        if let Some(reason) = failure.or(stop_reason) {
             if !is_any_running {
                 self.halt(reason, now);
             }
-        } else {
-            let is_due = |step: &StepRun| {
-                step.phase == self.phase
-                    && step.state == StepState::Pending
-                    && Some(step.task.stage) == current_stage
-            };
-            let due = self.steps.iter().position(is_due);
-            if due.is_none() && !is_any_running {
-                self.state = RunState::Waiting;
-            }
-            return due;
+            return None;
         }
-        None
+        let is_due = |step: &StepRun| {
+            step.phase == self.phase
+                && step.state == StepState::Pending
+                && Some(step.task.stage) == current_stage
+        };
+        let due = self.steps.iter().position(is_due);
+        // With nothing to start and nothing running, only approvals are outstanding.
+        if due.is_none() && !is_any_running {
+            self.state = RunState::Waiting;
+        }
+        due
     }
 
     /// Begins an attempt. Its jobs must be created by the catalog entry that stores this change.
@@ -121,7 +125,7 @@ impl Run {
         step.set_message(&message);
         step.has_run |= has_run;
         step.needs_decision = has_run && !is_repeatable && step.is_unsuccessful();
-        // The permission is valid for only one attempt that runs.
+        // A person's permission to restore into a directory that is not empty is used up by one attempt that runs.
         step.retry_in_place &= !has_run;
         if step.is_unsuccessful() && step.task.optional {
             let finding = Finding::new(&format!("step {}", step.task.name), &step.message, "", false);
@@ -135,13 +139,14 @@ impl Run {
     pub fn mark_diverged(&mut self, in_progress: &[usize], now: UnixMillis) {
         for index in 0..self.steps.len() {
             let step = &mut self.steps[index];
-            let is_open = matches!(
+            let may_run_again = matches!(
                 step.state,
                 StepState::Pending | StepState::Running | StepState::Failed
             );
+            // These steps need no protection: they change no host, already wait for a person, or report their outcome.
             let is_safe =
                 step.task.operation.is_repeatable() || step.needs_decision || in_progress.contains(&index);
-            if step.phase != self.phase || !is_open || is_safe {
+            if step.phase != self.phase || !may_run_again || is_safe {
                 continue;
             }
             if step.state == StepState::Pending {

@@ -1,4 +1,7 @@
 //! Selects the generation of a source's journal that a restore reads, and warns about commits that are not archived.
+//!
+//! Each `journal reset` closes the current *generation* of the journal and starts a new one. The *stream tail* is the
+//! newest WAL, which the controllers have not stored in a journal page yet.
 
 use crate::{
     address::{Address, At},
@@ -27,31 +30,36 @@ pub(super) async fn journal(
     let summary = journal::journal_summary(cluster, source).await?;
     let current = Generation(summary.current_generation);
     let deadline = finish_deadline(address, target);
+    // Find the snapshot that determines the generation.
     let base = match address.at {
         // A journal that was never reset has only one generation, so no snapshot has to be looked up.
         _ if current.is_first() => None,
         At::Snapshot(_) => Some(cluster.resolve_to(Purpose::Examine, address, false).await?),
         _ => {
-            let fits = |row: &SnapshotRow| {
+            let is_base_before_deadline = |row: &SnapshotRow| {
                 latest::is_base(row) && deadline.is_none_or(|deadline| row.finished_millis <= deadline)
             };
             cluster
                 .snapshots(Some(source), false)
                 .await?
                 .into_iter()
-                .find(fits)
+                .find(is_base_before_deadline)
         }
     };
     let generation = base.map_or(current, |row| Generation::of_snapshot(row.sequence));
-    // The stream tail is read first, because its frames may move into a page during the listing.
-    let tail = read_tail(cluster.connection.clone(), source, Some(generation)).await;
-    let mut tail = tail.map_err(lift)?;
+
+    // The stream tail is read first, because its frames may move into a journal page during the listing.
+    let mut tail = read_tail(cluster.connection.clone(), source, Some(generation))
+        .await
+        .map_err(lift)?;
     let mut journal = journal::journal(cluster, source, Some(generation)).await?;
     // Keep only WAL. The journal may also hold the streams of other source kinds.
     tail.frames.retain(|frame| frame.range.stream.is_timeline());
     journal.files.retain(|file| {
         StreamRange::from_entry_name(&file.name).is_none_or(|range| range.stream.is_timeline())
     });
+
+    // Warn about commits that the restore cannot recover.
     let ends_with_backup = match target {
         Some(target) => *target == RecoveryTarget::Immediate,
         None => matches!(address.at, At::Snapshot(_)),
@@ -65,17 +73,21 @@ pub(super) async fn journal(
             "the journal of {source} was reset after this backup; WAL archived after the reset is not \
              recovered"
         ));
-        let closed = summary
+        let closed_generation = summary
             .closed
             .iter()
             .find(|closed| closed.generation == generation.0);
-        if let Some(closed) = closed.filter(|closed| closed.refused_at > 0) {
+        // `refused_at` is 0 unless the controllers refused WAL of that generation before the reset.
+        if let Some(closed) = closed_generation
+            && closed.refused_at > 0
+        {
             let (since, until) = (short_time(closed.refused_at), short_time(closed.closed_at));
             cluster
                 .notices
                 .warn(format!("WAL was refused from {since} until the reset at {until}"));
         }
     } else if let Some(recoverable) = summary.recoverable {
+        // `recoverable` describes how far the archive reaches. It has a `remedy` only if the archive has a problem.
         if journal.files.is_empty() && tail.frames.is_empty() {
             cluster.notices.warn(format!(
                 "no WAL of {source} is archived: the restore ends with the backup, and later commits are missing"

@@ -1,4 +1,8 @@
 //! Chooses the base snapshot of a PostgreSQL restore, and the WAL to replay after it.
+//!
+//! The *base* is the snapshot from which replay starts, and the *recovery target* is the point at which it stops. WAL
+//! is read from the source's journal and from its stream tail, the newest WAL that only the controllers hold. WAL in an
+//! agent's *spool* is not uploaded yet, and so cannot be replayed.
 
 use super::RecoveryOptions;
 use crate::{
@@ -69,21 +73,22 @@ pub async fn choose_to(
     options: &RecoveryOptions,
 ) -> Result<Chosen> {
     let opener = Opener::new(cluster).await?;
-    let archive = if is_full_restore {
-        Some(super::archive::journal(cluster, address, options.target()?.as_ref()).await?)
+    // List the available WAL. A restore of single files replays none.
+    let (listing, generation, stream_tail) = if is_full_restore {
+        let (listing, generation, stream_tail) =
+            super::archive::journal(cluster, address, options.target()?.as_ref()).await?;
+        (Some(listing), Some(generation), Arc::new(stream_tail))
     } else {
-        None
+        (None, None, Arc::default())
     };
-    let (journal, generation, stream_tail) = match archive {
-        Some((journal, generation, tail)) => (Some(journal), Some(generation), Arc::new(tail)),
-        None => (None, None, Arc::default()),
-    };
-    let open_tail = journal.as_ref().and_then(crate::journal::Journal::open_tail);
-    let journal = journal.map(|journal| journal.files).unwrap_or_default();
-    let has_wal = !journal.is_empty() || !stream_tail.frames.is_empty();
+    let pending_spools = listing.as_ref().and_then(crate::journal::Journal::open_tail);
+    let file_rows = listing.map(|listing| listing.files).unwrap_or_default();
+    let has_wal = !file_rows.is_empty() || !stream_tail.frames.is_empty();
+
+    // Determine the recovery target. Without one, only a snapshot is restored.
     let target = match options.target()? {
         Some(target) => Some(target),
-        None => match target_of_address(address, has_wal || open_tail.is_some())? {
+        None => match target_of_address(address, has_wal || pending_spools.is_some())? {
             Some(target) => Some(target),
             // If WAL is archived, run PostgreSQL recovery even to the end of the backup, because it switches to a new
             // timeline. On the old timeline, the server would archive WAL under names that already exist.
@@ -100,8 +105,10 @@ pub async fn choose_to(
             open_tail: None,
         });
     };
-    if let Some(tail) = open_tail.as_ref().filter(|_| target != RecoveryTarget::Immediate) {
-        check_unarchived_wal(&cluster.notices, &address.source, tail, &target, options)?;
+    if let Some(spools) = &pending_spools
+        && target != RecoveryTarget::Immediate
+    {
+        check_unarchived_wal(&cluster.notices, &address.source, spools, &target, options)?;
     }
     if !has_wal {
         return Err(fault(
@@ -114,8 +121,10 @@ pub async fn choose_to(
             address.source.source
         )));
     }
+
+    // Select the base. The journal is opened with the keys of that snapshot.
     let recovery = options.recovery(target)?;
-    let files = journal_files(journal);
+    let files = journal_files(file_rows);
     let journal_for = |snapshot: &Snapshot| {
         let roots = GrpcJournalRoots::new(cluster.connection.clone(), Arc::clone(snapshot.reader().keys()));
         let reader = snapshot.reader().clone();
@@ -125,17 +134,20 @@ pub async fn choose_to(
     let (snapshot, journal) = select_base(
         cluster,
         &opener,
-        (address, purpose),
+        address,
+        purpose,
         &recovery,
         generation,
         journal_for,
     )
     .await?;
     let recover_to = RecoverTo { recovery, journal };
+
     // A target time after the last archived transaction replays all available WAL, so it is checked like `Latest`.
     // Errors in finding the recovery path are ignored here, because the restore itself reports them.
-    if let (Some(tail), RecoveryTarget::Time(_), false) =
-        (&open_tail, &recover_to.recovery.target, options.accept_loss)
+    if let Some(spools) = &pending_spools
+        && matches!(recover_to.recovery.target, RecoveryTarget::Time(_))
+        && !options.accept_loss
         && let Some(backup) = Backup::find(&snapshot).await.map_err(lift)?
         && find_recovery_path(&recover_to, &backup)
             .await
@@ -144,7 +156,7 @@ pub async fn choose_to(
         check_unarchived_wal(
             &cluster.notices,
             &address.source,
-            tail,
+            spools,
             &RecoveryTarget::Latest,
             options,
         )?;
@@ -152,7 +164,7 @@ pub async fn choose_to(
     Ok(Chosen {
         snapshot,
         recover_to: Some(recover_to),
-        open_tail,
+        open_tail: pending_spools,
     })
 }
 
@@ -207,7 +219,8 @@ fn target_of_address(address: &Address, has_journal: bool) -> Result<Option<Reco
 async fn select_base(
     cluster: &Cluster,
     opener: &Opener<'_>,
-    (address, purpose): (&Address, Purpose),
+    address: &Address,
+    purpose: Purpose,
     recovery: &Recovery,
     generation: Option<Generation>,
     journal_for: impl Fn(&Snapshot) -> Journal,
@@ -219,6 +232,8 @@ async fn select_base(
         let journal = journal_for(&snapshot);
         return Ok((snapshot, journal));
     }
+
+    // List the snapshots of this journal generation that could be the base, newest first.
     let target = &recovery.target;
     let all = cluster.snapshots(Some(&address.source), false).await?;
     if let Some(newest) = all.first() {
@@ -226,16 +241,16 @@ async fn select_base(
             .context
             .note_head(&address.source.to_string(), newest.sequence, &cluster.notices)?;
     }
-    let all = all
+    let of_generation = all
         .into_iter()
         .filter(|row| Some(Generation::of_snapshot(row.sequence)) == generation)
         .filter(|row| row.is_visible());
-    let (bases, later): (Vec<SnapshotRow>, Vec<SnapshotRow>) =
-        all.partition(|row| finished_in_time(row, address, target));
+    let (before_target, after_target): (Vec<SnapshotRow>, Vec<SnapshotRow>) =
+        of_generation.partition(|row| finished_in_time(row, address, target));
     // Restore point names need not be unique, and the server stops at the first match after the base snapshot. With
     // several bases, the user must therefore choose one.
     if matches!(target, RecoveryTarget::Name(_))
-        && bases.iter().filter(|row| latest::is_base(row)).count() > 1
+        && before_target.iter().filter(|row| latest::is_base(row)).count() > 1
         && address.at == At::Latest
     {
         return Err(invalid(
@@ -250,11 +265,13 @@ async fn select_base(
     // Replay leads to the same state from every base, so data loss in a snapshot is no reason to use an older one.
     // `Immediate` is the exception, because it replays nothing after the backup.
     let rule = Rule::complete(Measure::None).accepting_loss(*target != RecoveryTarget::Immediate);
-    let bases = latest::bases(&bases, rule, purpose, &cluster.notices);
+    let bases = latest::bases(&before_target, rule, purpose, &cluster.notices);
+
+    // Take the first base that ends before the target and is in the history of the target timeline.
     let mut skipped = Vec::new();
     // The journal and the target timeline's history are loaded once, with the first candidate.
     let mut journal_and_history: Option<(Journal, Option<TimelineHistory>)> = None;
-    for (at, row) in bases.iter().enumerate() {
+    for (index, row) in bases.iter().enumerate() {
         let snapshot = opener.open(row).await?;
         let Some(backup) = Backup::find(&snapshot).await.map_err(lift)? else {
             continue;
@@ -265,12 +282,12 @@ async fn select_base(
         let (journal, history) = match &journal_and_history {
             Some(journal_and_history) => journal_and_history,
             None => {
-                let to = RecoverTo {
+                let recover_to = RecoverTo {
                     recovery: recovery.clone(),
                     journal: journal_for(&snapshot),
                 };
-                let history = followed(&to, &backup).await.map_err(lift)?;
-                journal_and_history.insert((to.journal, history))
+                let history = followed(&recover_to, &backup).await.map_err(lift)?;
+                journal_and_history.insert((recover_to.journal, history))
             }
         };
         if let Some(history) = history {
@@ -286,38 +303,44 @@ async fn select_base(
             }
             warn_skipped(&cluster.notices, skipped, history);
         }
-        let fits = |other: &Backup| {
+        let is_valid_base = |other: &Backup| {
             precedes(other, target)
-                && history
-                    .as_ref()
-                    .map_or(other.manifest.timeline == backup.manifest.timeline, |history| {
-                        other.is_on(history)
-                    })
+                && match history {
+                    Some(history) => other.is_on(history),
+                    None => other.manifest.timeline == backup.manifest.timeline,
+                }
         };
-        let more_advanced =
-            find_more_advanced_base(&cluster.notices, opener, &backup, &bases[at + 1..], fits).await;
+        let more_advanced = find_more_advanced_base(
+            &cluster.notices,
+            opener,
+            &backup,
+            &bases[index + 1..],
+            is_valid_base,
+        )
+        .await;
         return Ok((more_advanced.unwrap_or(snapshot), journal.clone()));
     }
     if let Some((_, Some(history))) = &journal_and_history {
         warn_skipped(&cluster.notices, skipped, history);
     }
-    let first = later
-        .iter()
-        .filter(|row| latest::is_base(row))
-        .map(|row| row.finished_millis)
-        .min();
-    let first = first.and_then(format::time);
-    let first = first.map_or_else(String::new, |at| {
-        format!("; the first snapshot after the target finished at {at}")
-    });
-    Err(fault(
+    Err(no_base_fault(&address.source, &after_target))
+}
+
+/// The error for a target that no snapshot precedes. It names the earliest usable snapshot in `after_target`, if any.
+fn no_base_fault(source: &SourceRef, after_target: &[SnapshotRow]) -> holdfast_net::Fault {
+    let usable = after_target.iter().filter(|row| latest::is_base(row));
+    let earliest_finish = usable.map(|row| row.finished_millis).min();
+    let about_earliest = match earliest_finish.and_then(format::time) {
+        Some(at) => format!("; the first snapshot after the target finished at {at}"),
+        None => String::new(),
+    };
+    fault(
         ErrorKind::NotFound,
         format!(
-            "no complete snapshot of {} finished before the target on the selected timeline{first}",
-            address.source
+            "no complete snapshot of {source} finished before the target on the selected timeline{about_earliest}"
         ),
     )
-    .with_hint(format!("holdfastctl get snapshots {}", address.source)))
+    .with_hint(format!("holdfastctl get snapshots {source}"))
 }
 
 /// Whether the backup ends before an LSN or transaction ID target. Always true for other targets; see
@@ -326,8 +349,8 @@ fn precedes(backup: &Backup, target: &RecoveryTarget) -> bool {
     match target {
         RecoveryTarget::Lsn(lsn) => backup.manifest.stop_lsn <= *lsn,
         // Users usually give only the lower 32 bits of a transaction ID, which are all that the server uses; see
-        // `is_before`.
-        RecoveryTarget::Xid(xid) => backup.next_xid().is_none_or(|next| is_before(next, *xid)),
+        // `is_unassigned`.
+        RecoveryTarget::Xid(xid) => backup.next_xid().is_none_or(|next| is_unassigned(next, *xid)),
         _ => true,
     }
 }
@@ -340,9 +363,11 @@ async fn find_more_advanced_base(
     opener: &Opener<'_>,
     newest: &Backup,
     earlier: &[SnapshotRow],
-    fits: impl Fn(&Backup) -> bool,
+    is_valid_base: impl Fn(&Backup) -> bool,
 ) -> Option<Snapshot> {
-    let (mut best, mut reached, mut may_lag) = (None, newest.manifest.stop_lsn, newest.is_of_standby);
+    let mut best = None;
+    let mut best_lsn = newest.manifest.stop_lsn;
+    let mut may_lag = newest.is_of_standby;
     for row in earlier.iter().take(COMPARED_MAX) {
         if !may_lag {
             break;
@@ -353,10 +378,10 @@ async fn find_more_advanced_base(
             Ok::<_, holdfast_net::Fault>((snapshot, backup))
         };
         match read.await {
-            Ok((snapshot, Some(backup))) if fits(&backup) => {
+            Ok((snapshot, Some(backup))) if is_valid_base(&backup) => {
                 may_lag = backup.is_of_standby;
-                if backup.manifest.stop_lsn > reached {
-                    (best, reached) = (Some(snapshot), backup.manifest.stop_lsn);
+                if backup.manifest.stop_lsn > best_lsn {
+                    (best, best_lsn) = (Some(snapshot), backup.manifest.stop_lsn);
                 }
             }
             Ok(_) => {}
@@ -369,7 +394,8 @@ async fn find_more_advanced_base(
     best
 }
 
-fn warn_skipped(notices: &Notices, mut snapshots: Vec<String>, followed: &TimelineHistory) {
+/// Warns about newer snapshots that were skipped because they are not in the target timeline's `history`.
+fn warn_skipped(notices: &Notices, mut snapshots: Vec<String>, history: &TimelineHistory) {
     if snapshots.len() > SKIPPED_LISTED_MAX {
         let more = snapshots.split_off(SKIPPED_LISTED_MAX).len();
         snapshots.push(format!("and {more} more"));
@@ -378,7 +404,7 @@ fn warn_skipped(notices: &Notices, mut snapshots: Vec<String>, followed: &Timeli
         notices.warn(format!(
             "skipping newer snapshots that are not in the history of timeline {}: {}; use --timeline to \
              choose another timeline",
-            followed.timeline(),
+            history.timeline(),
             snapshots.join(", ")
         ));
     }
@@ -401,7 +427,7 @@ fn finished_in_time(row: &SnapshotRow, address: &Address, target: &RecoveryTarge
 
 /// Whether `xid` was not yet assigned when `next` was the next transaction ID. If `xid` includes an epoch, all 64 bits
 /// are compared. Otherwise the comparison is modulo 2^32, as in PostgreSQL.
-fn is_before(next: u64, xid: u64) -> bool {
+fn is_unassigned(next: u64, xid: u64) -> bool {
     if xid > u64::from(u32::MAX) {
         next <= xid
     } else {
@@ -424,7 +450,7 @@ mod tests {
             (wrap + 5, wrap + 4, false),
             (wrap + 5, wrap + 6, true),
         ] {
-            assert_eq!(is_before(next, xid), expected, "{next} {xid}");
+            assert_eq!(is_unassigned(next, xid), expected, "{next} {xid}");
         }
     }
 }

@@ -1,4 +1,7 @@
 //! Selects the base snapshot and the commands to replay for a point-in-time recovery of a continuous Redis source.
+//!
+//! The commands come from the source's replication *stream*, which the journal stores in *spans* without gaps. A
+//! snapshot records its *position* in that stream, and can be the *base* of a replay only if a span continues from it.
 
 use super::{RecoveryOptions, RestoreRequest};
 use crate::{
@@ -54,9 +57,9 @@ pub async fn select_replay(
     request: &RestoreRequest,
 ) -> Result<Option<(Snapshot, RedisReplay)>> {
     let (address, recovery) = (&request.address, &request.recovery);
-    let is_named = matches!(address.at, At::Snapshot(_));
+    let is_given_by_id = matches!(address.at, At::Snapshot(_));
     let has_target = recovery.at.is_some() || recovery.latest;
-    if !request.files.is_whole() || (is_named && !has_target) {
+    if !request.files.is_whole() || (is_given_by_id && !has_target) {
         return Ok(None);
     }
     let Some(mut rows) = snapshots_if_continuous(cluster, &address.source).await? else {
@@ -64,7 +67,7 @@ pub async fn select_replay(
     };
     // The target comes from the options or, if they have none, from the address. Other combinations restore only a
     // snapshot.
-    let options = match (requested_replay(recovery)?, address.at) {
+    let mut options = match (requested_replay(recovery)?, address.at) {
         (Some(options), At::Latest | At::Snapshot(_)) => options,
         (None, At::Latest | At::Time(_)) if !has_target => ReplayOptions {
             until: match address.at {
@@ -76,18 +79,19 @@ pub async fn select_replay(
         },
         _ => return Ok(None),
     };
-    let is_later = |row: &SnapshotRow| options.until.is_some_and(|target| row.finished_millis > target);
+    let target_time = options.until;
+    let is_after_target = |row: &SnapshotRow| target_time.is_some_and(|target| row.finished_millis > target);
+    // If the stream does not cover the target, the error names the first snapshot after it.
     let later_bases = rows
         .iter()
-        .filter(|row| is_later(row) && latest::is_base(row) && row.position.is_some());
-    let options = ReplayOptions {
-        next_base: later_bases.map(|row| row.finished_millis).min(),
-        ..options
-    };
-    if is_named {
+        .filter(|row| is_after_target(row) && latest::is_base(row) && row.position.is_some());
+    options.next_base = later_bases.map(|row| row.finished_millis).min();
+
+    // Reduce `rows` to the snapshots that could be the base, newest first.
+    if is_given_by_id {
         rows = vec![cluster.resolve(address).await?];
     } else {
-        rows.retain(|row| !is_later(row));
+        rows.retain(|row| !is_after_target(row));
         // The replay repeats any commands that deleted keys, so a snapshot that lost keys is no reason to use an older
         // base.
         let rule = Rule::complete(Measure::Keys).accepting_loss(true);
@@ -99,7 +103,7 @@ pub async fn select_replay(
     let generation = Generation::of_snapshot(newest.sequence);
     let streams = open_streams(cluster, &address.source, newest.vault, Some(generation)).await?;
     let opener = Opener::new(cluster).await?;
-    let base = if is_named {
+    let base = if is_given_by_id {
         Some(opener.open(newest).await?)
     } else {
         find_base(cluster, &opener, &rows, &streams, &options).await?
@@ -117,13 +121,11 @@ pub async fn select_replay(
 /// sources.
 async fn snapshots_if_continuous(cluster: &Cluster, source: &SourceRef) -> Result<Option<Vec<SnapshotRow>>> {
     let is_continuous = match cluster.source(source).await? {
-        Some(found) => match found
-            .spec
-            .filter(|spec| spec.kind == holdfast_restore::redis::KIND)
-        {
-            Some(spec) => !spec.journal.is_empty(),
-            None => return Ok(None),
+        Some(definition) => match definition.spec {
+            Some(spec) if spec.kind == holdfast_restore::redis::KIND => !spec.journal.is_empty(),
+            _ => return Ok(None),
         },
+        // The source was deleted. The positions of its snapshots show whether it was continuous.
         None => false,
     };
     let mut rows = cluster.snapshots(Some(source), false).await?;
@@ -149,27 +151,37 @@ async fn find_base(
     streams: &StreamReader,
     options: &ReplayOptions,
 ) -> Result<Option<Snapshot>> {
-    let (newest, mut was_continuous) = (&rows[0], false);
-    let mut started_at: UnixMillis = 0;
+    let newest = &rows[0];
+    let mut newest_is_continuous = false;
+    let mut newest_started_at: UnixMillis = 0;
     for (index, row) in rows.iter().take(TRIED_MAX).enumerate() {
         let snapshot = opener.open(row).await?;
         let position = position_of(&snapshot).await.map_err(lift)?;
         if index == 0 {
-            (was_continuous, started_at) = (position.is_some(), snapshot.root().clear.started_at);
+            newest_is_continuous = position.is_some();
+            newest_started_at = snapshot.root().clear.started_at;
         }
         let span = position.and_then(|position| streams.span_at(position.in_journal()?));
-        if span.is_some_and(|span| index == 0 || span.last_time >= started_at) {
+        if span.is_some_and(|span| index == 0 || span.last_time >= newest_started_at) {
             return Ok(Some(snapshot));
         }
-        // The streams of older snapshots end even earlier.
-        if span.is_some() || streams.spans().iter().all(|span| span.last_time < started_at) {
+        // Give up if this span, or every span, ends before the newest snapshot began. The spans of older snapshots end
+        // even earlier.
+        if span.is_some()
+            || streams
+                .spans()
+                .iter()
+                .all(|span| span.last_time < newest_started_at)
+        {
             break;
         }
     }
+
+    // No base was found. Only a snapshot is restored, unless that would miss a time that the user asked for.
     let (source, finished) = (&newest.source, exact_time(newest.finished_millis));
-    if options.until.is_some() && was_continuous && !options.accept_loss {
-        let next = options.next_base.map(exact_time);
-        let next = next.map_or_else(String::new, |time| {
+    if options.until.is_some() && newest_is_continuous && !options.accept_loss {
+        let next_time = options.next_base.map(exact_time);
+        let next = next_time.map_or_else(String::new, |time| {
             format!("; the next recoverable time is {time}")
         });
         let text = format!(
@@ -179,7 +191,7 @@ async fn find_base(
         let hint = format!("to restore that snapshot, specify {source}@{}", newest.id);
         return Err(fault(ErrorKind::NotFound, text).with_hint(hint));
     }
-    if was_continuous {
+    if newest_is_continuous {
         cluster.notices.warn(format!(
             "no stored commands follow the snapshot of {finished}, so later changes are not restored"
         ));

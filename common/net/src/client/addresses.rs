@@ -11,8 +11,8 @@ use std::sync::Arc;
 /// Maximum number of addresses that are tried.
 pub const ADDRESSES_MAX: usize = 32;
 
-/// The controllers' addresses, and the newest cluster generation seen at them. Clones share both, so a reconnect uses
-/// the current addresses.
+/// The controllers' addresses (field 0), and the newest cluster generation seen at them (field 1). Clones share both,
+/// so a reconnect uses the current addresses.
 #[derive(Clone, Debug)]
 pub struct Addresses(Arc<RwLock<AddressList>>, Arc<NewestGeneration>);
 
@@ -67,9 +67,9 @@ impl Addresses {
         if self.0.read().all.first().is_some_and(|first| first == address) {
             return;
         }
-        let mut known = self.0.write();
-        if let Some(at) = known.all.iter().position(|known| known == address) {
-            known.all[..=at].rotate_right(1);
+        let mut list = self.0.write();
+        if let Some(at) = list.all.iter().position(|known| known == address) {
+            list.all[..=at].rotate_right(1);
         }
     }
 }

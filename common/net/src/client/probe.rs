@@ -13,9 +13,11 @@ use tokio_rustls::client::TlsStream;
 /// How long the silent controller has to answer a probe before other controllers are tried. It gets the same time again
 /// after another controller has answered.
 const HEAD_START: Duration = Duration::from_secs(1);
-/// The number of attempts to reconnect to a cluster member, and the interval between their starts. A load balancer
-/// passes connections to a dead member until its health checks fail, so an attempt does not wait for earlier ones.
-const MEMBER_ATTEMPTS: (u32, Duration) = (5, Duration::from_secs(2));
+/// The number of attempts to reconnect to a cluster member.
+const MEMBER_ATTEMPTS: u32 = 5;
+/// The interval between the starts of those attempts. A load balancer passes connections to a dead member until its
+/// health checks fail, so an attempt does not wait for earlier ones.
+const ATTEMPT_INTERVAL: Duration = Duration::from_secs(2);
 /// After a member has completed a handshake, its ping has this long to arrive, plus twice the time of the handshake.
 const PING_GRACE: Duration = Duration::from_secs(2);
 
@@ -43,7 +45,8 @@ impl Dialer {
     pub(super) async fn probe(self, address: String, server: Server) -> Verdict {
         let mut others = self.addresses.in_order();
         others.retain(|other| *other != address);
-        // A single controller is often silent, and there is no alternative to it.
+        // A controller that is not a cluster member does not send frequent pings, so its silence is normal. Keep the
+        // connection if there is no other controller to try.
         if others.is_empty() && !server.is_member {
             return Verdict::Keep;
         }
@@ -73,10 +76,10 @@ impl Dialer {
 
     /// Reconnects to an address. Returns the controller that answers and the duration of its handshake.
     async fn redial(&self, address: &str, is_member: bool) -> Option<(Server, Duration)> {
-        let (count, interval) = MEMBER_ATTEMPTS;
-        let attempts = (0..if is_member { count } else { 1 }).map(|attempt| {
+        let count = if is_member { MEMBER_ATTEMPTS } else { 1 };
+        let attempts = (0..count).map(|attempt| {
             let (dialer, address) = (self.clone(), address.to_owned());
-            let start = Instant::now() + interval * attempt;
+            let start = Instant::now() + ATTEMPT_INTERVAL * attempt;
             async move {
                 tokio::time::sleep_until(start).await;
                 let stream = dialer.dial_one(address).await?;

@@ -1,6 +1,7 @@
 //! Abandons a connection to a controller that has stopped responding while another one responds.
 //!
-//! Silence alone proves nothing, because the link may be slow. It only starts a probe, which decides.
+//! Silence alone proves nothing, because the link may be slow. It only starts a *probe*, which opens new connections
+//! to find out whether this one is dead (see `probe.rs`).
 
 use super::MEMBER_PING_INTERVAL;
 use std::{
@@ -33,7 +34,7 @@ pub(super) enum Verdict {
 pub(super) type Probe = Pin<Box<dyn Future<Output = Verdict> + Send>>;
 
 /// A stream whose blocked reads and writes fail once a probe has decided against it. Reads also fail once the
-/// client has seen a newer generation.
+/// client has seen a newer cluster generation, which means that a forced failover has replaced the controller.
 pub(super) struct WatchedStream<S> {
     stream: S,
     is_superseded: Box<dyn Fn() -> bool + Send>,
@@ -43,9 +44,10 @@ pub(super) struct WatchedStream<S> {
     written_at: Instant,
     read_at: Instant,
     /// Bytes written since the last read.
-    unanswered: usize,
-    /// When `unanswered` last exceeded [`SMALL_WRITE_MAX`].
+    unanswered_bytes: usize,
+    /// When `unanswered_bytes` last exceeded [`SMALL_WRITE_MAX`].
     uploaded_at: Option<Instant>,
+    /// Fires when the connection is next checked for silence.
     timer: Pin<Box<Sleep>>,
 }
 
@@ -62,18 +64,19 @@ impl<S> WatchedStream<S> {
             probe: None,
             written_at: Instant::now(),
             read_at: Instant::now(),
-            unanswered: 0,
+            unanswered_bytes: 0,
             uploaded_at: None,
             timer: Box::pin(tokio::time::sleep(SILENCE_BEFORE_PROBE)),
         }
     }
 
+    /// Records a write. One that blocks counts as an upload, because the send buffer is full.
     fn note_write(&mut self, written: &Poll<io::Result<usize>>) {
         self.written_at = Instant::now();
         if let Poll::Ready(Ok(len)) = written {
-            self.unanswered = self.unanswered.saturating_add(*len);
+            self.unanswered_bytes = self.unanswered_bytes.saturating_add(*len);
         }
-        if written.is_pending() || self.unanswered > SMALL_WRITE_MAX {
+        if written.is_pending() || self.unanswered_bytes > SMALL_WRITE_MAX {
             self.uploaded_at = Some(Instant::now());
         }
     }
@@ -135,7 +138,10 @@ impl<S: AsyncRead + Unpin> AsyncRead for WatchedStream<S> {
         }
         let read = Pin::new(&mut self.stream).poll_read(cx, buf);
         if read.is_ready() {
-            (self.read_at, self.probe, self.unanswered) = (Instant::now(), None, 0);
+            // The silence has ended, so cancel any running probe.
+            self.read_at = Instant::now();
+            self.probe = None;
+            self.unanswered_bytes = 0;
         }
         self.or_abandoned(cx, read)
     }

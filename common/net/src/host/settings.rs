@@ -58,15 +58,20 @@ fn describe_error(error: &toml::de::Error, text: &str) -> String {
             message.push_str(&format!("{name}: "));
         }
     }
-    // The library quotes a value as `string "…"`. Remove each quoted value up to its closing, unescaped quote.
-    let mut parts = error.message().trim_end().split("string \"");
-    message.push_str(parts.next().unwrap_or_default());
+    message.push_str(&without_quoted_values(error.message().trim_end()));
+    message
+}
+
+/// Removes the values that the library quotes as `string "…"`, each up to its closing, unescaped quote.
+fn without_quoted_values(library_message: &str) -> String {
+    let mut parts = library_message.split("string \"");
+    let mut message = parts.next().unwrap_or_default().to_owned();
     for part in parts {
         let mut is_escaped = false;
         let end = part.find(|char| {
-            let ends = char == '"' && !is_escaped;
+            let is_closing_quote = char == '"' && !is_escaped;
             is_escaped = char == '\\' && !is_escaped;
-            ends
+            is_closing_quote
         });
         message.push_str("string");
         message.push_str(end.map_or("", |end| &part[end + 1..]));

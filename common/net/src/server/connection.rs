@@ -1,4 +1,7 @@
 //! Serves one accepted connection: TLS handshake, HTTP/2, and authorization of each request.
+//!
+//! A client without a certificate is *anonymous* (a *stranger* in the names of `limits`). It may only join the cluster,
+//! and occupies one of a few [`AnonymousSlot`]s.
 
 use super::{
     LiveConnection, PeerAddress, PeerIdentity, Shared, UNAUTHENTICATED_CALLS, anonymous_slots::AnonymousSlot,
@@ -41,6 +44,17 @@ pub(super) struct Connection {
     pub(super) abort: CancellationToken,
 }
 
+/// What the requests of one connection know about its client.
+#[derive(Clone)]
+struct Client {
+    /// `None` for an anonymous client.
+    identity: Option<Arc<Identity>>,
+    /// Whether the client's certificate is outside its validity period.
+    is_expired: bool,
+    /// Set only for an anonymous client.
+    slot: Option<Arc<AnonymousSlot>>,
+}
+
 impl Connection {
     pub(super) async fn run(
         self,
@@ -59,7 +73,7 @@ impl Connection {
         let identity = match leaf.map(|leaf| Identity::from_certificate(leaf)) {
             None => None,
             Some(Ok(identity)) => Some(Arc::new(identity)),
-            // The handshake has checked this already.
+            // Unreachable in practice: the handshake rejects a certificate without a valid identity.
             Some(Err(_)) => return,
         };
         let live = LiveConnection {
@@ -140,23 +154,29 @@ impl Connection {
         };
         let service = {
             let shared = Arc::clone(&self.shared);
-            let (routes, address, identity) = (self.routes.clone(), self.address, identity.clone());
-            let slot = slot.clone();
+            let (routes, address) = (self.routes.clone(), self.address);
+            let client = Client {
+                identity: identity.clone(),
+                is_expired,
+                slot: slot.clone(),
+            };
             hyper::service::service_fn(move |request: Request<Incoming>| {
                 handle_request(
                     request,
                     routes.clone(),
                     Arc::clone(&shared),
-                    (identity.clone(), is_expired, slot.clone()),
+                    client.clone(),
                     address,
                 )
             })
         };
-        let (interval, timeout) = (self.shared.timing.lock().ping_interval, limits::KEEPALIVE.1);
-        // An anonymous client, which holds a slot, gets one stream and windows for a single small message.
-        let message = limits::STRANGER_MESSAGE_MAX as u32;
-        let (streams, window, connection_window, frame) = match &slot {
-            Some(_) => (1, message, message, SMALLEST_FRAME),
+
+        // Configure HTTP/2. An anonymous client, which holds a slot, gets one stream and flow-control windows for a
+        // single small message.
+        let (ping_interval, ping_timeout) = (self.shared.timing.lock().ping_interval, limits::KEEPALIVE.1);
+        let small_window = limits::STRANGER_MESSAGE_MAX as u32;
+        let (streams_max, stream_window, connection_window, frame_max) = match &slot {
+            Some(_) => (1, small_window, small_window, SMALLEST_FRAME),
             None => (
                 limits::STREAMS_PER_CONNECTION,
                 limits::STREAM_WINDOW,
@@ -166,16 +186,18 @@ impl Connection {
         };
         let connection = hyper::server::conn::http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
-            .initial_stream_window_size(window)
+            .initial_stream_window_size(stream_window)
             .initial_connection_window_size(connection_window)
-            .max_frame_size(frame)
-            .max_concurrent_streams(streams)
+            .max_frame_size(frame_max)
+            .max_concurrent_streams(streams_max)
             .max_header_list_size(limits::HEADERS_MAX)
-            .keep_alive_interval(interval)
-            .keep_alive_timeout(timeout)
+            .keep_alive_interval(ping_interval)
+            .keep_alive_timeout(ping_timeout)
             .serve_connection(TokioIo::new(stream), service);
         tokio::pin!(connection);
-        // Connections of anonymous clients and of revoked identities have a limited lifetime.
+
+        // Drive the connection until it ends. Connections of anonymous clients and of revoked identities have a limited
+        // lifetime, and an anonymous one is also closed when it is idle.
         let is_short_lived = identity
             .as_deref()
             .is_none_or(|identity| self.shared.authorizer.check(identity).is_err());
@@ -206,16 +228,15 @@ impl Connection {
     }
 }
 
-/// Serves one request in its trace span. `peer` holds the client's identity, whether its certificate is outside its
-/// validity period, and its slot if it is anonymous.
+/// Serves one request in its trace span.
 async fn handle_request(
     request: Request<Incoming>,
     routes: Routes,
     shared: Arc<Shared>,
-    peer: (Option<Arc<Identity>>, bool, Option<Arc<AnonymousSlot>>),
+    client: Client,
     address: SocketAddr,
 ) -> Result<Response<Body>, Infallible> {
-    let (path, identity) = (request.uri().path(), peer.0.as_deref());
+    let (path, identity) = (request.uri().path(), client.identity.as_deref());
     // Health probes and reflection calls are not worth tracing. The path becomes the span's name, so an anonymous
     // client's call is traced only if the path is a known one.
     let is_traced = shared.is_traced
@@ -228,7 +249,7 @@ async fn handle_request(
     } else {
         tracing::Span::none()
     };
-    let response = dispatch(request, routes, shared, peer, address)
+    let response = dispatch(request, routes, shared, client, address)
         .instrument(span.clone())
         .await?;
     Ok(trace::record_response(span, response))
@@ -239,7 +260,11 @@ async fn dispatch(
     mut request: Request<Incoming>,
     mut routes: Routes,
     shared: Arc<Shared>,
-    (identity, is_expired, slot): (Option<Arc<Identity>>, bool, Option<Arc<AnonymousSlot>>),
+    Client {
+        identity,
+        is_expired,
+        slot,
+    }: Client,
     address: SocketAddr,
 ) -> Result<Response<Body>, Infallible> {
     let path = request.uri().path();

@@ -1,5 +1,9 @@
 //! Parses a recovery kit that was typed, mailed or scanned. Insignificant differences are tolerated, and mistakes are
 //! located.
+//!
+//! A kit consists of `key: value` entries, whose values may continue on further lines. The last entry, `check`, is the
+//! *checksum* of all others. Optional comment lines hold the *line checks*, a short hash of each line, which show
+//! which line was mistyped.
 
 use holdfast_core::text::is_blank;
 use zeroize::Zeroizing;
@@ -36,7 +40,8 @@ type Fields = Vec<(&'static str, Zeroizing<String>)>;
 #[derive(Default)]
 pub(super) struct ParsedKit {
     lines: Vec<Line>,
-    check: String,
+    /// The value of the `check` entry, as it was typed.
+    stated_checksum: String,
     line_checks: Vec<String>,
     /// The number of the first line with an unknown key.
     unknown_key_line: Option<usize>,
@@ -55,7 +60,7 @@ impl ParsedKit {
     /// Splits `text` into the lines of a kit. Ignores the `>` of quoted mail, and any text before the first key.
     pub(super) fn read(text: &str) -> Self {
         let mut parsed = Self::default();
-        let mut current = None;
+        let mut current_key = None;
         for (number, line) in (1..).zip(text.lines()) {
             let line = line.trim_matches(|char| is_blank(char) || char == '>');
             if let Some((_, checks)) = line.split_once(LINE_CHECKS_LABEL) {
@@ -66,22 +71,27 @@ impl ParsedKit {
                 );
                 continue;
             }
-            if line.is_empty() || line.starts_with('#') || !parsed.check.is_empty() {
+            // Skip blank lines, comments and everything after the checksum.
+            if line.is_empty() || line.starts_with('#') || !parsed.stated_checksum.is_empty() {
                 continue;
             }
             let entry = line.split_once(':');
             if let Some((key, _)) = entry {
                 let key = key.trim_matches(is_blank);
-                match KEYS.into_iter().find(|known| known.eq_ignore_ascii_case(key)) {
-                    known if current.is_none() => current = known.filter(|known| *known == FIRST_KEY),
-                    None => parsed.unknown_key_line = parsed.unknown_key_line.or(Some(number)),
-                    known => current = known,
+                let known_key = KEYS.into_iter().find(|known| known.eq_ignore_ascii_case(key));
+                if current_key.is_none() {
+                    // The kit has not begun yet. Only its first key begins it.
+                    current_key = known_key.filter(|known| *known == FIRST_KEY);
+                } else if known_key.is_some() {
+                    current_key = known_key;
+                } else if parsed.unknown_key_line.is_none() {
+                    parsed.unknown_key_line = Some(number);
                 }
             }
-            let Some(key) = current else { continue };
+            let Some(key) = current_key else { continue };
             let value = canonical(key, entry.map_or(line, |(_, value)| value));
             if key == CHECK_KEY {
-                parsed.check.push_str(&value);
+                parsed.stated_checksum.push_str(&value);
             } else {
                 parsed.lines.push(Line {
                     number,
@@ -94,6 +104,7 @@ impl ParsedKit {
         parsed
     }
 
+    /// Joins the lines of each value.
     pub(super) fn fields(&self) -> Fields {
         let mut fields = Fields::new();
         for line in &self.lines {
@@ -114,7 +125,7 @@ impl ParsedKit {
 
     /// The comment with the per-line checks, which follows the checksum.
     pub(super) fn line_checks(&self) -> String {
-        let checks: Vec<String> = self.with_values().map(Line::check).collect();
+        let checks: Vec<String> = self.nonempty_lines().map(Line::check).collect();
         let rows = checks
             .chunks(10)
             .map(|row| format!("# {LINE_CHECKS_LABEL} {}\n", row.join(" ")));
@@ -128,37 +139,40 @@ impl ParsedKit {
         if let Some(number) = self.unknown_key_line {
             return Some(format!("in line {number}, the word before the colon is wrong"));
         }
-        if self.check.is_empty() {
+        if self.stated_checksum.is_empty() {
             return Some("it ends before the `check:` line".into());
         }
         let checksum = self.checksum();
-        if checksum == self.check {
+        if checksum == self.stated_checksum {
             return None;
         }
-        let matching_digits = checksum.chars().zip(self.check.chars()).filter(|(a, b)| a == b);
+        let matching_digits = checksum
+            .chars()
+            .zip(self.stated_checksum.chars())
+            .filter(|(a, b)| a == b);
         // A changed value yields an unrelated checksum. If most digits match, the mistake is in the checksum itself.
-        if self.check.len() != CHECK_LEN || matching_digits.count() > CHECK_LEN / 2 {
+        if self.stated_checksum.len() != CHECK_LEN || matching_digits.count() > CHECK_LEN / 2 {
             return Some("the `check:` line is wrong".into());
         }
-        let wrong: Vec<&Line> = if self.line_checks.is_empty() {
+        let wrong_lines: Vec<&Line> = if self.line_checks.is_empty() {
             self.find_single_typo().into_iter().collect()
         } else {
-            self.with_values()
+            self.nonempty_lines()
                 .filter(|line| !self.line_checks.contains(&line.check()))
                 .collect()
         };
-        let wrong: Vec<String> = wrong
+        let locations: Vec<String> = wrong_lines
             .iter()
             .map(|line| format!("line {} ({})", line.number, line.key))
             .collect();
-        Some(if wrong.is_empty() {
+        Some(if locations.is_empty() {
             "a line is missing or out of order, or several characters are wrong".into()
         } else {
-            format!("there is a mistake in {}", wrong.join(", "))
+            format!("there is a mistake in {}", locations.join(", "))
         })
     }
 
-    fn with_values(&self) -> impl Iterator<Item = &Line> {
+    fn nonempty_lines(&self) -> impl Iterator<Item = &Line> {
         self.lines.iter().filter(|line| !line.value.is_empty())
     }
 
@@ -169,6 +183,7 @@ impl ParsedKit {
             return None;
         }
         let mut fields = self.fields();
+        // The current line belongs to field `field_count - 1`, and starts at byte `offset` of its value.
         let (mut field_count, mut offset) = (0, 0);
         for line in &self.lines {
             if !line.is_continuation {
@@ -186,9 +201,10 @@ impl ParsedKit {
                     fields[field_count - 1]
                         .1
                         .replace_range(from..from + len, replacement);
-                    if checksum(&fields) == self.check {
+                    if checksum(&fields) == self.stated_checksum {
                         return Some(line);
                     }
+                    // Undo the edit.
                     fields[field_count - 1]
                         .1
                         .replace_range(from..from + replacement.len(), &line.value[at..at + len]);
