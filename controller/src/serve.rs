@@ -136,6 +136,7 @@ async fn start_services(
 ) -> Result<Routes> {
     let (config, index, certificates) = (member.config(), member.index(), member.certificates()?);
 
+    // Open the stores, and create the service that receives and serves backup data.
     let secondary_stores = Sites::new(catalog.clone(), member.store())?;
     let store = secondary_stores.store();
     // Only a standalone controller syncs its index here. A cluster member has kept its index current as a follower.
@@ -164,7 +165,7 @@ async fn start_services(
         store: Arc::clone(&store),
         index: Arc::clone(&index),
     };
-    let (presence, checker) = (Arc::new(PresenceChecks::default()), verify.clone());
+    let (presence_checks, pack_verifier) = (Arc::new(PresenceChecks::default()), verify.clone());
     let data = Data::new(DataParts {
         catalog: catalog.clone(),
         leases: leases.clone(),
@@ -174,7 +175,11 @@ async fn start_services(
         fleet: hub.clone(),
     })
     .with_sites(Arc::clone(&secondary_stores))
-    .with_pack_check(move |vault| Box::pin(Arc::clone(&presence).before_backup(checker.clone(), vault)));
+    .with_pack_check(move |vault| {
+        Box::pin(Arc::clone(&presence_checks).before_backup(pack_verifier.clone(), vault))
+    });
+
+    // Reconcile the catalog with the store.
     let gc = Gc::new(catalog.clone(), Arc::clone(&store), Arc::clone(&index));
     // Finish a garbage collection that a crash interrupted, because backups are refused until it ends.
     gc.resume().await?;
@@ -198,6 +203,8 @@ async fn start_services(
     if is_alone {
         catalog_backups.import_newer_keys().await?;
     }
+
+    // Create the health check and the duties (periodic background tasks), which report their state to `duty_board`.
     let maintenance = StoreMaintenance {
         sites: Arc::clone(&secondary_stores),
         copies: Arc::clone(&catalog_backups),
@@ -207,8 +214,8 @@ async fn start_services(
         gc,
         ingest: Arc::clone(&ingest),
     };
-    let board = Board::default();
-    let node = (member.id(), config.address().to_owned());
+    let duty_board = Board::default();
+    let node_id_and_address = (member.id(), config.address().to_owned());
     let health = Health {
         spans: SpanCache::default(),
         member: Arc::clone(member),
@@ -217,13 +224,13 @@ async fn start_services(
         fleet: hub.clone(),
         maintenance: Arc::new(maintenance),
         certificates: Arc::clone(&certificates),
-        board: board.clone(),
+        board: duty_board.clone(),
     };
     let channels: Channels = Arc::new(config.notify.clone());
-    let reports = config
+    let report_schedule = config
         .report_schedule()
         .map_err(|error| Error::Config(format!("report: {error}")))?;
-    let checks = PlanChecks::new(hub.clone(), Arc::clone(&channels)).with_tails(TailSpans::of(member));
+    let plan_checks = PlanChecks::new(hub.clone(), Arc::clone(&channels)).with_tails(TailSpans::of(member));
     let duties: Vec<Box<dyn Duty>> = vec![
         Box::new(Tick {
             store: Arc::clone(&store),
@@ -239,12 +246,18 @@ async fn start_services(
         Box::new(RootScrub::new(Arc::clone(&store))),
         Box::new(TestRestores::new(hub.clone())),
         Box::new(AutomaticTests::new(hub.clone())),
-        Box::new(checks.clone()),
-        Box::new(Drills::new(checks)),
-        Box::new(AlertDuty::new(health.clone(), Arc::clone(&channels), reports)),
+        Box::new(plan_checks.clone()),
+        Box::new(Drills::new(plan_checks)),
+        Box::new(AlertDuty::new(
+            health.clone(),
+            Arc::clone(&channels),
+            report_schedule,
+        )),
     ];
     let gauges = metrics::export_gauges(metrics.clone(), health.clone(), stop.clone());
-    let control = Control::new(health, Arc::clone(&channels), node);
+
+    // Assemble the gRPC services.
+    let control = Control::new(health, Arc::clone(&channels), node_id_and_address);
     let agents = Agents {
         member: Arc::clone(member),
         catalog: catalog.clone(),
@@ -259,6 +272,8 @@ async fn start_services(
         .add_service(AgentServiceServer::new(agents).max_decoding_message_size(limits::MESSAGE_MAX))
         .add_service(ControlServiceServer::new(control).max_decoding_message_size(limits::MESSAGE_MAX));
     let routes = standard::add_to(routes, catalog, stop)?;
+
+    // Start the background tasks and the duties.
     tokio::spawn(gauges);
     tokio::spawn(Arc::clone(member).watch_tolerance(hub.clone()));
     tokio::spawn(log_clock_steps(catalog.clone()));
@@ -278,7 +293,7 @@ async fn start_services(
     tokio::spawn(verify.examine_suspected(stop.clone()));
 
     for duty in duties {
-        let duty_task = supervise(duty, catalog.clone(), board.clone(), stop.clone());
+        let duty_task = supervise(duty, catalog.clone(), duty_board.clone(), stop.clone());
         tokio::spawn(duty_task);
     }
     Ok(routes)

@@ -124,7 +124,7 @@ impl LocalMember {
         self.call_member(name, Request::InstallCa(grant)).await
     }
 
-    /// Adds an applicant as a learner. The first addition forms the cluster.
+    /// Adds an applicant as a learner (a member without a vote). The first addition forms the cluster.
     pub(crate) async fn add(
         self: &Arc<Self>,
         catalog: &Catalog,
@@ -147,6 +147,8 @@ impl LocalMember {
         let own_site = self.site()?;
         let site = site.unwrap_or_else(|| own_site.clone());
         self.check_site_is_free(&site)?;
+
+        // Check the applicant's version, clock, role and CA.
         let level = roster.as_ref().map_or(CLUSTER_LEVEL, |roster| roster.level);
         let report: Report = self.call_member(&name, Request::Report).await?;
         if report.level < level {
@@ -174,6 +176,8 @@ impl LocalMember {
         if report.ca_expires_at == 0 && !is_witness {
             return Err(conflict(format!("controller {name} has no issuing CA yet")));
         }
+
+        // Check that the applicant can connect to this member.
         let own_peer = self
             .peers
             .get(self.id())
@@ -195,8 +199,10 @@ impl LocalMember {
                 self.name, own_peer.address
             )));
         }
-        self.check_reachable_from(catalog, &actor, &name, (&own_peer, leader_address))
+        self.check_reachable_from(catalog, &actor, &name, &own_peer, leader_address)
             .await?;
+
+        // Raise the applicant to the cluster's level, form the cluster if necessary, and add the applicant.
         if level > FIRST_LEVEL {
             self.call_member::<()>(&name, Request::RaiseLevel(level)).await?;
         }
@@ -233,7 +239,8 @@ impl LocalMember {
         catalog: &Catalog,
         actor: &Actor,
         applicant: &Name,
-        (own_peer, fallback): (&Peer, &str),
+        own_peer: &Peer,
+        fallback: &str,
     ) -> Result<()> {
         let reached = self
             .call_member::<()>(applicant, Request::ReachLeader(own_peer.address.clone()))

@@ -1,4 +1,7 @@
 //! Opens the state of a single controller or a cluster member, and runs the tasks that outlive tenures.
+//!
+//! A *tenure* is one period in which this controller is the serving leader. The *member file* records the controller's
+//! node ID, its store and its peers; a controller that has never been part of a cluster has none.
 
 use super::{
     leadership::{
@@ -47,34 +50,11 @@ use std::sync::Arc;
 use tokio::{net::TcpListener, task::JoinSet};
 use tokio_util::sync::CancellationToken;
 
-/// Starts the Raft node, binds the port, and opens the store and the index. The caller holds the lock on the data directory.
+/// Starts the Raft node, binds the port, and opens the store and the index. The caller holds the lock on the data
+/// directory.
 pub(crate) async fn open(config: &Config) -> Result<(Node, TcpListener, Arc<LocalMember>)> {
     let dir = &config.identity_dir;
-    let (mut member_file, initial_meta, identity) = match MemberFile::load(dir)? {
-        Some(member_file) => (
-            member_file,
-            None,
-            ControllerIdentity::exists(dir)
-                .then(|| identity(config))
-                .transpose()?,
-        ),
-        None if config.node.witness => {
-            return Err(Error::Config(
-                "`node.witness` is set, but this controller has not joined a cluster; run `holdfast-controller join --witness`".into(),
-            ));
-        }
-        // Without a member file, this is a single controller.
-        None => {
-            let identity = identity(config)?;
-            let member_file = MemberFile {
-                id: config.node.id,
-                name: identity.tls.identity().name.clone(),
-                store: None,
-                directory: Default::default(),
-            };
-            (member_file, Some(meta_of(&identity)), Some(identity))
-        }
-    };
+    let (mut member_file, initial_meta, identity) = load_membership(config)?;
     let key_file = dir.join(PEER_KEY_FILE);
     let key = match &initial_meta {
         // The key is saved only when the first other controller joins.
@@ -88,6 +68,8 @@ pub(crate) async fn open(config: &Config) -> Result<(Node, TcpListener, Arc<Loca
     );
     refuse_if_running(&peers, &member_file.name).await?;
     let credentials = Credentials::new(dir.clone(), identity)?;
+
+    // Start Raft, which provides the catalog.
     let options = NodeOptions {
         id: member_file.id,
         address: config.address().into(),
@@ -108,6 +90,8 @@ pub(crate) async fn open(config: &Config) -> Result<(Node, TcpListener, Arc<Loca
     let listener = server::bind(&with_port(&config.node.listen).map_err(from_net_error)?)
         .await
         .map_err(from_net_error)?;
+
+    // Open the store, the chunk index and the stream tails.
     let store: Arc<dyn Store> = match member_file.store {
         _ if config.node.witness => Arc::new(witness::open(config, &node, &mut member_file).await?),
         Some(id) if id == witness::NO_STORE => {
@@ -116,8 +100,8 @@ pub(crate) async fn open(config: &Config) -> Result<(Node, TcpListener, Arc<Loca
                 member_file.name
             )));
         }
-        Some(id) => Arc::new(reopen(config, &node, &member_file, id)?),
-        None if peers.is_clustered() => Arc::new(initialise(config, &node, &mut member_file).await?),
+        Some(id) => Arc::new(reopen_member_store(config, &node, &member_file, id)?),
+        None if peers.is_clustered() => Arc::new(create_member_store(config, &node, &mut member_file).await?),
         None => open_store(&catalog, config.served_store()?).await?,
     };
     let index = Arc::new(ChunkIndex::open(
@@ -160,8 +144,39 @@ pub(crate) async fn open(config: &Config) -> Result<(Node, TcpListener, Arc<Loca
     Ok((node, listener, member))
 }
 
+/// Returns the member file, the metadata with which a single controller initialises a new catalog, and the identity
+/// (certificates and keys), if this controller has one.
+fn load_membership(config: &Config) -> Result<(MemberFile, Option<Meta>, Option<ControllerIdentity>)> {
+    let dir = &config.identity_dir;
+    Ok(match MemberFile::load(dir)? {
+        Some(member_file) => (
+            member_file,
+            None,
+            ControllerIdentity::exists(dir)
+                .then(|| identity(config))
+                .transpose()?,
+        ),
+        None if config.node.witness => {
+            return Err(Error::Config(
+                "`node.witness` is set, but this controller has not joined a cluster; run `holdfast-controller join --witness`".into(),
+            ));
+        }
+        // Without a member file, this is a single controller.
+        None => {
+            let identity = identity(config)?;
+            let member_file = MemberFile {
+                id: config.node.id,
+                name: identity.tls.identity().name.clone(),
+                store: None,
+                directory: Default::default(),
+            };
+            (member_file, Some(meta_of(&identity)), Some(identity))
+        }
+    })
+}
+
 /// Creates the store at the first start after `join`.
-async fn initialise(config: &Config, node: &Node, file: &mut MemberFile) -> Result<DirStore> {
+async fn create_member_store(config: &Config, node: &Node, file: &mut MemberFile) -> Result<DirStore> {
     let path = &config.served_store()?.path;
     let store = if DirStore::is_unused(path)? {
         DirStore::create(path, StoreId::generate())?
@@ -193,7 +208,12 @@ async fn initialise(config: &Config, node: &Node, file: &mut MemberFile) -> Resu
 /// Opens an existing member's store, and fails if its log or store is missing. A member that has lost either must not
 /// vote or count as a copy again, so it has to be replaced. The only voter cannot be replaced; it follows the
 /// procedures of a single controller instead.
-fn reopen(config: &Config, node: &Node, file: &MemberFile, store_id: StoreId) -> Result<DirStore> {
+fn reopen_member_store(
+    config: &Config,
+    node: &Node,
+    file: &MemberFile,
+    store_id: StoreId,
+) -> Result<DirStore> {
     let (path, name) = (&config.served_store()?.path, &file.name);
     let missing = |component: &str, path: &std::path::Path, remedy: &str| {
         let text = format!(

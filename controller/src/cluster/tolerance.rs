@@ -1,6 +1,8 @@
-//! Computes which losses of members the cluster survives. Performs no I/O.
+//! Computes the *failure tolerance*: how many more controllers the cluster can lose without stopping any agent's
+//! backups. Performs no I/O.
 //!
-//! The members' reports are passed to the real election rule, as each candidate would see them after the loss.
+//! A loss is simulated on a `Model` of the cluster. The surviving members' status reports are passed to the real
+//! election rule, as each candidate would see them after the loss.
 
 mod watch;
 
@@ -55,7 +57,7 @@ impl Survival {
     }
 }
 
-/// How many members can be lost.
+/// How many members can be lost: now (`current`), and if all members and connections were healthy (`design`).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[allow(
     missing_docs,
@@ -68,7 +70,7 @@ pub struct Tolerance {
     pub unknown: Vec<String>,
 }
 
-/// The latest failure tolerance measured in this tenure.
+/// The leader's latest measurement of the failure tolerance.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ToleranceSample {
     pub tolerance: Tolerance,
@@ -170,7 +172,7 @@ impl Node {
 }
 
 impl Model {
-    /// The same layout without any fault.
+    /// Returns a model of the same cluster in which all members and connections are healthy.
     pub(super) fn designed(&self) -> Self {
         let healthy = |node: &Node| {
             let mut node = node.clone();
@@ -265,7 +267,7 @@ impl Model {
     /// first, replicates it and hands over.
     fn can_win(&self, candidate: &Node, survivors: &[&Node]) -> bool {
         let voters = self.nodes.iter().filter(|node| node.status.is_voter);
-        let leaderless = |node: &&Node| {
+        let report_without_leader = |node: &&Node| {
             let report = Report {
                 sees_leader: false,
                 successor: None,
@@ -278,10 +280,11 @@ impl Model {
         let reports = survivors
             .iter()
             .filter(|node| candidate.is_linked(node))
-            .map(leaderless);
-        let voters = [voters.map(|node| node.status.id).collect()];
+            .map(report_without_leader);
+        let voter_sets = [voters.map(|node| node.status.id).collect()];
         let (id, reports) = (candidate.status.id, reports.collect());
-        may_campaign(id, &voters, &reports) && election::campaign_delay(id, &voters, &reports).is_some()
+        may_campaign(id, &voter_sets, &reports)
+            && election::campaign_delay(id, &voter_sets, &reports).is_some()
     }
 
     /// The service that the survivors provide under `leader`.

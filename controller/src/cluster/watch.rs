@@ -1,4 +1,6 @@
 //! The loops in which every member observes its peers, its leadership and its disks, and starts elections.
+//!
+//! The *active* member is the leader while it serves clients. Members poll each other for a *report* of their state.
 
 use super::{
     leadership::{
@@ -88,19 +90,22 @@ async fn poll_peer(member: &LocalMember, peer: &Peer) {
 /// Confirms this member's quorum with linearizable reads, because openraft does not step down when it loses the quorum.
 pub(super) async fn confirm_leadership(member: Arc<LocalMember>) {
     loop {
-        // During a handover, reads would renew the lease that has to expire.
-        let Some(term) = member
-            .leader_term()
-            .filter(|_| member.state.lock().successor.is_none())
-        else {
+        let Some(term) = member.leader_term() else {
             sleep(TICK).await;
             continue;
         };
+        // Do not read during a handover, because that would renew the leader's lease, which has to expire.
+        let is_handing_over = member.state.lock().successor.is_some();
+        if is_handing_over {
+            sleep(TICK).await;
+            continue;
+        }
         let elected = Leadership {
             term,
             confirmed_at: Instant::now(),
             confirmed_index: None,
         };
+        // In a new term, the election itself counts as the first confirmation.
         {
             let mut state = member.state.lock();
             state.leadership = state
@@ -120,11 +125,14 @@ pub(super) async fn confirm_leadership(member: Arc<LocalMember>) {
 
 /// Tracks the leader to which clients are relayed, and campaigns when it is this member's turn.
 pub(super) async fn follow_leader(member: Arc<LocalMember>) {
-    let (mut eligible_since, mut last_vote) = (None, None);
-    // Give an existing leader time to answer first.
+    // When this member became eligible to campaign; `None` while it is not.
+    let mut eligible_since: Option<Instant> = None;
+    let mut last_vote = None;
+    // The earliest time for a campaign. Give an existing leader time to answer first.
     let mut not_before = Instant::now() + SILENCE_MAX;
     loop {
         sleep(TICK).await;
+        // Publish the leader's address, and record how long there has been no active member or the catalog has lagged.
         let leader = member.peers.leader();
         let address = leader
             .as_ref()
@@ -136,14 +144,11 @@ pub(super) async fn follow_leader(member: Arc<LocalMember>) {
         {
             let is_served = member.is_active() || leader.as_ref().is_some_and(|(_, report)| report.is_active);
             let mut state = member.state.lock();
-            state.inactive_since = state
-                .inactive_since
-                .or(Some(Instant::now()))
-                .filter(|_| !is_served);
+            state.inactive_since = condition_start(state.inactive_since, !is_served);
             let is_behind = leader
                 .as_ref()
                 .is_some_and(|(_, report)| report.confirmed_index > Some(state.applied.0));
-            state.behind_since = state.behind_since.or(Some(Instant::now())).filter(|_| is_behind);
+            state.behind_since = condition_start(state.behind_since, is_behind);
         }
         // A changed vote means that another member may be winning an election, which the reports do not show yet. Wait
         // one turn.
@@ -151,6 +156,7 @@ pub(super) async fn follow_leader(member: Arc<LocalMember>) {
         if last_vote.replace(vote) != Some(vote) {
             not_before = not_before.max(Instant::now() + TURN);
         }
+        // Without a leader, each eligible member campaigns after a delay that depends on its rank.
         let mut delay = None;
         if leader.is_none() && member.leader_term().is_none() {
             let mut reports = member.peers.reachable();
@@ -159,7 +165,7 @@ pub(super) async fn follow_leader(member: Arc<LocalMember>) {
                 delay = election::campaign_delay(member.id(), &member.voter_sets(), &reports);
             }
         }
-        eligible_since = delay.and(eligible_since.or(Some(Instant::now())));
+        eligible_since = condition_start(eligible_since, delay.is_some());
         if eligible_since
             .zip(delay)
             .is_some_and(|(since, delay)| not_before.max(since + delay) <= Instant::now())
@@ -171,6 +177,11 @@ pub(super) async fn follow_leader(member: Arc<LocalMember>) {
             not_before = Instant::now() + jittered(TURN * 2);
         }
     }
+}
+
+/// Returns since when a condition has held without interruption, given the previous result; `None` if it does not hold.
+fn condition_start(previous: Option<Instant>, holds_now: bool) -> Option<Instant> {
+    holds_now.then(|| previous.unwrap_or_else(Instant::now))
 }
 
 /// Tests the store periodically. A member whose store is unmounted, read-only or hung must not serve. A member with a
@@ -196,10 +207,12 @@ pub(super) async fn check_secondary_stores(member: Arc<LocalMember>) {
     loop {
         let (view, is_active) = (member.catalog.view(), member.is_active());
         let checked = blocking(move || {
-            view.replicas()?
-                .iter()
-                .filter(|_| !is_active)
-                .try_for_each(|store| check_store(&store.document))
+            let stores = view.replicas()?;
+            // The active member uses the stores, so it notices such problems anyway.
+            if is_active {
+                return Ok(());
+            }
+            stores.iter().try_for_each(|store| check_store(&store.document))
         });
         member.set_problem(
             "it could not use a secondary store after a failover",

@@ -1,10 +1,13 @@
 //! Sends alerts: one when a problem appears and one when it is resolved. Also sends periodic reports, and pings
 //! external monitors that raise an alarm when the pings stop.
+//!
+//! A *concern* is a problem that the health check finds. Once it has been sent, the catalog keeps a `SentAlert` record
+//! that lists the channels that received it. Each of those channels later receives the resolution.
 
 mod channel;
 
 use crate::{
-    catalog::{Command, Queries as _, apply::SENT_ALERTS_MAX, model::SentAlert},
+    catalog::{CatalogView, Command, Queries as _, apply::SENT_ALERTS_MAX, model::SentAlert},
     duty::{Duty, LeaderTerm, Next},
     error::Result,
     health::{ALERT_DUTY_NAME, Concern, Health, Protection, Report},
@@ -39,15 +42,18 @@ const REPORT_KEY: &str = "report";
 pub struct AlertDuty {
     health: Health,
     channels: Channels,
+    /// The schedule of the periodic report.
     reports: Option<Schedule>,
+    /// The delivery state of each of `channels`.
     deliveries: Vec<Channel>,
     /// When each current concern was first seen, by key.
     present_since: BTreeMap<String, UnixMillis>,
     /// When each alerted concern was first seen to be gone, by key.
     absent_since: BTreeMap<String, UnixMillis>,
-    /// The applied index at the last health check, and the time at which the next one is due even if that index is
-    /// unchanged.
-    last_evaluation: (u64, UnixMillis),
+    /// The catalog's applied log index at the last health check.
+    checked_index: u64,
+    /// When the next health check is due, even if the catalog is unchanged.
+    recheck_at: UnixMillis,
 }
 
 impl AlertDuty {
@@ -64,7 +70,8 @@ impl AlertDuty {
             reports,
             present_since: BTreeMap::new(),
             absent_since: BTreeMap::new(),
-            last_evaluation: (0, 0),
+            checked_index: 0,
+            recheck_at: 0,
         }
     }
 
@@ -76,24 +83,25 @@ impl AlertDuty {
         alerted: &[SentAlert],
         now: UnixMillis,
     ) -> (Vec<&'c Concern>, BTreeSet<String>) {
-        let keys: BTreeSet<&str> = concerns.iter().map(|concern| concern.key.as_str()).collect();
-        self.present_since.retain(|key, _| keys.contains(key.as_str()));
-        let alerts: BTreeSet<&String> = alerted.iter().map(|alerted| &alerted.key).collect();
+        let present_keys: BTreeSet<&str> = concerns.iter().map(|concern| concern.key.as_str()).collect();
+        self.present_since
+            .retain(|key, _| present_keys.contains(key.as_str()));
+        let alerted_keys: BTreeSet<&String> = alerted.iter().map(|alert| &alert.key).collect();
         self.absent_since
-            .retain(|key, _| alerts.contains(key) && !keys.contains(key.as_str()));
+            .retain(|key, _| alerted_keys.contains(key) && !present_keys.contains(key.as_str()));
         let persistent = concerns.iter().filter(|concern| {
             let since = self.present_since.entry(concern.key.clone()).or_insert(now);
             now.saturating_sub(*since) >= SETTLE_MS
         });
         let persistent = persistent.collect();
-        let resolved = alerted
+        let absent = alerted
             .iter()
-            .filter(|alerted| alerted.key != REPORT_KEY && !keys.contains(alerted.key.as_str()));
-        let resolved = resolved.filter(|alerted| {
-            let since = self.absent_since.entry(alerted.key.clone()).or_insert(now);
+            .filter(|alert| alert.key != REPORT_KEY && !present_keys.contains(alert.key.as_str()));
+        let resolved = absent.filter(|alert| {
+            let since = self.absent_since.entry(alert.key.clone()).or_insert(now);
             now.saturating_sub(*since) >= SETTLE_MS
         });
-        (persistent, resolved.map(|alerted| alerted.key.clone()).collect())
+        (persistent, resolved.map(|alert| alert.key.clone()).collect())
     }
 }
 
@@ -111,176 +119,92 @@ impl Duty for AlertDuty {
 
     async fn step(&mut self, leader: &LeaderTerm) -> Result<Next> {
         let (view, now) = (leader.view(), leader.now());
-        if self.channels.is_empty()
-            || (self.last_evaluation.0 == view.applied_index() && now < self.last_evaluation.1)
-        {
+        if self.channels.is_empty() || (self.checked_index == view.applied_index() && now < self.recheck_at) {
             return Ok(Next::idle(POLL_INTERVAL));
         }
-        let report = self.health.look().await?;
+
+        // Compare the current concerns with the alerts that were already sent.
+        let health_report = self.health.look().await?;
         let policies = Policies::read(&view)?;
-        let mut sent_alerts: BTreeMap<String, SentAlert> = view
-            .told()?
-            .into_iter()
-            .map(|sent_alerts| (sent_alerts.key.clone(), sent_alerts))
-            .collect();
-        let resolvable: Vec<SentAlert> = sent_alerts
+        let mut sent = SentAlerts::read(&view)?;
+        let resolvable: Vec<SentAlert> = sent
+            .by_key
             .values()
-            .filter(|sent_alerts| may_resolve(sent_alerts, &report))
+            .filter(|alert| may_resolve(alert, &health_report))
             .cloned()
             .collect();
-        let concerns: Vec<Concern> = report
-            .concerns
-            .iter()
-            .filter(|concern| {
-                !concern.is_quiet
-                    || self
-                        .channels
-                        .values()
-                        .any(|channel| channel.accepts(concern.severity()))
-            })
-            .cloned()
-            .collect();
-        let (persistent, resolved) = self.settle(&concerns, &resolvable, now);
+        let concerns = alertable_concerns(&health_report, &self.channels);
+        let (persistent, resolved_keys) = self.settle(&concerns, &resolvable, now);
         let cluster = view.meta()?.map(|meta| meta.name).unwrap_or_default();
-        let last_report = sent_alerts.get(REPORT_KEY).cloned();
-        // The keys of the records that must be written back to the catalog. Each record lists the channels that have
-        // received the alert.
-        let mut changed = BTreeSet::new();
-        if self.reports.is_some() && !sent_alerts.contains_key(REPORT_KEY) {
-            // Send the first report at the next scheduled time, when there is something to report.
-            let mut initial = report_record(now);
-            initial.channels.extend(self.channels.keys().cloned());
-            sent_alerts.insert(REPORT_KEY.into(), initial);
-            changed.insert(REPORT_KEY.to_owned());
+        let last_report = sent.by_key.get(REPORT_KEY).cloned();
+        if self.reports.is_some() && last_report.is_none() {
+            sent.start_reports(&self.channels, now);
         }
+
+        // Send each channel one message with everything that it has yet to receive.
         let mut sent_count = 0;
         for channel in &mut self.deliveries {
             let name = channel.name.clone();
             channel.retry(now).await;
             if channel.config.is_ping() {
-                let failure = persistent.iter().find(|concern| concern.is_broken);
-                let failure = failure.map(ToString::to_string);
-                // While a critical problem is still too recent to alert, report neither success nor failure. The
-                // problem that notifications cannot be delivered is exempt, because only another ping can resolve it.
-                if failure.is_some()
-                    || !concerns
-                        .iter()
-                        .any(|concern| concern.is_broken && concern.key != ALERT_DUTY_NAME)
-                {
-                    channel.ping(failure.as_deref(), now).await;
-                }
+                ping_monitor(channel, &persistent, &concerns, now).await;
                 continue;
             }
-            let is_routed_here = |concern: &&&Concern| {
-                let source_policy = concern.source.as_ref().map(|source| view.source_plan(source));
-                let source_policy = source_policy.transpose().ok().flatten().flatten();
-                let notify = source_policy
-                    .and_then(|source_policy| policies.get(&source_policy.policy)?.policy.notify.as_ref());
-                // If none of the policy's channels exists any more, notify all channels.
-                notify.is_none_or(|names| {
-                    names.contains(&name) || !names.iter().any(|name| self.channels.contains_key(name))
-                })
-            };
-            let was_sent = |sent_alerts: Option<&SentAlert>| {
-                sent_alerts.is_some_and(|sent_alerts| sent_alerts.channels.contains(&name))
-            };
             let new_concerns: Vec<&Concern> = persistent
                 .iter()
-                .filter(is_routed_here)
-                .filter(|concern| channel.config.accepts(concern.severity()))
-                .filter(|concern| !was_sent(sent_alerts.get(&concern.key)))
                 .copied()
+                .filter(|concern| is_routed_to(concern, &name, &view, &policies, &self.channels))
+                .filter(|concern| channel.config.accepts(concern.severity()))
+                .filter(|concern| !sent.was_sent_to(&concern.key, &name))
                 .collect();
-            let resolved_alerts: Vec<&SentAlert> = sent_alerts
+            let (resolved_alerts, open_alerts): (Vec<SentAlert>, Vec<SentAlert>) = sent
+                .by_key
                 .values()
-                .filter(|sent_alerts| {
-                    resolved.contains(&sent_alerts.key) && sent_alerts.channels.contains(&name)
-                })
-                .collect();
+                .filter(|alert| alert.key != REPORT_KEY && alert.channels.contains(&name))
+                .cloned()
+                .partition(|alert| resolved_keys.contains(&alert.key));
             let report_time = report_owed(self.reports.as_ref(), last_report.as_ref(), &name, now);
             let has_report = report_time.is_some();
             if new_concerns.is_empty() && resolved_alerts.is_empty() && !has_report {
                 continue;
             }
-            let mut message = Message {
-                cluster: cluster.clone(),
-                new: new_concerns.iter().map(|concern| problem(concern)).collect(),
-                solved: resolved_alerts
-                    .iter()
-                    .map(|sent_alerts| solved_problem(sent_alerts))
-                    .collect(),
-                open: sent_alerts
-                    .values()
-                    .filter(|sent_alerts| {
-                        sent_alerts.key != REPORT_KEY
-                            && !resolved.contains(&sent_alerts.key)
-                            && sent_alerts.channels.contains(&name)
-                    })
-                    .count() as u64,
-                report: has_report.then(|| report_text(&report, now)),
-                is_test: false,
-            };
+            let mut open_count = open_alerts.len();
             if has_report {
                 // A report covers all problems, including those whose alerts go to other channels.
-                let problems = concerns.iter().filter(|concern| !concern.is_quiet).count();
-                message.open = message
-                    .open
-                    .max(problems.saturating_sub(new_concerns.len()) as u64);
+                let problem_count = concerns.iter().filter(|concern| !concern.is_quiet).count();
+                open_count = open_count.max(problem_count.saturating_sub(new_concerns.len()));
             }
-            let resolved_alerts: Vec<String> = resolved_alerts
-                .iter()
-                .map(|sent_alerts| sent_alerts.key.clone())
-                .collect();
+            let message = Message {
+                cluster: cluster.clone(),
+                new: new_concerns.iter().map(|concern| problem(concern)).collect(),
+                solved: resolved_alerts.iter().map(solved_problem).collect(),
+                open: open_count as u64,
+                report: has_report.then(|| report_text(&health_report, now)),
+                is_test: false,
+            };
             if !channel.send(message, now).await {
                 continue;
             }
             sent_count += 1;
-            // The message was delivered. Remove this channel from the resolved alerts, and add it to the new ones.
-            for key in resolved_alerts {
-                if let Some(sent_alerts) = sent_alerts.get_mut(&key) {
-                    sent_alerts.channels.retain(|channel| *channel != name);
-                }
-                changed.insert(key);
+            for alert in resolved_alerts {
+                sent.record_resolution(alert.key, &name);
             }
-            let new_concerns = new_concerns
-                .into_iter()
-                .map(|concern| (concern.key.clone(), alert_record(concern)));
-            let report_entry =
-                has_report.then(|| (REPORT_KEY.to_owned(), report_record(report_time.unwrap_or(now))));
-            for (key, record) in new_concerns.chain(report_entry) {
-                let resolvable = sent_alerts.entry(key.clone()).or_insert_with(|| record.clone());
-                // The record of a newer report replaces that of the previous one.
-                if key == REPORT_KEY && resolvable.since != record.since {
-                    *resolvable = record;
-                }
-                resolvable.channels.push(name.clone());
-                changed.insert(key);
+            for concern in new_concerns {
+                sent.record_delivery(alert_record(concern), &name);
+            }
+            if let Some(planned) = report_time {
+                sent.record_delivery(report_record(planned), &name);
             }
         }
-        // Channels that were removed from the configuration need no resolution notice.
-        for sent_alerts in sent_alerts
-            .values_mut()
-            .filter(|sent_alerts| resolved.contains(&sent_alerts.key))
-        {
-            let before = sent_alerts.channels.len();
-            sent_alerts
-                .channels
-                .retain(|name| self.channels.contains_key(name));
-            if sent_alerts.channels.len() < before || sent_alerts.channels.is_empty() {
-                changed.insert(sent_alerts.key.clone());
-            }
-        }
-        let changed: Vec<SentAlert> = changed
-            .iter()
-            .filter_map(|key| sent_alerts.get(key).cloned())
-            .collect();
+
+        // Store the changed records in the catalog.
+        sent.forget_removed_channels(&resolved_keys, &self.channels);
+        let changed = sent.changed_records();
         for batch in changed.chunks(SENT_ALERTS_MAX) {
             leader.propose(Command::NoteTold { told: batch.to_vec() }).await?;
         }
-        self.last_evaluation = (
-            leader.view().applied_index(),
-            next_check_at(now, &self.present_since, &self.absent_since),
-        );
+        self.checked_index = leader.view().applied_index();
+        self.recheck_at = next_check_at(now, &self.present_since, &self.absent_since);
         Ok(if sent_count > 0 {
             Next::did(
                 POLL_INTERVAL,
@@ -293,6 +217,130 @@ impl Duty for AlertDuty {
             Next::idle(POLL_INTERVAL)
         })
     }
+}
+
+/// A working copy of the catalog's records of sent alerts.
+struct SentAlerts {
+    by_key: BTreeMap<String, SentAlert>,
+    /// The keys of the records that must be written back to the catalog.
+    changed_keys: BTreeSet<String>,
+}
+
+impl SentAlerts {
+    fn read(view: &CatalogView) -> Result<Self> {
+        let records = view.told()?.into_iter();
+        Ok(Self {
+            by_key: records.map(|alert| (alert.key.clone(), alert)).collect(),
+            changed_keys: BTreeSet::new(),
+        })
+    }
+
+    fn was_sent_to(&self, key: &str, channel: &Name) -> bool {
+        self.by_key
+            .get(key)
+            .is_some_and(|alert| alert.channels.contains(channel))
+    }
+
+    /// Records a report as if all channels had received it now. The first real report is then sent at the next
+    /// scheduled time, when there is something to report.
+    fn start_reports(&mut self, channels: &Channels, now: UnixMillis) {
+        let mut initial = report_record(now);
+        initial.channels.extend(channels.keys().cloned());
+        self.by_key.insert(REPORT_KEY.into(), initial);
+        self.changed_keys.insert(REPORT_KEY.to_owned());
+    }
+
+    /// Records that `channel` has received an alert or a periodic report.
+    fn record_delivery(&mut self, record: SentAlert, channel: &Name) {
+        let key = record.key.clone();
+        let stored = self.by_key.entry(key.clone()).or_insert_with(|| record.clone());
+        // The record of a newer report replaces that of the previous one.
+        if key == REPORT_KEY && stored.since != record.since {
+            *stored = record;
+        }
+        stored.channels.push(channel.clone());
+        self.changed_keys.insert(key);
+    }
+
+    /// Records that `channel` has received the resolution of an alert.
+    fn record_resolution(&mut self, key: String, channel: &Name) {
+        if let Some(alert) = self.by_key.get_mut(&key) {
+            alert.channels.retain(|name| name != channel);
+        }
+        self.changed_keys.insert(key);
+    }
+
+    /// Removes the channels that are no longer configured from the resolved alerts. They need no resolution notice.
+    fn forget_removed_channels(&mut self, resolved_keys: &BTreeSet<String>, configured: &Channels) {
+        for alert in self
+            .by_key
+            .values_mut()
+            .filter(|alert| resolved_keys.contains(&alert.key))
+        {
+            let count_before = alert.channels.len();
+            alert.channels.retain(|name| configured.contains_key(name));
+            if alert.channels.len() < count_before || alert.channels.is_empty() {
+                self.changed_keys.insert(alert.key.clone());
+            }
+        }
+    }
+
+    fn changed_records(&self) -> Vec<SentAlert> {
+        self.changed_keys
+            .iter()
+            .filter_map(|key| self.by_key.get(key).cloned())
+            .collect()
+    }
+}
+
+/// Returns the report's concerns, except the informational (quiet) ones whose severity no channel accepts.
+fn alertable_concerns(report: &Report, channels: &Channels) -> Vec<Concern> {
+    let is_accepted = |concern: &Concern| {
+        channels
+            .values()
+            .any(|channel| channel.accepts(concern.severity()))
+    };
+    report
+        .concerns
+        .iter()
+        .filter(|concern| !concern.is_quiet || is_accepted(concern))
+        .cloned()
+        .collect()
+}
+
+/// Pings an external monitor: with a failure if a critical concern is persistent, and otherwise with success.
+async fn ping_monitor(channel: &mut Channel, persistent: &[&Concern], concerns: &[Concern], now: UnixMillis) {
+    let critical = persistent.iter().find(|concern| concern.is_broken);
+    let failure = critical.map(ToString::to_string);
+    // While a critical problem is still too recent to alert, report neither success nor failure. The problem that
+    // notifications cannot be delivered is exempt, because only another ping can resolve it.
+    let has_critical_concern = concerns
+        .iter()
+        .any(|concern| concern.is_broken && concern.key != ALERT_DUTY_NAME);
+    if failure.is_some() || !has_critical_concern {
+        channel.ping(failure.as_deref(), now).await;
+    }
+}
+
+/// Whether a concern is alerted on `channel`. The policy of the concern's source can restrict it to some channels.
+fn is_routed_to(
+    concern: &Concern,
+    channel: &Name,
+    view: &CatalogView,
+    policies: &Policies,
+    configured: &Channels,
+) -> bool {
+    // A catalog error is treated like a source without a policy.
+    let assignment = concern
+        .source
+        .as_ref()
+        .and_then(|source| view.source_plan(source).ok().flatten());
+    let policy_channels =
+        assignment.and_then(|assignment| policies.get(&assignment.policy)?.policy.notify.as_ref());
+    // If none of the policy's channels exists any more, notify all channels.
+    policy_channels.is_none_or(|names| {
+        names.contains(channel) || !names.iter().any(|name| configured.contains_key(name))
+    })
 }
 
 /// Whether an alert may be announced as resolved. An alert about a source needs evidence: the source must be observed,

@@ -29,9 +29,10 @@ const BLOCKED_MIN_MS: u64 = 30_000;
 /// Drives the runs of groups. All progress is in the catalog.
 pub struct Groups {
     fleet: Arc<dyn Fleet>,
-    /// The applied index at the last evaluation, and the time at which the next one is due even if that index is
-    /// unchanged.
-    last_evaluation: (u64, UnixMillis),
+    /// The catalog's applied log index at the last evaluation of the schedules.
+    evaluated_index: u64,
+    /// When the next evaluation is due, even if the catalog is unchanged.
+    recheck_at: UnixMillis,
     /// When each blocked member was first seen unable to start, by source and run number.
     blocked_since: HashMap<(SourceRef, u64), UnixMillis>,
 }
@@ -42,7 +43,8 @@ impl Groups {
     pub fn new(fleet: Arc<dyn Fleet>) -> Self {
         Self {
             fleet,
-            last_evaluation: (0, 0),
+            evaluated_index: 0,
+            recheck_at: 0,
             blocked_since: HashMap::new(),
         }
     }
@@ -106,7 +108,7 @@ impl Duty for Groups {
     async fn step(&mut self, leader: &LeaderTerm) -> Result<Next> {
         let (view, now) = (leader.view(), leader.now());
         let index = view.applied_index();
-        if self.last_evaluation.0 == index && now < self.last_evaluation.1 {
+        if self.evaluated_index == index && now < self.recheck_at {
             return Ok(Next::idle(IDLE_POLL_INTERVAL));
         }
         let groups = view.groups()?;
@@ -147,7 +149,8 @@ impl Duty for Groups {
                 pause = ACTIVE_POLL_INTERVAL;
             }
         }
-        self.last_evaluation = (index, next_check);
+        self.evaluated_index = index;
+        self.recheck_at = next_check;
         Ok(Next { pause, done })
     }
 }

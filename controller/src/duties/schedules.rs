@@ -27,9 +27,10 @@ pub(crate) const CONCURRENT_BACKUPS_MAX: usize = 32;
 /// Starts scheduled backups.
 pub struct Schedules {
     fleet: Arc<dyn Fleet>,
-    /// The applied index at the last evaluation, and the time at which the next one is due even if that index is
-    /// unchanged.
-    last_evaluation: (u64, UnixMillis),
+    /// The catalog's applied log index at the last evaluation of the schedules.
+    evaluated_index: u64,
+    /// When the next evaluation is due, even if the catalog is unchanged.
+    recheck_at: UnixMillis,
 }
 
 impl Schedules {
@@ -38,7 +39,8 @@ impl Schedules {
     pub fn new(fleet: Arc<dyn Fleet>) -> Self {
         Self {
             fleet,
-            last_evaluation: (0, 0),
+            evaluated_index: 0,
+            recheck_at: 0,
         }
     }
 }
@@ -63,9 +65,11 @@ impl Duty for Schedules {
     async fn step(&mut self, leader: &LeaderTerm) -> Result<Next> {
         let (view, now) = (leader.view(), leader.now());
         let index = view.applied_index();
-        if self.last_evaluation.0 == index && now < self.last_evaluation.1 {
+        if self.evaluated_index == index && now < self.recheck_at {
             return Ok(Next::idle(POLL_INTERVAL));
         }
+
+        // Find the backups that are due, and the time at which the next one will be.
         let mut next_check = now + RECHECK_INTERVAL_MS;
         let mut due = Vec::new();
         let policies = Policies::read(&view)?;
@@ -100,11 +104,13 @@ impl Duty for Schedules {
                 }
             }
         }
-        self.last_evaluation = (index, next_check);
+        self.evaluated_index = index;
+        self.recheck_at = next_check;
         if due.is_empty() || view.is_gc_exclusive()? {
             return Ok(Next::idle(POLL_INTERVAL));
         }
-        // Within a priority, the run that has waited longest is first.
+
+        // Start as many as the concurrency limit admits. Within a priority, the run that has waited longest is first.
         due.sort_by_key(|run| run.begins);
         let mut running = Vec::new();
         for job in view.active_jobs(None)? {

@@ -25,12 +25,14 @@ const ADMIN_NOTICE_MS: u64 = 30 * DAY_MS;
 pub(super) const FULL_WARNING_MS: u64 = 30 * DAY_MS;
 
 impl Health {
+    /// Adds the concerns that belong to no particular source to the report.
     pub(super) fn check_cluster(
         &self,
         view: &CatalogView,
         now: UnixMillis,
         report: &mut Report,
     ) -> Result<()> {
+        // `doubles` lists the cloned agents.
         for agent in self.fleet.doubles() {
             let text = format!(
                 "two hosts use the identity of agent {agent}, so neither receives jobs: {CLONED_AGENT_HINT}"
@@ -41,6 +43,36 @@ impl Health {
         }
         self.check_stores(view, now, report)?;
         let concerns = &mut report.concerns;
+        self.check_recovery_objects(concerns);
+        add_retention_pause_concerns(view, concerns)?;
+        if view.requires_approval()? && view.approvers(now)?.len() < 2 {
+            let text = "two-person approval is enabled, but fewer than two independent administrators can approve requests";
+            concerns.push(Concern::new("approvers", "", text).with_remedy(
+                "create another one with the recovery kit: holdfastctl --config-dir NEW_DIR admin renew --kit FILE \
+                 --address HOST:PORT --admin NAME",
+            ));
+        }
+        if let Some(concern) = admin_expiry_concern(view, now)? {
+            concerns.push(concern);
+        }
+        match view.damaged_packs(None)?.len() {
+            0 => {}
+            count => {
+                let text = format!(
+                    "the store has {count}, so some snapshots may not restore completely; `holdfastctl verify` \
+                     lists them. The next backups upload the data again if it is still on the hosts",
+                    count = count_of(count, "damaged or missing pack")
+                );
+                concerns.push(Concern::new("damage", "", text).broken());
+            }
+        }
+        self.check_clock_jump(concerns);
+        self.check_failing_duties(concerns);
+        Ok(())
+    }
+
+    /// Reports keys and catalog backups that cannot be written, and root objects that the catalog does not list.
+    fn check_recovery_objects(&self, concerns: &mut Vec<Concern>) {
         let unknown = self.maintenance.unknown_roots();
         if let Some(error) = self.maintenance.copies_error() {
             let text = format!(
@@ -74,46 +106,10 @@ impl Health {
             );
             concerns.push(Concern::new("unknown", "", text));
         }
-        if let Some(since) = view.retention_paused_at()? {
-            let text = "retention is paused: the controller's state was rolled back, so later holds and policy changes \
-                 are lost. All users were revoked, and the two-person approval setting may be outdated";
-            let concern = Concern::new("rollback", "", text)
-                .with_remedy("reapply the changes, create the users again, check `holdfastctl approve`, then run: holdfastctl retention resume");
-            concerns.push(Concern { since, ..concern });
-        }
-        if let Some(split) = Split::read(view)? {
-            let text = format!(
-                "retention and garbage collection are paused after a forced failover: the former members {} may hold backups \
-                 and WAL that are missing here",
-                split.names()
-            );
-            let (concern, since) = (
-                Concern::new("forced", "", text).with_remedy(split.remedy()),
-                split.forced_at,
-            );
-            concerns.push(Concern { since, ..concern });
-        }
-        if view.requires_approval()? && view.approvers(now)?.len() < 2 {
-            let text = "two-person approval is enabled, but fewer than two independent administrators can approve requests";
-            concerns.push(Concern::new("approvers", "", text).with_remedy(
-                "create another one with the recovery kit: holdfastctl --config-dir NEW_DIR admin renew --kit FILE \
-                 --address HOST:PORT --admin NAME",
-            ));
-        }
-        if let Some(concern) = admin_expiry_concern(view, now)? {
-            concerns.push(concern);
-        }
-        match view.damaged_packs(None)?.len() {
-            0 => {}
-            count => {
-                let text = format!(
-                    "the store has {count}, so some snapshots may not restore completely; `holdfastctl verify` \
-                     lists them. The next backups upload the data again if it is still on the hosts",
-                    count = count_of(count, "damaged or missing pack")
-                );
-                concerns.push(Concern::new("damage", "", text).broken());
-            }
-        }
+    }
+
+    /// Reports a wall clock that differs too much from catalog time.
+    fn check_clock_jump(&self, concerns: &mut Vec<Concern>) {
         let offset = self.catalog.wall_offset_millis();
         if offset.unsigned_abs() > CLOCK_OFFSET_MAX_MS {
             let direction = if offset > 0 { "forward" } else { "back" };
@@ -125,6 +121,10 @@ impl Health {
             let remedy = "correct the clock (timedatectl set-ntp true); if the new date is correct, restart the controller";
             concerns.push(Concern::new("clock", "", text).broken().with_remedy(remedy));
         }
+    }
+
+    /// Reports the duties (background tasks) whose last step failed.
+    fn check_failing_duties(&self, concerns: &mut Vec<Concern>) {
         for (name, state) in self.board.states() {
             if !state.error.is_empty() && name == ALERT_DUTY_NAME {
                 let text = format!("notifications cannot be delivered: {}", state.error);
@@ -139,7 +139,6 @@ impl Health {
                 );
             }
         }
-        Ok(())
     }
 
     /// Adds the concerns about the primary stores, and fills in when each will be full.
@@ -155,7 +154,7 @@ impl Health {
                     // `room` forecasts the milliseconds until this many bytes are used up.
                     let time_to_full = view.room(store.free_bytes.saturating_sub(store.reserve_bytes), now)?;
                     store.full_at = time_to_full.map(|left| now.saturating_add(left)).unwrap_or_default();
-store_filling_concern(&store.location, store.full_at, now)
+                    store_filling_concern(&store.location, store.full_at, now)
                 }
                 "reserve" => Some(
                     Concern::new(
@@ -175,6 +174,30 @@ store_filling_concern(&store.location, store.full_at, now)
         }
         Ok(())
     }
+}
+
+/// Reports that retention is paused after a rollback of the controller's state, or after a forced failover (`Split`).
+fn add_retention_pause_concerns(view: &CatalogView, concerns: &mut Vec<Concern>) -> Result<()> {
+    if let Some(since) = view.retention_paused_at()? {
+        let text = "retention is paused: the controller's state was rolled back, so later holds and policy changes \
+             are lost. All users were revoked, and the two-person approval setting may be outdated";
+        let concern = Concern::new("rollback", "", text)
+            .with_remedy("reapply the changes, create the users again, check `holdfastctl approve`, then run: holdfastctl retention resume");
+        concerns.push(Concern { since, ..concern });
+    }
+    if let Some(split) = Split::read(view)? {
+        let text = format!(
+            "retention and garbage collection are paused after a forced failover: the former members {} may hold backups \
+             and WAL that are missing here",
+            split.names()
+        );
+        let concern = Concern::new("forced", "", text).with_remedy(split.remedy());
+        concerns.push(Concern {
+            since: split.forced_at,
+            ..concern
+        });
+    }
+    Ok(())
 }
 
 /// Warns of a store that will soon be full. `full_at` is 0 without a forecast.

@@ -43,7 +43,7 @@ impl Health {
         report: &mut Report,
     ) -> Result<()> {
         // The concerns before this position were added by earlier checks. Those about copies can also name a source.
-        let earlier_count = report.concerns.len();
+        let earlier_concerns_end = report.concerns.len();
         let mut defaults_to_utc = false;
         for source in paged(|after, limit| view.sources(after, limit)) {
             let source = &source?;
@@ -55,7 +55,9 @@ impl Health {
             defaults_to_utc |= policy.is_some_and(|compiled| {
                 compiled.policy.time_zone.is_none() && compiled.record.time_zone == "UTC"
             });
-            let source_start = report.concerns.len();
+
+            // Collect the source's concerns.
+            let source_concerns_start = report.concerns.len();
             roots::add_damage_concerns(view, source, &mut report.concerns)?;
             report.concerns.extend(super::anomalies::concern(view, source)?);
             add_backup_concerns(view, source, forecast.as_ref(), &mut report.concerns)?;
@@ -72,26 +74,30 @@ impl Health {
                 self.check_spools(source, &mut report.concerns);
             }
             let wait_reason = self.check_stream(view, source, now, report)?;
-            let copy_concerns = report.concerns[..earlier_count]
+
+            // Find a defect that puts the source at risk: its first critical concern, or else a cloned agent.
+            let copy_concerns = report.concerns[..earlier_concerns_end]
                 .iter()
                 .filter(|concern| concern.source.as_ref() == Some(&source.source));
-            // The source's first critical concern, or else a cloned agent, puts it at risk.
-            let defect = report.concerns[source_start..]
+            let first_critical = report.concerns[source_concerns_start..]
                 .iter()
                 .chain(copy_concerns)
                 .find(|concern| concern.is_broken);
-            let defect = defect.map(|concern| concern.text.clone()).or_else(|| {
+            let defect = first_critical.map(|concern| concern.text.clone()).or_else(|| {
                 match backup_agent(source, &*self.fleet) {
                     Err(wait @ Wait::Double(_)) => Some(wait.to_string()),
                     _ => None,
                 }
             });
+
+            // Derive the protection state: from the snapshots, or from the journal if the source takes none.
             let mut health = if source.is_journal_only() || source.is_deleted() {
-                let policy = view
+                let journal_policy = view
                     .source_plan(&source.source)?
                     .and_then(|plan| policies.get(&plan.policy));
-                let copies = storage.journal_copies(view, policy.map(|compiled| &compiled.policy), source)?;
-                self.journal_health(view, source, (defect, copies), report)?
+                let copies =
+                    storage.journal_copies(view, journal_policy.map(|compiled| &compiled.policy), source)?;
+                self.journal_health(view, source, defect, copies, report)?
             } else {
                 let copies = storage.copies(
                     view,
@@ -101,16 +107,17 @@ impl Health {
                 let evidence = Evidence::read(view, source, forecast.as_ref(), copies, defect)?;
                 update_counts(source, &evidence, now, &mut report.counts);
                 report.concerns.splice(
-                    source_start..source_start,
+                    source_concerns_start..source_concerns_start,
                     evidence_concerns(source, &evidence, now),
                 );
                 self.source_health(source, &evidence, now)
             };
+            // A source is not protected yet while its stream is waiting.
             if let (Protection::Protected | Protection::Manual, Some(reason)) = (health.state, wait_reason) {
                 (health.state, health.reason) = (Protection::Pending, reason);
             }
             report.sources.insert(source.source.clone(), health);
-            for concern in &mut report.concerns[source_start..] {
+            for concern in &mut report.concerns[source_concerns_start..] {
                 concern.source = Some(source.source.clone());
             }
         }
@@ -141,7 +148,8 @@ impl Health {
         &self,
         view: &CatalogView,
         source: &Source,
-        (defect, copies): (Option<String>, Copies),
+        defect: Option<String>,
+        copies: Copies,
         report: &mut Report,
     ) -> Result<SourceHealth> {
         let name = source.source.to_string();
@@ -339,7 +347,9 @@ fn add_backup_concerns(
         .map(|latest| view.snapshot(latest))
         .transpose()?
         .flatten();
-    if let Some(latest) = latest.as_ref().filter(|_| !is_retired) {
+    if let Some(latest) = &latest
+        && !is_retired
+    {
         concerns.extend(agent_warning(view, latest)?);
     }
     if let Some(latest) = latest.filter(|latest| latest.partial && !is_retired) {
@@ -358,11 +368,13 @@ fn add_backup_concerns(
         concern.since = test.at;
         concerns.push(concern.with_remedy(format!("see `describe jobs {}`", test.job)));
     }
-    // A test was scheduled after the last result, and is no longer running. That happens if its scratch directory is
-    // missing or full.
-    let with_scheduled_tests = forecast.filter(|forecast| forecast.policy.policy.test_restore.is_some());
-    if with_scheduled_tests
-        .is_some_and(|forecast| forecast.plan.tested > source.last_test.as_ref().map_or(0, |test| test.at))
+    // Report a test restore that was scheduled after the last result, but is no longer running. That happens if its
+    // scratch directory is missing or full.
+    let last_result_at = source.last_test.as_ref().map_or(0, |test| test.at);
+    let awaits_test_result = forecast.is_some_and(|forecast| {
+        forecast.policy.policy.test_restore.is_some() && forecast.plan.tested > last_result_at
+    });
+    if awaits_test_result
         && !view
             .active_jobs(None)?
             .iter()

@@ -1,4 +1,7 @@
-//! Checks followed sources: the state of their followers, and the periods that their streams cover.
+//! Checks the health of continuously protected (*followed*) sources, and the periods that their streams cover.
+//!
+//! A *follower* is the task of an agent that reads a source's stream of changes. A stream can be restored only on top
+//! of a *base*: a snapshot from whose position the stream can be replayed.
 
 use super::{
     Concern, DAY_MS, Health, Report,
@@ -30,22 +33,30 @@ struct StreamState {
     coverage: Coverage,
     /// When the newest stream began.
     restarted_at: UnixMillis,
-    /// When the newest complete snapshot started and finished.
-    newest_backup: Option<(UnixMillis, UnixMillis)>,
+    /// The newest complete snapshot.
+    newest_backup: Option<BackupTimes>,
+    /// The size of the stream tail: the data that the controllers hold until it is stored in a journal page.
     tail_bytes: u64,
     tail_problem: Option<String>,
+}
+
+#[derive(Clone, Copy)]
+struct BackupTimes {
+    started_at: UnixMillis,
+    finished_at: UnixMillis,
 }
 
 impl StreamState {
     /// The latest time that a source other than PostgreSQL can be restored to, or read up to.
     fn recoverable_until(&self) -> Option<UnixMillis> {
         let streamed = self.coverage.periods.last().map(|period| period.to);
-        streamed.max(self.newest_backup.map(|(_, finished_at)| finished_at))
+        streamed.max(self.newest_backup.map(|backup| backup.finished_at))
     }
 }
 
 impl Health {
-    /// Adds a followed source's state and concerns to the report. Returns why it is not protected yet, if it is waiting.
+    /// Adds a followed source's state and concerns to the report. Returns why it is not protected yet, if it is
+    /// waiting.
     pub(super) fn check_stream(
         &self,
         view: &CatalogView,
@@ -59,12 +70,14 @@ impl Health {
         let (name, streams) = (&source.source, self.stream_state(view, source)?);
         let concern_for =
             |kind: &str, text: &str| Concern::new(format!("{kind} {name}"), name.to_string(), text);
-        let (recording, mut waiting) = (streams.followers.evaluate(now).1, None);
+        let (_, recording) = streams.followers.evaluate(now);
+        let has_stopped = matches!(recording, RecordingState::Failing(..));
+        let mut wait_reason = None;
         // Why new data is not becoming recoverable, and the remedy.
-        let mut limit = None;
+        let mut stall = None;
         match recording {
             RecordingState::Current => {}
-            RecordingState::Waiting(reason) => waiting = Some(reason),
+            RecordingState::Waiting(reason) => wait_reason = Some(reason),
             RecordingState::Failing(mut text, remedy) => {
                 if source.streaming() == Some(Streaming::Sync) {
                     text.insert_str(
@@ -75,36 +88,34 @@ impl Health {
                 report
                     .concerns
                     .push(concern_for("stream", &text).broken().with_remedy(remedy));
-                limit = Some(("stream-stopped", remedy.to_owned()));
+                stall = Some(("stream-stopped", remedy.to_owned()));
             }
         }
         if streams.coverage.lacks_base {
             let job = source.active_job.map(|job| view.job(job)).transpose()?.flatten();
-            let is_expected = job.is_some_and(|job| job.state == JobState::Running)
+            let is_base_expected = job.is_some_and(|job| job.state == JobState::Running)
                 || now.saturating_sub(streams.restarted_at) < BASE_WAIT_MS;
             let remedy = format!("take a backup: `holdfastctl backup run {name}`");
-            if is_expected && view.shortfall(name)?.error.is_none() {
-                waiting = Some("waiting for the backup that its stream starts from".into());
+            if is_base_expected && view.shortfall(name)?.error.is_none() {
+                wait_reason = Some("waiting for the backup that its stream starts from".into());
             } else {
                 let text = "new data cannot be recovered, because no backup belongs to its current stream";
                 report
                     .concerns
                     .push(concern_for("base", text).broken().with_remedy(&remedy));
             }
-            limit = limit.or(Some(("no-base", remedy)));
+            stall = stall.or(Some(("no-base", remedy)));
         }
         if let Some(problem) = &streams.tail_problem {
             report.concerns.push(concern_for("tail", problem).broken());
         }
-        let is_failing = limit
-            .as_ref()
-            .is_some_and(|(reason, _)| *reason == "stream-stopped");
         report
             .concerns
-            .extend(follower_concerns(name, &streams.followers, is_failing));
-        // A gap that has not ended yet is already reported above, as a missing base backup.
-        let mut gaps = streams.coverage.gaps.iter();
-        if let Some(gap) = gaps.next_back().filter(|gap| now.saturating_sub(gap.to) < DAY_MS)
+            .extend(follower_concerns(name, &streams.followers, has_stopped));
+        // Report a gap that ended within the last day. A gap that has not ended yet is already reported above, as a
+        // missing base backup.
+        let newest_gap = streams.coverage.gaps.last();
+        if let Some(gap) = newest_gap.filter(|gap| now.saturating_sub(gap.to) < DAY_MS)
             && !streams.coverage.lacks_base
         {
             let text = format!(
@@ -131,12 +142,12 @@ impl Health {
                 let until = streams.recoverable_until();
                 report
                     .recoverable
-                    .extend(until.map(|until| recoverable_message(name, until, limit, now)));
+                    .extend(until.map(|until| recoverable_message(name, until, stall, now)));
                 until
             }
         };
         report.streams.push(summary(source, &streams, until, now));
-        Ok(waiting)
+        Ok(wait_reason)
     }
 
     /// The periods and gaps of a source's current journal, or `None` if it has no streams. For PostgreSQL, `until` is
@@ -185,7 +196,7 @@ impl Health {
         let Some((agent, report)) = streams.followers.best() else {
             return Ok(None);
         };
-        let started_at = streams.newest_backup.map_or(0, |(started_at, _)| started_at);
+        let started_at = streams.newest_backup.map_or(0, |backup| backup.started_at);
         // A PostgreSQL follower reports when it needs a backup. For other kinds, the snapshots' positions show whether
         // one matches the stream, even after the agent has restarted.
         let is_needed = match source.postgres {
@@ -231,7 +242,7 @@ impl Health {
         // Read the agents, then the tail, then the catalog, so that data moving in that direction is not missed.
         let connected = source.agents().filter(|agent| self.fleet.is_connected(agent));
         let agents: Vec<_> = connected
-            .map(|agent| (agent.clone(), self.follower(agent, name)))
+            .map(|agent| (agent.clone(), self.follower_report(agent, name)))
             .collect();
         let tail = self.member.stream_tail(name, source.generation());
         let current = view.source(name)?;
@@ -248,13 +259,16 @@ impl Health {
                 add_range(&mut spans, range.range(), expired);
             }
         }
-        let (mut bases, mut backup) = (Vec::new(), None);
+        let (mut bases, mut newest_backup) = (Vec::new(), None);
         let damaged = view.damaged_roots(name)?;
         view.find_snapshot(name, |snapshot| {
             if snapshot.partial || damaged.iter().any(|damage| damage.id == snapshot.id) {
                 return false;
             }
-            backup.get_or_insert((snapshot.started_at, snapshot.finished_at));
+            newest_backup.get_or_insert(BackupTimes {
+                started_at: snapshot.started_at,
+                finished_at: snapshot.finished_at,
+            });
             bases.extend(snapshot.position.map(|position| Base {
                 position,
                 finished_at: snapshot.finished_at,
@@ -281,17 +295,15 @@ impl Health {
                 stored_at,
                 changed_at: source.changed_at,
             },
-            newest_backup: backup,
+            newest_backup,
             tail_bytes: tail.as_ref().map_or(0, |tail| tail.bytes),
             tail_problem: tail.and_then(|tail| tail.problem),
         })
     }
 
-    fn follower(&self, agent: &Name, source: &SourceRef) -> Option<v1::FollowerReport> {
-        let (name, mut reports) = (
-            source.to_string(),
-            self.fleet.queues(agent)?.followers.into_iter(),
-        );
+    fn follower_report(&self, agent: &Name, source: &SourceRef) -> Option<v1::FollowerReport> {
+        let name = source.to_string();
+        let mut reports = self.fleet.queues(agent)?.followers.into_iter();
         reports.find(|report| report.source == name && report.state != "removing")
     }
 }
@@ -326,14 +338,14 @@ fn follower_concerns(name: &SourceRef, followers: &Followers, has_stopped: bool)
     concerns
 }
 
-/// Builds the recoverability message. `limit` is the reason why new data is not becoming recoverable, and its remedy.
+/// Builds the recoverability message. `stall` is the reason why new data is not becoming recoverable, and its remedy.
 fn recoverable_message(
     name: &SourceRef,
     until: UnixMillis,
-    limit: Option<(&str, String)>,
+    stall: Option<(&str, String)>,
     now: UnixMillis,
 ) -> v1::Recoverable {
-    let (reason, remedy) = limit.unwrap_or(("end-of-stream", String::new()));
+    let (reason, remedy) = stall.unwrap_or(("end-of-stream", String::new()));
     let cause = match reason {
         "stream-stopped" => ", because its stream has stopped or is behind",
         "no-base" => ", because no backup belongs to its current stream",

@@ -1,4 +1,8 @@
 //! Checks every recovery plan periodically, so that `status` can report a plan that could not run.
+//!
+//! A *check* is a run of a plan that executes none of its steps. The controller looks up the agents and backups that
+//! the steps need in the catalog, and each agent verifies that it could do its part. A plan is *ready* if its check
+//! succeeds.
 
 use super::{notify::ChannelMap, readiness::PlanCheckContext};
 use crate::{
@@ -22,11 +26,14 @@ const READY_INTERVAL_MS: u64 = 6 * 3_600_000;
 /// The interval between checks of a plan that is not ready.
 const NOT_READY_INTERVAL_MS: u64 = 15 * 60_000;
 
-/// The duty that starts a check of each recovery plan when one is due.
+/// The duty (a background task of the leader) that periodically starts a check of each recovery plan.
 #[derive(Clone)]
 pub struct PlanChecks {
+    /// The connected agents.
     fleet: Arc<dyn Fleet>,
+    /// The notification channels that a plan's `notify` steps may use.
     channels: Arc<ChannelMap>,
+    /// The ranges of recently streamed WAL that the controllers hold, but have not stored in a journal page yet.
     tails: TailSpans,
 }
 
@@ -41,7 +48,8 @@ impl PlanChecks {
         }
     }
 
-    /// Makes checks also count the streamed WAL in the stream tails.
+    /// Makes checks treat the WAL in `tails` as recoverable. The catalog does not list that WAL, because it is not
+    /// stored in a journal page yet.
     #[must_use]
     pub fn with_tails(self, tails: TailSpans) -> Self {
         Self { tails, ..self }
@@ -72,7 +80,7 @@ impl Duty for PlanChecks {
     async fn step(&mut self, leader: &LeaderTerm) -> Result<Next> {
         let (view, mut started) = (leader.view(), Vec::new());
         for record in view.recovery_plans()? {
-            // `status` reports an invalid plan.
+            // Skip a plan whose document is invalid. `holdfastctl status` already reports that problem.
             let Ok(plan) = record.plan() else { continue };
             let context = self.check_context(&view, leader.now());
             if !is_due(&context, &plan)? {
@@ -84,6 +92,7 @@ impl Duty for PlanChecks {
                 .await
             {
                 Ok(_) => started.push(record.name.to_string()),
+                // The catalog refused the check, for example because the plan was just deleted. Skip the plan for now.
                 Err(Error::Refused(_)) => {}
                 Err(error) => return Err(error),
             }
@@ -96,6 +105,7 @@ impl Duty for PlanChecks {
     }
 }
 
+/// Whether a new check of `plan` should start now.
 fn is_due(context: &PlanCheckContext<'_>, plan: &RecoveryPlan) -> Result<bool> {
     // Wait for a check that is in progress, and for a real run, which changes the targets that a check examines.
     let runs = context.view.recovery_runs(&plan.name)?;
@@ -112,9 +122,10 @@ fn is_due(context: &PlanCheckContext<'_>, plan: &RecoveryPlan) -> Result<bool> {
     if check.state == RunState::Succeeded {
         return Ok(age >= READY_INTERVAL_MS);
     }
-    // If the last check found a problem in the catalog, such as a missing agent or backup, it could not examine that
-    // step on its host. Check again as soon as the catalog has no such problem.
-    let prevented_agent_check = |finding: &Finding| finding.is_blocking && finding.reported_by.is_none();
-    Ok(age >= NOT_READY_INTERVAL_MS
-        || (check.findings.iter().any(prevented_agent_check) && context.catalog_problems(plan)?.is_empty()))
+    // The last check failed. A blocking finding that no agent reported is a problem that the controller found itself,
+    // such as a missing agent or backup, and the affected step was then never examined on its host. Once all such
+    // problems are fixed, repeat the check without waiting for the interval.
+    let is_catalog_problem = |finding: &Finding| finding.is_blocking && finding.reported_by.is_none();
+    let had_catalog_problem = check.findings.iter().any(is_catalog_problem);
+    Ok(age >= NOT_READY_INTERVAL_MS || (had_catalog_problem && context.catalog_problems(plan)?.is_empty()))
 }

@@ -1,6 +1,11 @@
 //! Turns a step of a recovery plan into the jobs that agents execute.
+//!
+//! A *task* is the definition of a step in the plan. A *run* is one execution of the plan, and holds each step's state.
 
-use super::{drill_jobs, prediction};
+use super::{
+    drill_jobs,
+    prediction::{self, PlannedRestore},
+};
 use crate::{
     catalog::{
         CatalogView, Queries as _,
@@ -69,18 +74,15 @@ pub(super) fn start(
             points,
             warnings,
         } = task_jobs(view, tails, run, &step.task, now)?;
-        // The `false` arguments below make these findings warnings, which do not block the run.
         let mut predicted = Vec::new();
         for (order, point) in orders.iter().zip(&points) {
-            let job = (&order.work, point);
-            predicted.extend(prediction::findings(
-                view,
-                tails,
-                run,
-                (&step.task, false),
-                job,
-                now,
-            )?);
+            let job = PlannedRestore {
+                task: &step.task,
+                work: &order.work,
+                point,
+                may_block: false,
+            };
+            predicted.extend(prediction::findings(view, tails, run, &job, now)?);
         }
         jobs.extend(
             orders
@@ -119,9 +121,9 @@ pub(crate) fn task_jobs(
             return Err(Error::refused(ErrorKind::NotFound, text));
         }
     }
-    let is_undo = run.phase == Phase::Undo;
-    let at = run.at.filter(|_| !is_undo);
-    let action = |agent: &Name, action: Action| JobOrder {
+    // The run's target time does not apply to undo steps.
+    let target_time = if run.phase == Phase::Undo { None } else { run.at };
+    let action_job = |agent: &Name, action: Action| JobOrder {
         work: JobWork::Action(ActionSpec {
             action,
             drill: (run.kind == RunKind::Drill).then(|| run.plan.name.clone()),
@@ -135,20 +137,20 @@ pub(crate) fn task_jobs(
         Operation::Restore(step) if run.kind == RunKind::Drill => {
             return drill_jobs::resolve(view, tails, run, (&task.name, step), now).map(into_task_jobs);
         }
-        Operation::Restore(step) => return restore_jobs(view, tails, step, at, now),
-        Operation::Command(step) => action(
+        Operation::Restore(step) => return restore_jobs(view, tails, step, target_time, now),
+        Operation::Command(step) => action_job(
             &step.agent,
             Action::Command {
                 name: step.name.clone(),
             },
         ),
-        Operation::Check(step) => action(
+        Operation::Check(step) => action_job(
             &step.agent,
             Action::Check {
                 name: step.name.clone(),
             },
         ),
-        Operation::Promote(_) if at.is_some() => {
+        Operation::Promote(_) if target_time.is_some() => {
             return Err(Error::refused(
                 ErrorKind::Invalid,
                 "a standby cannot be promoted to an earlier time; omit --at, or restore a backup instead",
@@ -156,13 +158,13 @@ pub(crate) fn task_jobs(
         }
         Operation::Promote(step) => {
             let (name, force) = (step.name.clone(), step.force || run.force);
-            action(&step.agent, Action::Promote { name, force })
+            action_job(&step.agent, Action::Promote { name, force })
         }
         Operation::Standby(step) => {
             let (name, snapshot) = (step.name.clone(), base_backup(view, tails, step, now)?.snapshot);
             JobOrder {
                 source: step.source.clone(),
-                ..action(
+                ..action_job(
                     &step.agent,
                     Action::BuildStandby {
                         name,
@@ -172,7 +174,7 @@ pub(crate) fn task_jobs(
                 )
             }
         }
-        Operation::Preflight { agent } => action(
+        Operation::Preflight { agent } => action_job(
             agent,
             Action::Preflight {
                 steps: requirements(view, tails, run, agent, now)?,
@@ -201,10 +203,10 @@ fn restore_jobs(
     view: &CatalogView,
     tails: &TailSpans,
     step: &RestoreStep,
-    at: Option<UnixMillis>,
+    target_time: Option<UnixMillis>,
     now: UnixMillis,
 ) -> Result<TaskJobs> {
-    restore::resolve_with_tails(view, tails, step, at, now, UnixMillis::MAX).map(into_task_jobs)
+    restore::resolve_with_tails(view, tails, step, target_time, now, UnixMillis::MAX).map(into_task_jobs)
 }
 
 fn into_task_jobs(resolved: restore::ResolvedRestore) -> TaskJobs {
@@ -262,7 +264,7 @@ fn requirements(
     agent: &Name,
     now: UnixMillis,
 ) -> Result<Vec<Requirement>> {
-    let mut all = Vec::new();
+    let mut agent_jobs = Vec::new();
     // Undo steps run after all others, in reverse order.
     let (mut tasks, undo): (Vec<&Task>, Vec<&Task>) = examined_tasks(run)
         .map(|(task, _)| task)
@@ -276,13 +278,13 @@ fn requirements(
             Err(Error::Refused(_)) => continue,
             other => other?.orders,
         };
-        let own = orders.into_iter().filter(|order| order.agent == *agent);
-        all.extend(own.map(|order| Requirement {
+        let agent_orders = orders.into_iter().filter(|order| order.agent == *agent);
+        agent_jobs.extend(agent_orders.map(|order| Requirement {
             step: task.name.clone(),
             work: order.work,
         }));
     }
-    Ok(all)
+    Ok(agent_jobs)
 }
 
 /// Returns the order that repeats a restore job, unless the job succeeded. The snapshot is the same, so that a group

@@ -1,4 +1,5 @@
-//! Predicts from the catalog whether a restore can reach its target and meet the plan's RPO.
+//! Predicts from the catalog whether a restore can reach its target and meet the plan's recovery point objective
+//! (RPO), which is the longest period of writes that a recovery may lose.
 
 use crate::{
     catalog::{
@@ -19,29 +20,46 @@ use holdfast_recovery::{Finding, Operation, Run, RunKind, Task};
 /// backups.
 const SCHEDULED_MAX: usize = 200;
 
+/// A job that a restore step would create.
+pub(super) struct PlannedRestore<'a> {
+    pub task: &'a Task,
+    pub work: &'a JobWork,
+    /// The recovery point of the selected snapshot, without any replay.
+    pub point: &'a RecoveryPoint,
+    /// Whether a finding may block the run. Otherwise all findings are warnings.
+    pub may_block: bool,
+}
+
 /// Returns the findings for one job of a restore step: a WAL gap before the target, and reasons why the RPO target may
-/// be missed. Only a gap can be blocking, and only if `is_required`.
+/// be missed. Only a gap can be blocking, and only in a check or a dry run.
 pub(super) fn findings(
     view: &CatalogView,
     tails: &TailSpans,
     run: &Run,
-    (task, is_required): (&Task, bool),
-    (work, point): (&JobWork, &RecoveryPoint),
+    job: &PlannedRestore<'_>,
     now: UnixMillis,
 ) -> Result<Vec<Finding>> {
+    let (task, work, point) = (job.task, job.work, job.point);
     let (subject, source) = (format!("step {}", task.name), &point.source);
-    let replay = match work {
+    let postgres_recovery = match work {
         JobWork::RestoreCluster(spec) => spec.recovery.as_ref(),
         JobWork::DrillRestore(spec) => spec.recovery.as_ref(),
         _ => None,
     };
-    let limit = match replay {
-        Some(to) if to.target != "immediate" => restore::replay_limit(view, tails, point.snapshot)?,
-        None if restore::redis::replays(work) => restore::replay_limit(view, tails, point.snapshot)?,
-        _ => None,
+    let replays_changes = match postgres_recovery {
+        // The target `immediate` stops at the end of the backup.
+        Some(recovery) => recovery.target != "immediate",
+        None => restore::redis::replays(work),
+    };
+    let limit = if replays_changes {
+        restore::replay_limit(view, tails, point.snapshot)?
+    } else {
+        None
     };
     let is_prediction = matches!(run.kind, RunKind::Check | RunKind::DryRun);
     let mut findings = Vec::new();
+
+    // Report a WAL gap, unless the run recovers to a time (`run.at`) before it.
     if let Some(ReplayLimit {
         until,
         gap: Some(gap),
@@ -65,10 +83,15 @@ pub(super) fn findings(
             &subject,
             &problem,
             &remedy,
-            is_required && is_prediction,
+            job.may_block && is_prediction,
         ));
     }
-    let Some(rpo) = run.plan.rpo_ms().filter(|_| run.kind != RunKind::Real) else {
+
+    // Compare the expected data loss with the RPO. A real run measures its loss instead.
+    if run.kind == RunKind::Real {
+        return Ok(findings);
+    }
+    let Some(rpo) = run.plan.rpo_ms() else {
         return Ok(findings);
     };
     let mut warn = |problem: String, remedy: &str| {
@@ -78,18 +101,18 @@ pub(super) fn findings(
         );
         findings.push(Finding::new(&subject, &problem, remedy, false));
     };
-    let newest = limit.as_ref().map_or(point.at, |limit| limit.until.max(point.at));
-    let age = point.measured_from.saturating_sub(newest);
-    if is_prediction && age > rpo {
+    let recoverable_until = limit.as_ref().map_or(point.at, |limit| limit.until.max(point.at));
+    let loss_ms = point.measured_from.saturating_sub(recoverable_until);
+    if is_prediction && loss_ms > rpo {
         warn(
-            format!("a restore of {source} would lose {}", format_duration(age)),
+            format!("a restore of {source} would lose {}", format_duration(loss_ms)),
             "",
         );
     }
-    // With WAL replay, the schedule does not determine the loss.
+    // Also check the backup schedule. It determines the loss only if no changes are replayed after the snapshot.
     if limit.is_none() && run.at.is_none() {
         let remedy = "schedule more frequent backups, or raise `rpo`";
-        match interval(view, task, source, now)? {
+        match backup_interval(view, task, source, now)? {
             Interval::Longest(longest) if longest > rpo => {
                 warn(
                     format!(
@@ -123,7 +146,7 @@ enum Interval {
 
 /// Computes the longest interval under each policy that applies (the group's and the source's), and returns the
 /// shortest of them.
-fn interval(view: &CatalogView, task: &Task, source: &SourceRef, now: UnixMillis) -> Result<Interval> {
+fn backup_interval(view: &CatalogView, task: &Task, source: &SourceRef, now: UnixMillis) -> Result<Interval> {
     let group_policy = view.group_of(source)?.and_then(|group| group.spec.policy);
     let mut policy_names = Vec::from_iter(group_policy);
     // A step that restores a group cannot use a member's own backups.

@@ -6,7 +6,9 @@
 use super::{
     launch,
     notify::{self, ChannelMap},
-    omissions, prediction, repetition, step_order,
+    omissions,
+    prediction::{self, PlannedRestore},
+    repetition, step_order,
 };
 use crate::{
     catalog::{CatalogView, Queries as _, recovery::RecoveryQueries as _},
@@ -65,7 +67,7 @@ impl PlanCheckContext<'_> {
         for finding in findings.into_iter().chain(self.offline_agents(run)?) {
             run.add_finding(finding);
         }
-        let agents = agents(run);
+        let agents = agents_used_by(run);
         for step in run
             .steps
             .iter_mut()
@@ -91,8 +93,9 @@ impl PlanCheckContext<'_> {
     /// Builds the run for `plan check`.
     pub fn new_check(&self, id: RunId, plan: &RecoveryPlan) -> Result<Run> {
         let mut run = Run::new(id, plan.clone(), RunKind::Check, None, plan.tasks());
-        // `true`: in a check, repeating an earlier recovery is only a warning.
-        if let Some(finding) = repetition::finding(self.view, &run, true)? {
+        // In a check, repeating an earlier recovery is only a warning.
+        let allows_repetition = true;
+        if let Some(finding) = repetition::finding(self.view, &run, allows_repetition)? {
             run.add_finding(finding);
         }
         self.prepare(&mut run)?;
@@ -110,12 +113,13 @@ impl PlanCheckContext<'_> {
     /// Whether a plan could run now.
     pub fn readiness(&self, plan: &RecoveryPlan) -> Result<Readiness> {
         let (check, mut problems) = (self.last_check(plan)?, Vec::new());
-        let reported = check.iter().flat_map(|check| &check.findings);
-        let reported = reported.filter(|finding| finding.reported_by.is_some() && finding.is_blocking);
+        let agent_findings = check.iter().flat_map(|check| &check.findings);
+        let agent_findings =
+            agent_findings.filter(|finding| finding.reported_by.is_some() && finding.is_blocking);
         problems.extend(
             self.catalog_problems(plan)?
                 .iter()
-                .chain(reported)
+                .chain(agent_findings)
                 .map(ToString::to_string),
         );
         let failed_steps = check
@@ -144,31 +148,26 @@ impl PlanCheckContext<'_> {
 
     /// Returns the newest completed check, or `None` if the plan was changed or run for real after that check.
     pub(super) fn last_check(&self, plan: &RecoveryPlan) -> Result<Option<Run>> {
-        let heads = self.view.recovery_runs(&plan.name)?;
+        let summaries = self.view.recovery_runs(&plan.name)?;
         let is_complete = |state| matches!(state, RunState::Succeeded | RunState::Failed);
-        let Some(check_head) = heads
+        let Some(check) = summaries
             .iter()
-            .find(|check_head| check_head.kind == RunKind::Check && is_complete(check_head.state))
+            .find(|summary| summary.kind == RunKind::Check && is_complete(summary.state))
         else {
             return Ok(None);
         };
         // A real run changes the targets, so a check is valid only if it started after that run finished. A finish time
         // in the future is ignored.
-        if let Some(real_head) = heads.iter().find(|check_head| check_head.kind == RunKind::Real) {
+        if let Some(real_run) = summaries.iter().find(|summary| summary.kind == RunKind::Real) {
             let finished_at = self
                 .view
-                .recovery_run(real_head.id)?
+                .recovery_run(real_run.id)?
                 .map_or(0, |run| run.finished_at);
-            if real_head.number > check_head.number
-                || (check_head.started_at < finished_at && finished_at <= self.now)
-            {
+            if real_run.number > check.number || (check.started_at < finished_at && finished_at <= self.now) {
                 return Ok(None);
             }
         }
-        Ok(self
-            .view
-            .recovery_run(check_head.id)?
-            .filter(|run| run.plan == *plan))
+        Ok(self.view.recovery_run(check.id)?.filter(|run| run.plan == *plan))
     }
 
     /// Resolves every step and returns the findings. Unless the run is real, the selected snapshots are recorded in its
@@ -178,23 +177,23 @@ impl PlanCheckContext<'_> {
         for (task, is_required) in launch::examined_tasks(run) {
             let subject = format!("step {}", task.name);
             let mut warnings = match &task.operation {
-                // `.1` describes the channels that cannot be used.
-                Operation::Notify(step) => notify::channels(self.channels, step).1,
+                Operation::Notify(step) => {
+                    let (_, channel_problems) = notify::channels(self.channels, step);
+                    channel_problems
+                }
                 _ => Vec::new(),
             };
             match launch::task_jobs(self.view, &self.tails, run, task, self.now) {
                 Ok(jobs) => {
                     warnings.extend(jobs.warnings);
                     for (order, point) in jobs.orders.iter().zip(&jobs.points) {
-                        let (step, job) = ((task, is_required), (&order.work, point));
-                        findings.extend(prediction::findings(
-                            self.view,
-                            &self.tails,
-                            run,
-                            step,
-                            job,
-                            self.now,
-                        )?);
+                        let job = PlannedRestore {
+                            task,
+                            work: &order.work,
+                            point,
+                            may_block: is_required,
+                        };
+                        findings.extend(prediction::findings(self.view, &self.tails, run, &job, self.now)?);
                     }
                     points.insert(task.name.clone(), jobs.points);
                 }
@@ -220,7 +219,7 @@ impl PlanCheckContext<'_> {
 
     fn offline_agents(&self, run: &Run) -> Result<Vec<Finding>> {
         let mut findings = Vec::new();
-        for (agent, is_required) in agents(run) {
+        for (agent, is_required) in agents_used_by(run) {
             if !self.fleet.is_connected(&agent) && self.view.agent(&agent)?.is_some() {
                 let subject = format!("agent {agent}");
                 findings.push(Finding::new(
@@ -236,12 +235,12 @@ impl PlanCheckContext<'_> {
 }
 
 /// Maps each agent that the run's steps use to whether a required step uses it.
-fn agents(run: &Run) -> BTreeMap<Name, bool> {
-    let mut all: BTreeMap<Name, bool> = BTreeMap::new();
+fn agents_used_by(run: &Run) -> BTreeMap<Name, bool> {
+    let mut agents: BTreeMap<Name, bool> = BTreeMap::new();
     for (task, is_required) in launch::examined_tasks(run) {
         for agent in task.operation.agents() {
-            *all.entry(agent).or_default() |= is_required;
+            *agents.entry(agent).or_default() |= is_required;
         }
     }
-    all
+    agents
 }

@@ -1,7 +1,10 @@
 //! Resolves the `restore` step of a recovery plan to restore jobs, and measures their recovery points.
 //!
-//! The controller has no keys, so it selects from the catalog alone. The agent verifies the snapshot, its timeline and the
-//! target, as it does for `holdfastctl restore --agent`.
+//! The controller has no keys, so it selects from the catalog alone. The agent verifies the snapshot, its timeline and
+//! the target, as it does for `holdfastctl restore --agent`.
+//!
+//! A *recovery point* is the time up to which the restored data is complete. A *stream tail* is the newest part of a
+//! stream, which the controllers hold until it is stored in a journal page.
 
 mod choice;
 mod postgres;
@@ -16,7 +19,7 @@ pub(crate) use replay_limit::{ReplayLimit, replay_limit};
 use crate::{
     catalog::{
         Queries,
-        model::{Job, JobWork, RecoveryPoint, Replay, RestoreStep, Snapshot},
+        model::{Job, JobWork, RecoveryPoint, Replay, RestoreStep, Snapshot, Source},
         query::groups::{Condition, GroupQueries as _},
     },
     cluster::mirror::tail_spans::TailSpans,
@@ -24,6 +27,7 @@ use crate::{
 };
 use choice::SnapshotChoice;
 use holdfast_core::{ErrorKind, Name, SourceRef, UnixMillis};
+use serde_json::Value;
 use work::Kind;
 
 /// The jobs of a restore step. They are independent, so they may run concurrently.
@@ -89,13 +93,15 @@ pub(crate) fn resolve_with_tails(
     step.validate()
         .map_err(|reason| Error::refused(ErrorKind::Invalid, reason))?;
     let bounds = Bounds { target, known_until };
-    let targets = step.targets();
+    let settings_per_source = step.targets();
     let mut resolved = ResolvedRestore::default();
     let warnings = &mut resolved.warnings;
-    let group = (step.group.as_ref())
+    let group_members = step
+        .group
+        .as_ref()
         .map(|group| group_snapshots(view, group, bounds, warnings))
         .transpose()?;
-    for settings in &targets {
+    for settings in &settings_per_source {
         let (Some(name), Some(agent)) = (&settings.source, &settings.agent) else {
             return Err(Error::Internal(
                 "a validated restore has no source or agent".into(),
@@ -110,48 +116,24 @@ pub(crate) fn resolve_with_tails(
         kind.check(settings)
             .map_err(|reason| Error::refused(ErrorKind::Invalid, format!("restore of {name}: {reason}")))?;
         // By default, a group's members stop at their snapshots, so that they match each other.
-        let replay = settings.replay.unwrap_or(match group {
+        let replay = settings.replay.unwrap_or(match group_members {
             Some(_) => Replay::Snapshot,
             None => Replay::Latest,
         });
-        let replays_stream = kind == Kind::Redis && replay == Replay::Latest && source.is_followed();
-        let mut stream_replay = replays_stream.then(|| redis::replay(bounds, settings.accept_loss));
-        let snapshot = match &group {
-            Some(snapshots) => (snapshots
-                .iter()
-                .find(|snapshot| snapshot.source == *name)
-                .cloned())
-            .ok_or_else(|| {
-                not_found(format!(
-                    "the selected run of the group does not include {name}; add it to the group and back the \
-                         group up, or restore it in a separate step"
-                ))
-            })?,
-            None if settings.timeline.is_some() => {
-                let timeline = settings.timeline.map_or(0, u32::from);
-                postgres::select_on_timeline(view, &source, timeline, bounds, warnings)?
-            }
-            None if kind == Kind::Postgres && replay == Replay::Latest => {
-                postgres::select(view, tails, &source, bounds, warnings)?
-            }
-            None if replays_stream => {
-                let (snapshot, replay) = redis::select(view, tails, &source, settings, bounds, warnings)?;
-                stream_replay = replay;
-                snapshot
-            }
-            None => {
-                // For PostgreSQL, `accept_loss` applies only to WAL, and a loss of files is accepted with `holdfastctl
-                // retention accept`. For other kinds, it allows a snapshot that has lost data.
-                let accepts_loss = settings.accept_loss && !matches!(kind, Kind::Files | Kind::Postgres);
-                SnapshotChoice::read(view, &source, bounds, accepts_loss)?.take_selected(warnings)?
-            }
+        let restore = SourceRestore {
+            source: &source,
+            settings,
+            kind,
+            replay,
+            bounds,
         };
-        if group.is_some() {
-            if !settings.accept_loss || matches!(kind, Kind::Files | Kind::Postgres) {
-                choice::refuse_anomaly(&snapshot)?;
-            }
-            choice::warn_about_member(view, &source, &snapshot, warnings)?;
-        }
+        let (snapshot, stream_replay) = match &group_members {
+            Some(snapshots) => (
+                restore.find_in_group(view, snapshots, warnings)?,
+                restore.stream_replay(),
+            ),
+            None => restore.select_snapshot(view, tails, warnings)?,
+        };
         require_keys(view, agent, &snapshot)?;
         if kind == Kind::Redis && settings.into.is_some() && !settings.replace {
             warnings.push(format!(
@@ -160,16 +142,8 @@ pub(crate) fn resolve_with_tails(
             ));
         }
         let work = if kind == Kind::Postgres {
-            let recovery = postgres::recovery_target(
-                view,
-                tails,
-                &source,
-                &snapshot,
-                (settings, replay),
-                bounds,
-                warnings,
-            )?;
-            if replay == Replay::Latest && group.as_ref().is_some_and(|members| members.len() > 1) {
+            let recovery = postgres::recovery_target(view, tails, &restore, &snapshot, warnings)?;
+            if replay == Replay::Latest && group_members.as_ref().is_some_and(|members| members.len() > 1) {
                 warnings.push(format!(
                     "{name} replays WAL beyond the group's backup, so it may refer to data that the other \
                      members do not contain"
@@ -193,6 +167,76 @@ pub(crate) fn resolve_with_tails(
         });
     }
     Ok(resolved)
+}
+
+/// The request to restore one source, for which a snapshot must be selected.
+struct SourceRestore<'a> {
+    source: &'a Source,
+    settings: &'a RestoreStep,
+    kind: Kind,
+    /// Whether the restore stops at the snapshot, or replays the changes after it.
+    replay: Replay,
+    bounds: Bounds,
+}
+
+impl SourceRestore<'_> {
+    /// Selects the snapshot of a source that is restored on its own. Also returns the job's options for replaying a
+    /// Redis stream, if any.
+    fn select_snapshot(
+        &self,
+        view: &impl Queries,
+        tails: &TailSpans,
+        warnings: &mut Vec<String>,
+    ) -> Result<(Snapshot, Option<Value>)> {
+        let (source, bounds) = (self.source, self.bounds);
+        let stream_replay = self.stream_replay();
+        let snapshot = if self.settings.timeline.is_some() {
+            let timeline = self.settings.timeline.map_or(0, u32::from);
+            postgres::select_on_timeline(view, source, timeline, bounds, warnings)?
+        } else if self.kind == Kind::Postgres && self.replay == Replay::Latest {
+            postgres::select(view, tails, source, bounds, warnings)?
+        } else if stream_replay.is_some() {
+            return redis::select(view, tails, source, self.settings, bounds, warnings);
+        } else {
+            SnapshotChoice::read(view, source, bounds, self.accepts_lossy_snapshot())?
+                .take_selected(warnings)?
+        };
+        Ok((snapshot, stream_replay))
+    }
+
+    /// Finds the source's snapshot among those of a group's run, and checks that it may be restored.
+    fn find_in_group(
+        &self,
+        view: &impl Queries,
+        snapshots: &[Snapshot],
+        warnings: &mut Vec<String>,
+    ) -> Result<Snapshot> {
+        let name = &self.source.source;
+        let Some(snapshot) = snapshots.iter().find(|snapshot| snapshot.source == *name) else {
+            return Err(not_found(format!(
+                "the selected run of the group does not include {name}; add it to the group and back the \
+                 group up, or restore it in a separate step"
+            )));
+        };
+        if !self.accepts_lossy_snapshot() {
+            choice::refuse_anomaly(snapshot)?;
+        }
+        choice::warn_about_member(view, self.source, snapshot, warnings)?;
+        Ok(snapshot.clone())
+    }
+
+    /// The job's default options for replaying a Redis stream; `None` if the restore replays no such stream.
+    fn stream_replay(&self) -> Option<Value> {
+        let replays_stream =
+            self.kind == Kind::Redis && self.replay == Replay::Latest && self.source.is_followed();
+        replays_stream.then(|| redis::replay(self.bounds, self.settings.accept_loss))
+    }
+
+    /// Whether `accept_loss` allows a snapshot that has lost data. For PostgreSQL, that setting applies only to WAL,
+    /// and a loss of files is accepted with `holdfastctl retention accept` instead.
+    fn accepts_lossy_snapshot(&self) -> bool {
+        self.settings.accept_loss && !matches!(self.kind, Kind::Files | Kind::Postgres)
+    }
 }
 
 /// The recovery point of a restore job that has succeeded, including the streamed WAL in the stream tails.

@@ -10,7 +10,7 @@ use crate::{
     error::Result,
     recovery::restore,
 };
-use holdfast_core::{count_of, format_size};
+use holdfast_core::{Name, count_of, format_size};
 use holdfast_policy::{RestoreStep, format_duration};
 use holdfast_recovery::{Finding, Operation, Run, StepOutcome, StepRun};
 
@@ -39,6 +39,7 @@ const OPTION_REPLACEMENTS: [(&str, &str); 12] = [
     ("--path specifies", "`paths` specifies"),
 ];
 
+/// Replaces the command-line options in an agent's message with the equivalent keys of a plan.
 fn in_plan_terms(text: &str) -> String {
     (OPTION_REPLACEMENTS.iter()).fold(text.to_owned(), |text, (option, key)| text.replace(option, key))
 }
@@ -88,13 +89,14 @@ fn failure_outcome(run: &Run, step: &StepRun, jobs: &[Job]) -> Option<StepOutcom
     };
     // A cancelled job may have had effects, so it counts as interrupted. The exception is a repeatable step that was
     // cancelled without a stop request, as on a timeout: it is an ordinary failure.
-    let cancelled_without_stop = job.state == JobState::Cancelled && run.stop.is_none();
+    let is_interrupted = match job.state {
+        JobState::Interrupted => true,
+        JobState::Cancelled => run.stop.is_some() || !step.task.operation.is_repeatable(),
+        _ => false,
+    };
     Some(if jobs.iter().all(|job| job.started_at == 0) {
         StepOutcome::NotStarted(reason)
-    } else if job.state == JobState::Interrupted
-        || (job.state == JobState::Cancelled
-            && !(cancelled_without_stop && step.task.operation.is_repeatable()))
-    {
+    } else if is_interrupted {
         StepOutcome::Interrupted(reason)
     } else {
         StepOutcome::Failed(reason)
@@ -154,6 +156,7 @@ fn record_success(
         record_notes(run, index, jobs);
     }
     let step = &mut run.steps[index];
+    // Only a restore step has recovery points, one for each job.
     if !step.points.is_empty() {
         for (point, job) in step.points.iter_mut().zip(jobs) {
             *point = restore::measure_with_tails(view, tails, point, job)?;
@@ -181,33 +184,39 @@ fn record_success(
                 .map(|at| at.min(job.finished_at));
             step.loss_ms = step.recovery_point.map(|at| job.finished_at - at);
         }
-        (Operation::Preflight { .. }, Some(job)) => {
-            for finding in outcomes().flat_map(|outcome| &outcome.findings) {
-                let warning_step = finding.what.strip_prefix(WARNING_PREFIX);
-                let name = warning_step.unwrap_or(&finding.what);
-                let task = launch::examined_tasks(run).find(|(task, _)| task.name == name);
-                let (mut why, mut fix, mut is_failure) =
-                    (finding.why.as_str(), finding.fix.as_str(), warning_step.is_none());
-                // An obstacle is a problem with the target's present state. It fails the check unless an earlier step
-                // may remove it. Its text has the form `problem; remedy`.
-                if let Some(obstacle) = why.strip_prefix(RestoreStep::OBSTACLE_PREFIX) {
-                    if task.is_some_and(|(task, _)| step_order::may_be_prepared(run, task, &job.agent)) {
-                        fix = "the step succeeds only if an earlier step changes that";
-                    } else {
-                        (why, fix) = obstacle.split_once("; ").unwrap_or((obstacle, ""));
-                        is_failure = true;
-                    }
-                }
-                let is_blocking = is_failure && task.is_none_or(|(_, is_required)| is_required);
-                let subject = format!("step {name} on {}", job.agent);
-                let (why, fix) = (in_plan_terms(why), in_plan_terms(fix));
-                run.add_finding(Finding {
-                    reported_by: Some(job.agent.clone()),
-                    ..Finding::new(&subject, &why, &fix, is_blocking)
-                });
-            }
-        }
+        (Operation::Preflight { .. }, Some(job)) => record_preflight_findings(run, jobs, &job.agent),
         _ => {}
     }
     Ok(summary)
+}
+
+/// Records the findings of a preflight job, in which `agent` checked whether it could run its steps of the plan.
+fn record_preflight_findings(run: &mut Run, jobs: &[Job], agent: &Name) {
+    let outcomes = jobs.iter().filter_map(|job| job.outcome.as_ref());
+    for finding in outcomes.flat_map(|outcome| &outcome.findings) {
+        // `what` names the step, with a prefix if the finding is only a warning.
+        let (name, mut is_failure) = match finding.what.strip_prefix(WARNING_PREFIX) {
+            Some(name) => (name, false),
+            None => (finding.what.as_str(), true),
+        };
+        let task = launch::examined_tasks(run).find(|(task, _)| task.name == name);
+        let (mut problem, mut remedy) = (finding.why.as_str(), finding.fix.as_str());
+        // An obstacle is a problem with the target's present state. It fails the check unless an earlier step may
+        // remove it. Its text has the form `problem; remedy`.
+        if let Some(obstacle) = problem.strip_prefix(RestoreStep::OBSTACLE_PREFIX) {
+            if task.is_some_and(|(task, _)| step_order::may_be_prepared(run, task, agent)) {
+                remedy = "the step succeeds only if an earlier step changes that";
+            } else {
+                (problem, remedy) = obstacle.split_once("; ").unwrap_or((obstacle, ""));
+                is_failure = true;
+            }
+        }
+        let is_blocking = is_failure && task.is_none_or(|(_, is_required)| is_required);
+        let subject = format!("step {name} on {agent}");
+        let (problem, remedy) = (in_plan_terms(problem), in_plan_terms(remedy));
+        run.add_finding(Finding {
+            reported_by: Some(agent.clone()),
+            ..Finding::new(&subject, &problem, &remedy, is_blocking)
+        });
+    }
 }

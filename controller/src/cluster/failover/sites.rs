@@ -1,4 +1,7 @@
 //! Site operations of the active member: configuration, planned failover, and the return to the preferred site.
+//!
+//! The *active* member is the leader while it serves clients, and a *tenure* is one such period. The *preferred* site
+//! is the one whose members should lead.
 
 use super::layout::Layout;
 use crate::{
@@ -41,7 +44,7 @@ impl LocalMember {
 
     /// The members' sites, and which losses the cluster survives.
     pub(crate) fn layout(&self, fleet: &dyn Fleet) -> Result<Layout> {
-        let model = self.model(fleet);
+        let model = self.cluster_model(fleet);
         Ok(match self.catalog.view().roster()? {
             Some(roster) => Layout::new(&model, roster.preferred_site, roster.home_site),
             // A single controller's site is both the preferred site and the home site.
@@ -133,12 +136,12 @@ pub(crate) async fn return_to_preferred(member: Arc<LocalMember>) {
             continue;
         };
         let mut state = member.state.lock();
-        let recent = state.returns.filter(|(_, at)| at.elapsed() < RETURN_DELAY_RESET);
-        let returns = recent.map_or(0, |(count, _)| count.min(RETURN_DOUBLINGS_MAX));
-        if state.transfer_to.is_none() && ready_since.elapsed() >= RETURN_DELAY * 2_u32.pow(returns) {
+        let recent_returns = state.returns.filter(|(_, at)| at.elapsed() < RETURN_DELAY_RESET);
+        let doublings = recent_returns.map_or(0, |(count, _)| count.min(RETURN_DOUBLINGS_MAX));
+        if state.transfer_to.is_none() && ready_since.elapsed() >= RETURN_DELAY * 2_u32.pow(doublings) {
             tracing::info!(node = successor, "returning leadership to the preferred site");
             state.transfer_to = Some(successor);
-            state.returns = Some((returns + 1, Instant::now()));
+            state.returns = Some((doublings + 1, Instant::now()));
             ready_since = Instant::now();
         }
     }

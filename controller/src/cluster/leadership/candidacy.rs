@@ -15,7 +15,7 @@ pub(crate) fn instance() -> u64 {
     *INSTANCE
 }
 
-/// Whether member `own` may campaign. `reports` holds its own report and those of all reachable members.
+/// Whether member `own_id` may campaign. `reports` holds its own report and those of all reachable members.
 pub(crate) fn may_campaign(
     own_id: u64,
     voters: &[BTreeSet<u64>],
@@ -33,15 +33,17 @@ pub(crate) fn may_campaign(
     // that itself, because a host behind NAT may be unable to reach its own address. At least one member must have
     // reached the candidate, unless it is the only voter: a leader that nobody reaches could not serve. Older versions
     // report no instances, and count as having reached the candidate.
-    let seen = reports.iter().filter(|(id, _)| **id != own_id);
-    let seen: Vec<u64> = seen
+    let other_reports = reports.iter().filter(|(id, _)| **id != own_id);
+    let observed_instances: Vec<u64> = other_reports
         .filter_map(|(_, report)| match &report.instances {
             Some(instances) => instances.get(&own_id).copied(),
             None => Some(candidate.instance),
         })
         .collect();
-    let is_original = seen.iter().all(|instance| *instance == candidate.instance)
-        && (!seen.is_empty() || is_quorum(voters, |id| id == own_id));
+    let is_original = observed_instances
+        .iter()
+        .all(|instance| *instance == candidate.instance)
+        && (!observed_instances.is_empty() || is_quorum(voters, |id| id == own_id));
     has_all_committed_entries && is_original
 }
 

@@ -1,5 +1,7 @@
 //! Detects a member whose clock is wrong. As leader, it would issue certificates that clients reject, reject their
 //! certificates, or advance catalog time permanently.
+//!
+//! A clock is *outvoted* if a reachable member has a different clock that is more credible; see `skew::outvotes`.
 
 use super::skew::{describe, is_skewed, outvotes};
 use crate::{
@@ -35,7 +37,8 @@ pub(crate) async fn watch_clock(member: Arc<LocalMember>) {
             if std::mem::take(&mut was_outvoted)
                 && let Ok(certificates) = member.certificates()
             {
-                // A certificate that was issued while the clock was ahead is not valid yet.
+                // The clock has been corrected. Renew the certificate if it was issued while the clock was ahead,
+                // because it is then not valid yet.
                 let _ = blocking(move || {
                     certificates.renew_if_due();
                     Ok(())
@@ -53,7 +56,7 @@ pub(crate) async fn watch_clock(member: Arc<LocalMember>) {
         let keeps_serving = own_report.is_active && !is_skewed(base.saturating_sub(trusted_base));
         let cause =
             format!("{difference}; correct the clock (timedatectl set-ntp true) and restart that controller");
-        member.set_problem(CLOCK_WRONG, Some(&cause).filter(|_| !keeps_serving));
-        member.set_problem(CLOCK_DISPUTED, Some(&cause).filter(|_| keeps_serving));
+        member.set_problem(CLOCK_WRONG, (!keeps_serving).then_some(&cause));
+        member.set_problem(CLOCK_DISPUTED, keeps_serving.then_some(&cause));
     }
 }

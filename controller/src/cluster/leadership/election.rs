@@ -21,7 +21,7 @@ pub(crate) fn is_quorum(voters: &[BTreeSet<u64>], selected: impl Fn(u64) -> bool
             .all(|set| 2 * set.iter().filter(|id| selected(**id)).count() > set.len())
 }
 
-/// Returns how long the cluster must be without a leader before member `own` campaigns, or `None` if it should not.
+/// Returns how long the cluster must be without a leader before member `own_id` campaigns, or `None` if it should not.
 /// `reports` holds its own report and those of all reachable members.
 pub(crate) fn campaign_delay(
     own_id: u64,
@@ -52,7 +52,7 @@ pub(crate) fn campaign_delay(
             )
         })
         .collect();
-    let rank = (0..).zip(order).find(|(_, (.., id))| *id == own_id)?.0;
+    let (rank, _) = (0..).zip(order).find(|(_, (.., id))| *id == own_id)?;
     Some(match successor {
         // After a handover, the successor waits one turn for the previous leader's lease to expire. The other members
         // wait several turns longer, so that the successor can win first.

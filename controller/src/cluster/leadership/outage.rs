@@ -1,4 +1,5 @@
-//! Notifies operators when no member is active. All other notifications come from the active member.
+//! Notifies operators of an *outage*: a period in which the cluster has no active member, that is, no leader that
+//! serves clients. All other notifications come from the active member.
 
 use crate::{
     catalog::Queries as _,
@@ -23,8 +24,10 @@ pub(crate) async fn notify(member: Arc<LocalMember>) {
         }
         sleep(CHECK_INTERVAL).await;
     };
-    // For each channel: the start of the outage that it was notified of, and the time of its last failure.
-    let (mut reported_outages, mut failed_at) = (BTreeMap::new(), BTreeMap::<_, Instant>::new());
+    // For each channel, the start of the current outage, once the channel has been notified of it.
+    let mut reported_outages = BTreeMap::new();
+    // For each channel, the time of its last failed delivery.
+    let mut failed_at = BTreeMap::<_, Instant>::new();
     let mut last_served_at = member.catalog.now();
     loop {
         sleep(CHECK_INTERVAL).await;
@@ -60,13 +63,13 @@ pub(crate) async fn notify(member: Arc<LocalMember>) {
                 remedy,
                 since,
             };
+            if failed_at
+                .get(name)
+                .is_some_and(|at| at.elapsed() < RETRY_INTERVAL)
+            {
+                continue;
+            }
             match reported_outages.get(name) {
-                _ if failed_at
-                    .get(name)
-                    .is_some_and(|at| at.elapsed() < RETRY_INTERVAL) =>
-                {
-                    continue;
-                }
                 // A member is active again, so the reported outage has ended.
                 Some(since) if last_served_at == now => message.solved.push(problem(
                     "the cluster has a leader again".into(),
@@ -90,8 +93,13 @@ pub(crate) async fn notify(member: Arc<LocalMember>) {
                     tracing::warn!(channel = %name, %error, "cannot send a notification");
                     failed_at.insert(name, Instant::now());
                 }
-                _ if message.new.is_empty() => drop(reported_outages.remove(name)),
-                _ => drop(reported_outages.insert(name, last_served_at)),
+                // The end of the outage was delivered.
+                _ if message.new.is_empty() => {
+                    reported_outages.remove(name);
+                }
+                _ => {
+                    reported_outages.insert(name, last_served_at);
+                }
             }
         }
     }

@@ -62,8 +62,8 @@ impl Supervisor {
                     hand_over(member, successor).await;
                 } else if let Some(tenure) = self.activate().await
                     && let Err(error) = self.serve(tenure).await
-// Losing the leadership while starting is not a fault of this member.
-&& member.leads()
+                    // Losing the leadership while starting is not a fault of this member.
+                    && member.leads()
                 {
                     member.set_problem(ACTIVATION_FAILED, Some(error));
                     failed_at = Some(Instant::now());

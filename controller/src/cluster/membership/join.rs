@@ -63,6 +63,8 @@ pub async fn join(args: &Join) -> Result<Name> {
             "--address must be an address that other hosts can connect to, not a wildcard",
         ));
     }
+
+    // Determine the identity directory, and check that it is unused.
     let state_dir =
         std::path::absolute(&args.state_dir).map_err(|error| Error::io("resolve", &args.state_dir, error))?;
     let has_config = args.config.exists();
@@ -87,6 +89,7 @@ pub async fn join(args: &Join) -> Result<Name> {
             ),
         ));
     }
+
     // Write files before using the token, so that a permission error does not waste it.
     let key = peer::generate(token.cluster).map_err(from_net_error)?;
     durable::create_private_dir(&identity_dir)
@@ -101,6 +104,7 @@ pub async fn join(args: &Join) -> Result<Name> {
         holdfast_net::preflight::check_writable(parent).map_err(from_net_error)?;
     }
 
+    // Redeem the token.
     let request = JoinRequest {
         join_auth: token.join_auth().to_vec().into(),
         name: token.name.to_string(),
@@ -121,11 +125,11 @@ pub async fn join(args: &Join) -> Result<Name> {
     )
     .await
     .map_err(from_net_error)?;
-    let answer = AgentServiceClient::new(connection)
+    let response = AgentServiceClient::new(connection)
         .join(request)
         .await
         .map_err(Fault::from);
-    let answer = answer
+    let answer = response
         .map_err(|fault| Error::refused(fault.kind, fault.message))?
         .into_inner();
     if answer.peers.is_empty() {
@@ -134,6 +138,8 @@ pub async fn join(args: &Join) -> Result<Name> {
             "the existing controller is too old to form a cluster; upgrade it, then create a new token",
         ));
     }
+
+    // Save the membership, and write a configuration unless there is one.
     let peers = answer.peers.into_iter().map(wire::peer).collect::<Result<_>>()?;
     MemberFile {
         id: answer.node,
@@ -164,9 +170,12 @@ fn inherit_owner(dir: &Path) -> std::io::Result<()> {
         return Ok(());
     }
     let parent = dir.parent().unwrap_or(dir).metadata()?;
-    let owner = Some(dir.metadata()?)
-        .filter(|own| own.uid() != 0)
-        .unwrap_or(parent);
+    let dir_metadata = dir.metadata()?;
+    let owner = if dir_metadata.uid() == 0 {
+        parent
+    } else {
+        dir_metadata
+    };
     [
         dir.join(PEER_KEY_FILE),
         dir.join(crate::config::MEMBER_FILE),

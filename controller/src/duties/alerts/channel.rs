@@ -7,8 +7,9 @@ use std::collections::VecDeque;
 const MINUTE_MS: u64 = 60_000;
 /// Interval between pings.
 const PING_INTERVAL_MS: u64 = 60 * MINUTE_MS;
-/// Initial and maximum backoff after a failure.
-const BACKOFF_MS: (u64, u64) = (MINUTE_MS, 60 * MINUTE_MS);
+/// The delay after the first failure. It doubles with each further failure, up to the maximum.
+const BACKOFF_MIN_MS: u64 = MINUTE_MS;
+const BACKOFF_MAX_MS: u64 = 60 * MINUTE_MS;
 /// Maximum number of messages kept for deferred recipients. The oldest is dropped first.
 const DEFERRED_MAX: usize = 16;
 
@@ -120,11 +121,11 @@ impl Channel {
         };
         tracing::warn!(channel = %self.name, %error, "cannot send a notification");
         self.backoff = match error.retry() {
-            Retry::Never => BACKOFF_MS.1,
-            Retry::Soon => (self.backoff * 2).clamp(BACKOFF_MS.0, BACKOFF_MS.1),
+            Retry::Never => BACKOFF_MAX_MS,
+            Retry::Soon => (self.backoff * 2).clamp(BACKOFF_MIN_MS, BACKOFF_MAX_MS),
             Retry::After(time) => u64::try_from(time.as_millis())
                 .unwrap_or(u64::MAX)
-                .min(BACKOFF_MS.1),
+                .min(BACKOFF_MAX_MS),
         };
         self.retry_at = now.saturating_add(self.backoff);
         self.error = Some(error);
@@ -144,9 +145,9 @@ mod tests {
         assert!(!channel.send(Message::default(), 0).await);
         std::fs::create_dir(inbox).unwrap();
         assert!(!channel.send(Message::default(), 1).await, "the backoff applies");
-        channel.retry(BACKOFF_MS.1).await;
+        channel.retry(BACKOFF_MAX_MS).await;
         assert!(channel.error.is_some());
-        assert!(channel.send(Message::default(), BACKOFF_MS.1).await);
+        assert!(channel.send(Message::default(), BACKOFF_MAX_MS).await);
         assert_eq!(channel.error, None);
     }
 }

@@ -1,4 +1,7 @@
 //! Builds the report of a drill from its run, its cleanup jobs and the check of the real plan.
+//!
+//! A *drill* rehearses a recovery plan in scratch space. Its report compares the recovery time and the data loss with
+//! the plan's objectives (RTO and RPO), and lists *findings*: everything that needs the operator's attention.
 
 use crate::catalog::{
     drills::DrillRecord,
@@ -11,6 +14,7 @@ use holdfast_recovery::{Operation, Run, RunState, StepRun, StepState, Task};
 /// Maximum number of earlier drills in a report: a year of monthly drills.
 const TREND_MAX: usize = 12;
 
+/// Builds the report of the drill `run`. `check` is the readiness check of the plan as it would run in a real recovery.
 pub(super) fn build(
     cluster: ClusterId,
     run: &Run,
@@ -20,18 +24,28 @@ pub(super) fn build(
     now: UnixMillis,
 ) -> Report {
     let is_recovered = run.state == RunState::Succeeded;
-    let measure = |measure: holdfast_recovery::Measure| Measure {
+    // The measurements are reported only if the drill recovered the application.
+    let to_report = |measure: holdfast_recovery::Measure| Measure {
         measured_ms: measure.measured_ms.filter(|_| is_recovered),
         target_ms: measure.target_ms,
     };
     // A drill that recovers to an earlier time has no RPO: the age of an old backup does not show how much data a
     // disaster would lose.
-    let rpo = run.at.map_or_else(|| measure(run.rpo()), |_| Measure::default());
-    let rto = measure(run.rto());
-    let mut findings = Vec::from_iter((!is_recovered).then(|| run.reason.clone()));
-    let obstacles = check.map(obstacles).unwrap_or_default();
+    let rpo = if run.at.is_none() {
+        to_report(run.rpo())
+    } else {
+        Measure::default()
+    };
+    let rto = to_report(run.rto());
+
+    // Collect the findings about the drill as a whole.
+    let mut findings = Vec::new();
+    if !is_recovered {
+        findings.push(run.reason.clone());
+    }
+    let blockers = check.map(check_blockers).unwrap_or_default();
     findings.extend(
-        obstacles
+        blockers
             .iter()
             .map(|reason| format!("the real plan is not ready to run: {reason}")),
     );
@@ -54,9 +68,10 @@ pub(super) fn build(
             findings.push(format!("the check of the real plan warns: {warning}"));
         }
     }
-    // `skipped` lists every difference between the drill and a real recovery. Differences that weaken the measurements
-    // (limitations) are also findings.
-    let (mut steps, mut skipped) = (Vec::new(), Vec::<String>::new());
+
+    // List the steps, and every difference between the drill and a real recovery. Differences that weaken the
+    // measurements (limitations) are also findings.
+    let (mut steps, mut differences) = (Vec::new(), Vec::<String>::new());
     for task in run.plan.tasks() {
         let executed = run.steps.iter().find(|step| step.task.name == task.name);
         let limitations = Vec::from_iter(
@@ -64,23 +79,29 @@ pub(super) fn build(
                 .into_iter()
                 .chain(executed.and_then(|step| untested_agents(&task, step))),
         );
-        skipped.extend(omission(&task, executed).filter(|_| limitations.is_empty()));
-        skipped.extend(limitations.iter().cloned());
+        if limitations.is_empty() {
+            differences.extend(omission(&task, executed));
+        }
+        differences.extend(limitations.iter().cloned());
         findings.extend(limitations);
         steps.push(executed.map_or_else(|| skipped_step(&task), executed_step));
     }
-    skipped.extend(
+    differences.extend(
         warnings
             .into_iter()
             .filter(|warning| warning.contains(NOT_TESTED)),
     );
-    skipped.extend(run.at.map(|_| {
-        "the drill recovered an earlier state, so the newest backups and the RPO were not tested".to_owned()
-    }));
+    if run.at.is_some() {
+        differences.push(
+            "the drill recovered an earlier state, so the newest backups and the RPO were not tested"
+                .to_owned(),
+        );
+    }
     steps.extend(cleanup_jobs.iter().map(cleanup_step));
+
     let verdict = match run.state {
         _ if cleanup_jobs.iter().any(|job| job.state != JobState::Succeeded) => Verdict::Failed,
-        RunState::Succeeded if !obstacles.is_empty() => Verdict::Failed,
+        RunState::Succeeded if !blockers.is_empty() => Verdict::Failed,
         RunState::Succeeded if rto.is_missed() || rpo.is_missed() => Verdict::MissedTarget,
         RunState::Succeeded => Verdict::Passed,
         RunState::Abandoned => Verdict::Stopped,
@@ -92,7 +113,7 @@ pub(super) fn build(
         .as_ref()
         .and_then(|settings| settings.store.as_ref());
     Report {
-        skipped,
+        skipped: differences,
         cluster,
         plan: run.plan.name.to_string(),
         run: run.id.to_string(),
@@ -116,13 +137,13 @@ pub(super) fn build(
 }
 
 /// The reasons why the check of the real plan did not succeed.
-fn obstacles(check: &Run) -> Vec<String> {
+fn check_blockers(check: &Run) -> Vec<String> {
     let blocking = check.findings.iter().filter(|finding| finding.is_blocking);
-    let mut obstacles: Vec<String> = blocking.map(ToString::to_string).collect();
-    if obstacles.is_empty() && check.state != RunState::Succeeded {
-        obstacles.push(format!("its check did not finish: {}", check.reason));
+    let mut reasons: Vec<String> = blocking.map(ToString::to_string).collect();
+    if reasons.is_empty() && check.state != RunState::Succeeded {
+        reasons.push(format!("its check did not finish: {}", check.reason));
     }
-    obstacles
+    reasons
 }
 
 fn snapshots(step: &StepRun) -> impl Iterator<Item = UsedSnapshot> {

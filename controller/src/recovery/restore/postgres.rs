@@ -1,6 +1,6 @@
 //! Determines the base backup, recovery target and recovery point of a PostgreSQL restore step.
 
-use super::{Bounds, choice::SnapshotChoice};
+use super::{Bounds, SourceRestore, choice::SnapshotChoice};
 use crate::{
     catalog::{
         Queries, keys,
@@ -33,10 +33,10 @@ pub(super) fn select(
     // `accepts_loss` is `true`.
     let mut choice = SnapshotChoice::read(view, source, bounds, true)?;
     let generation = |snapshot: &Snapshot| Generation::of_snapshot(snapshot.sequence);
-    let newest = choice.usable().next().map(|(_, snapshot)| generation(snapshot));
+    let newest_generation = choice.usable().next().map(|(_, snapshot)| generation(snapshot));
     let same_generation = choice
         .usable()
-        .filter(|(_, snapshot)| Some(generation(snapshot)) == newest);
+        .filter(|(_, snapshot)| Some(generation(snapshot)) == newest_generation);
     let examined: Vec<usize> = same_generation
         .map(|(index, _)| index)
         .take(BASE_CANDIDATES_MAX)
@@ -68,8 +68,9 @@ pub(super) fn select_on_timeline(
     for (index, snapshot) in choice.usable() {
         let Some(wal) = &snapshot.wal else { continue };
         let history_file = view.journal_file(name, Generation::of_snapshot(snapshot.sequence), &history)?;
-        let precedes = wal.last < prefix && history_file.is_some_and(|file| snapshot.finished_at <= file.at);
-        if precedes || wal.last.starts_with(&prefix) {
+        let precedes_timeline =
+            wal.last < prefix && history_file.is_some_and(|file| snapshot.finished_at <= file.at);
+        if precedes_timeline || wal.last.starts_with(&prefix) {
             suitable.push(index);
         }
     }
@@ -86,12 +87,11 @@ pub(super) fn select_on_timeline(
 pub(super) fn recovery_target(
     view: &impl Queries,
     tails: &TailSpans,
-    source: &Source,
+    restore: &SourceRestore<'_>,
     snapshot: &Snapshot,
-    (step, replay): (&RestoreStep, Replay),
-    bounds: Bounds,
     warnings: &mut Vec<String>,
 ) -> Result<Option<RecoverySpec>> {
+    let (source, bounds) = (restore.source, restore.bounds);
     let name = &source.source;
     let generation = Generation::of_snapshot(snapshot.sequence);
     let streamed_until = streamed_wal(view, tails, snapshot, bounds.known_until)?.last_time();
@@ -100,9 +100,10 @@ pub(super) fn recovery_target(
     // Even stopping at the end of the backup needs PostgreSQL recovery: the server needs a new timeline, or it would
     // archive under existing names.
     let end_of_backup = has_archive.then(|| spec("immediate", String::new()));
-    if replay == Replay::Snapshot {
+    if restore.replay == Replay::Snapshot {
         return Ok(end_of_backup);
     }
+    // The time of the newest WAL after the backup, whether it was archived as a segment or streamed.
     let archived_until = (segments(view, snapshot, bounds.known_until)?.iter())
         .map(|file| written_at(file).min(file.at))
         .chain(streamed_until.filter(|until| *until >= snapshot.started_at))
@@ -113,7 +114,7 @@ pub(super) fn recovery_target(
             "the journal of {name} was reset after this backup; WAL archived after the reset is not recovered"
         ));
     } else if needs_whole_archive {
-        check_spools(source, step, warnings)?;
+        check_spools(source, restore.settings, warnings)?;
     }
     let Some(archived_until) = archived_until else {
         warnings.push(format!(
