@@ -1,4 +1,7 @@
 //! Decides which snapshots of a source are deleted, and records why each of the others is retained.
+//!
+//! The policy's *rules*, such as "keep 7 daily", select among the scheduled snapshots. Holds, group runs, anomalies,
+//! damage and the recovery window add further reasons. A snapshot is deleted only if it has no reason to be retained.
 
 pub mod groups;
 pub mod retired;
@@ -9,7 +12,7 @@ use crate::{
     anomalies,
     catalog::{
         Queries,
-        model::{Now, Snapshot, SnapshotState, Source},
+        model::{GroupRun, Incident, Loss, Now, Retirement, Snapshot, SnapshotState, Source},
         paged,
         query::{PackDamage, groups::GroupQueries as _},
     },
@@ -147,79 +150,28 @@ pub(super) fn retention_releasing(
             history,
         });
     };
-    // A source is retired once all its agents have been deleted.
-    let is_retired = view
-        .source(source)?
-        .iter()
-        .flat_map(Source::agents)
-        .all(|agent| matches!(view.agent(agent), Ok(None)));
-    let retirement = view.retirement(source)?;
-    let former_host = view
-        .last_retirement(&source.agent)?
-        .filter(|retired| !retired.is_over(now));
-    let suspension = deletion_suspension(view, &visible)?;
-    let covers_manual = policy.policy.keep.as_ref().is_some_and(|keep| keep.manual);
-    let mut runs = HashMap::new();
-    for snapshot in &visible {
-        let run = view.run_of_snapshot(snapshot.id)?.filter(|run| !run.is_expired);
-        runs.extend(run.map(|run| (snapshot.id, run)));
-    }
-    // Snapshots of group runs take part in the source's series only if the source is scheduled by the group's policy.
-    // Otherwise a run's snapshot could displace one of the source's own, and then expire sooner than the displaced
-    // snapshot would have.
-    let shares_policy = view.scheduling_group(source)?.is_some();
-    let is_subject_to_rules = |snapshot: &Snapshot| {
-        !snapshot.is_brought_back
-            && match runs.get(&snapshot.id) {
-                Some(run) => shares_policy && (covers_manual || run.requested_by.is_none()),
-                None => covers_manual || snapshot.policy.is_some() || snapshot.is_on_change,
-            }
-    };
-    let suspects = anomalies::unaccepted_among(view, source, &visible)?;
-    let incidents = anomalies::incidents(view, source)?;
-    // Each loss is a directory that has lost most of its files. Later snapshots cannot replace a complete one.
-    let losses = view.shortfall(source)?.losses;
-    // The rules date a snapshot by the start of its backup, both by the calendar and in counted time.
-    let to_candidate = |snapshot: &Snapshot| {
-        let duration = match snapshot.started_at {
-            0 => 0,
-            started_at => snapshot.finished_at.saturating_sub(started_at),
-        };
-        let lacks_files = suspects.contains_key(&snapshot.id)
-            || losses.iter().any(|loss| loss.since <= snapshot.finished_at);
-        RetentionCandidate {
-            at: snapshot.finished_at - duration,
-            counted: (snapshot.finished_counted > 0)
-                .then(|| snapshot.finished_counted.saturating_sub(duration)),
-            is_whole: !snapshot.partial && !lacks_files,
-        }
-    };
+    let context = SourceContext::read(view, source, policy, &visible, now)?;
+
     // On-change snapshots form a separate series, so that they never displace scheduled ones. Each series yields the
     // reasons for its snapshots in the order of `visible`.
-    let series = |is_on_change: bool, rules: Rules| {
-        let members = visible
+    let apply_rules = |is_on_change: bool, rules: Rules| {
+        let candidates: Vec<RetentionCandidate> = visible
             .iter()
-            .filter(|snapshot| is_subject_to_rules(snapshot) && snapshot.is_on_change == is_on_change);
-        retention_reasons(
-            &members.map(&to_candidate).collect::<Vec<_>>(),
-            &rules,
-            policy.timetable.zone(),
-        )
-        .into_iter()
+            .filter(|snapshot| context.is_subject_to_rules(snapshot) && snapshot.is_on_change == is_on_change)
+            .map(|snapshot| context.candidate(snapshot))
+            .collect();
+        retention_reasons(&candidates, &rules, policy.timetable.zone()).into_iter()
     };
     let last = rules.last.max(ON_CHANGE_KEEP_LAST);
-    let (mut scheduled, mut on_change) = (series(false, rules), series(true, Rules { last, ..rules }));
-    let decisions = visible.into_iter().map(|snapshot| {
-        let mut keep_reasons: Vec<String> = if is_retired && is_subject_to_rules(&snapshot) {
-            match retirement {
-                Some(retired) if retired.is_over(now) => Vec::new(),
-                Some(retired) => vec![format!(
-                    "its host was deleted: kept until {}",
-                    format_day(retired.until)
-                )],
-                None => vec!["its host was deleted: kept until deleted manually".into()],
-            }
-        } else if is_subject_to_rules(&snapshot) {
+    let mut scheduled = apply_rules(false, rules);
+    let mut on_change = apply_rules(true, Rules { last, ..rules });
+
+    let mut decisions = Vec::new();
+    for snapshot in visible {
+        let is_subject_to_rules = context.is_subject_to_rules(&snapshot);
+        let mut reasons: Vec<String> = if is_subject_to_rules && context.is_retired {
+            context.retirement_reasons(now)
+        } else if is_subject_to_rules {
             let series = if snapshot.is_on_change {
                 &mut on_change
             } else {
@@ -236,73 +188,191 @@ pub(super) fn retention_releasing(
             vec!["manual backup".into()]
         };
         // For a snapshot of a group run, the group's decision replaces the reasons above.
-        if let Some(run) = runs.get(&snapshot.id).filter(|_| !snapshot.is_brought_back) {
-            keep_reasons.clear();
+        if let Some(run) = context.runs.get(&snapshot.id)
+            && !snapshot.is_brought_back
+        {
+            reasons.clear();
             if !released.contains(&snapshot.id) {
-                keep_reasons.push(format!("run {} of group {}", run.number, run.group));
+                reasons.push(format!("run {} of group {}", run.number, run.group));
             }
         }
-        if let Some(retired) =
-            former_host.filter(|retired| keep_reasons.is_empty() && snapshot.finished_at <= retired.at.date)
+        context.add_protections(&snapshot, now, &mut reasons);
+        decisions.push(RetentionDecision {
+            snapshot,
+            stays: reasons,
+        });
+    }
+
+    if !context.is_retired {
+        keep_selected(view, source, &mut decisions, released)?;
+    }
+    if let Some(record) = view.source(source)?
+        && record.journal.is_some()
+        && !context.is_retired
+    {
+        keep_journal_bases(view, &record, policy, &mut decisions)?;
+    }
+    Ok(RetentionPlan {
+        fates: decisions,
+        history,
+    })
+}
+
+/// The facts about a source that affect retention, apart from its policy's rules.
+struct SourceContext {
+    /// Whether all agents of the source have been deleted.
+    is_retired: bool,
+    /// How long the snapshots of a retired source are retained; `None` means until they are deleted manually.
+    retirement: Option<Retirement>,
+    /// The retention period of a deleted host that had the same name, unless that period is over.
+    former_host: Option<Retirement>,
+    /// Why all deletion is suspended, if it is.
+    suspension: Option<String>,
+    /// Whether the rules also apply to manual backups.
+    covers_manual: bool,
+    /// The unexpired group run of each snapshot that has one.
+    runs: HashMap<SnapshotId, GroupRun>,
+    /// Whether the source is scheduled by its group's policy.
+    shares_policy: bool,
+    /// Snapshots with an anomaly that no operator has accepted.
+    suspects: HashSet<SnapshotId>,
+    /// The anomalies that await an operator's decision.
+    incidents: Vec<Incident>,
+    /// Directories that have lost most of their files. Later snapshots cannot replace a complete one.
+    losses: Vec<Loss>,
+}
+
+impl SourceContext {
+    fn read(
+        view: &impl Queries,
+        source: &SourceRef,
+        policy: &CompiledPolicy,
+        visible: &[Snapshot],
+        now: Now,
+    ) -> Result<Self> {
+        let is_retired = view
+            .source(source)?
+            .iter()
+            .flat_map(Source::agents)
+            .all(|agent| matches!(view.agent(agent), Ok(None)));
+        let retirement = view.retirement(source)?;
+        let former_host = view
+            .last_retirement(&source.agent)?
+            .filter(|retired| !retired.is_over(now));
+        let suspension = deletion_suspension(view, visible)?;
+        let mut runs = HashMap::new();
+        for snapshot in visible {
+            let run = view.run_of_snapshot(snapshot.id)?.filter(|run| !run.is_expired);
+            runs.extend(run.map(|run| (snapshot.id, run)));
+        }
+        Ok(Self {
+            is_retired,
+            retirement,
+            former_host,
+            suspension,
+            covers_manual: policy.policy.keep.as_ref().is_some_and(|keep| keep.manual),
+            runs,
+            shares_policy: view.scheduling_group(source)?.is_some(),
+            suspects: anomalies::unaccepted_among(view, source, visible)?
+                .into_keys()
+                .collect(),
+            incidents: anomalies::incidents(view, source)?,
+            losses: view.shortfall(source)?.losses,
+        })
+    }
+
+    /// Whether the policy's rules apply to this snapshot.
+    fn is_subject_to_rules(&self, snapshot: &Snapshot) -> bool {
+        if snapshot.is_brought_back {
+            return false;
+        }
+        match self.runs.get(&snapshot.id) {
+            // Snapshots of group runs take part in the source's series only if the source is scheduled by the group's
+            // policy. Otherwise a run's snapshot could displace one of the source's own, and then expire sooner than
+            // the displaced snapshot would have.
+            Some(run) => self.shares_policy && (self.covers_manual || run.requested_by.is_none()),
+            None => self.covers_manual || snapshot.policy.is_some() || snapshot.is_on_change,
+        }
+    }
+
+    /// Converts a snapshot to the input of the rules. They date it by the start of its backup, both by the calendar and
+    /// in counted time, which is the time for which controllers have run.
+    fn candidate(&self, snapshot: &Snapshot) -> RetentionCandidate {
+        let duration = match snapshot.started_at {
+            0 => 0,
+            started_at => snapshot.finished_at.saturating_sub(started_at),
+        };
+        let lacks_files = self.suspects.contains(&snapshot.id)
+            || self.losses.iter().any(|loss| loss.since <= snapshot.finished_at);
+        RetentionCandidate {
+            at: snapshot.finished_at - duration,
+            counted: (snapshot.finished_counted > 0)
+                .then(|| snapshot.finished_counted.saturating_sub(duration)),
+            is_whole: !snapshot.partial && !lacks_files,
+        }
+    }
+
+    /// The reasons to retain a snapshot of a retired source. They replace those of the rules.
+    fn retirement_reasons(&self, now: Now) -> Vec<String> {
+        match self.retirement {
+            Some(retired) if retired.is_over(now) => Vec::new(),
+            Some(retired) => vec![format!(
+                "its host was deleted: kept until {}",
+                format_day(retired.until)
+            )],
+            None => vec!["its host was deleted: kept until deleted manually".into()],
+        }
+    }
+
+    /// Adds the reasons that retain a snapshot regardless of the rules.
+    fn add_protections(&self, snapshot: &Snapshot, now: Now, reasons: &mut Vec<String>) {
+        if let Some(retired) = self.former_host
+            && reasons.is_empty()
+            && snapshot.finished_at <= retired.at.date
         {
             let until = if retired.until == 0 {
                 "deleted manually".into()
             } else {
                 format_day(retired.until)
             };
-            keep_reasons.push(format!("from an earlier host with this name: kept until {until}"));
+            reasons.push(format!("from an earlier host with this name: kept until {until}"));
         }
-        if let Some(loss) = losses
-            .iter()
-            .find(|loss| !is_retired && loss.last_copy == Some(snapshot.id))
-        {
-            keep_reasons.push(format!("last copy of {:?}", loss.path));
+        if !self.is_retired {
+            let id = Some(snapshot.id);
+            if let Some(loss) = self.losses.iter().find(|loss| loss.last_copy == id) {
+                reasons.push(format!("last copy of {:?}", loss.path));
+            }
+            if self.incidents.iter().any(|incident| incident.last_good == id) {
+                reasons.push("last good snapshot before an anomaly".into());
+            }
         }
-        if !is_retired
-            && incidents
-                .iter()
-                .any(|incident| incident.last_good == Some(snapshot.id))
-        {
-            keep_reasons.push("last good snapshot before an anomaly".into());
-        }
-        if keep_reasons.is_empty() {
-            keep_reasons.extend(suspension.clone());
+        if reasons.is_empty() {
+            reasons.extend(self.suspension.clone());
         }
         if snapshot.is_held(now) {
-            keep_reasons.push(format!("held: {}", snapshot.hold));
+            reasons.push(format!("held: {}", snapshot.hold));
         }
-        RetentionDecision {
-            snapshot,
-            stays: keep_reasons,
-        }
-    });
-    let mut decisions: Vec<RetentionDecision> = decisions.collect();
-    if !is_retired {
-        keep_selected(view, source, &mut decisions, released)?;
     }
-    if let Some(source) = view
-        .source(source)?
-        .filter(|source| source.journal.is_some() && !is_retired)
-    {
-        let window = policy.recovery_window_ms()?;
-        if source.has_stream_journal() {
-            if let Some(window) = window {
-                streams::keep_bases(view, &source, &mut decisions, window)?;
-            }
-            return Ok(RetentionPlan {
-                fates: decisions,
-                history,
-            });
-        }
+}
+
+/// Retains the snapshots from which the source's journal is replayed in a point-in-time recovery.
+fn keep_journal_bases(
+    view: &impl Queries,
+    source: &Source,
+    policy: &CompiledPolicy,
+    newest_first: &mut [RetentionDecision],
+) -> Result<()> {
+    let window = policy.recovery_window_ms()?;
+    if source.has_stream_journal() {
         if let Some(window) = window {
-            wal::keep_bases(&mut decisions, window);
+            streams::keep_bases(view, source, newest_first, window)?;
         }
-        wal::keep_live_timelines(view, &source, &mut decisions, window.unwrap_or(u64::MAX))?;
+        return Ok(());
     }
-    Ok(RetentionPlan {
-        fates: decisions,
-        history,
-    })
+    if let Some(window) = window {
+        wal::keep_bases(newest_first, window);
+    }
+    wal::keep_live_timelines(view, source, newest_first, window.unwrap_or(u64::MAX))
 }
 
 /// Retains the snapshots that a restore would select, if no rule retains them. Snapshots in `released` are exempt,
@@ -315,9 +385,12 @@ fn keep_selected(
 ) -> Result<()> {
     let expires =
         |decision: &RetentionDecision| decision.stays.is_empty() && !released.contains(&decision.snapshot.id);
-    let Some(source) = view.source(source)?.filter(|_| newest_first.iter().any(expires)) else {
+    let Some(source) = view.source(source)? else {
         return Ok(());
     };
+    if !newest_first.iter().any(expires) {
+        return Ok(());
+    }
     let snapshots: Vec<Snapshot> = newest_first
         .iter()
         .map(|decision| decision.snapshot.clone())

@@ -1,4 +1,7 @@
 //! Journal RPCs: opens sessions, appends pages once all their data is stored, and looks up archived files by name.
+//!
+//! A *journal* is a source's archived change log, such as PostgreSQL's WAL. An agent adds files to it in *pages*. Each
+//! page has a root object, like a snapshot.
 
 use super::{
     Data, access, millis,
@@ -100,8 +103,8 @@ impl Data {
         let mut is_root_stored = false;
         loop {
             let view = self.parts.catalog.read().await?;
-            // Take the index before the closure check. The catalog refuses the page if the vault loses data after this
-            // index, and the loop then checks again.
+            // Take the Raft log index before checking that the page's chunks are stored. The catalog refuses the page
+            // if the vault loses data after this index, and the loop then checks again.
             let as_of_index = view.applied_index();
             if view.journal_page(page.id)?.is_none() {
                 self.parts.leases.check(session.id)?;
@@ -142,7 +145,8 @@ impl Data {
         }
     }
 
-    /// Proposes the page. Returns `None` if the check is outdated and must be repeated.
+    /// Stores the page's root object, and proposes the page to the catalog. Returns `None` if the vault has lost data
+    /// since `as_of_index`, so that the check of the page's chunks must be repeated.
     async fn propose_page(
         &self,
         peer: &access::Agent,
@@ -165,6 +169,7 @@ impl Data {
             opened_at: session.fence,
             is_follower: is_from_follower,
         };
+        // A new page of a streamed source must be ordered against the stream's frames; see `segment_order.rs`.
         let guard = if is_streamed && catalog.view().journal_page(id)?.is_none() {
             self.segment_order
                 .admit_page(&session.source, submitter, &page.files)
@@ -277,9 +282,11 @@ impl Data {
         let journal = record.journal;
         let is_pruned = |name: &&String| {
             let is_found = files.iter().any(|file| file.name == **name);
-            !is_found && request.with_tails && journal.as_ref().is_some_and(|journal| journal.is_pruned(name))
+            !is_found && journal.as_ref().is_some_and(|journal| journal.is_pruned(name))
         };
-        if let Some(pruned) = request.names.iter().find(is_pruned) {
+        if request.with_tails
+            && let Some(pruned) = request.names.iter().find(is_pruned)
+        {
             return Err(Error::refused(
                 ErrorKind::Denied,
                 format!(

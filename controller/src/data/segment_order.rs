@@ -1,5 +1,8 @@
 //! Orders streamed WAL frames against finished WAL segments.
 //!
+//! PostgreSQL's WAL reaches the controller twice: at once in small *frames* that an agent streams, and later in the
+//! finished *segment* file, which an agent submits in a journal page.
+//!
 //! A finished segment replaces the frames inside it, so the agent that archives the segment first compares it with
 //! those frames. This module prevents frames from escaping that comparison. If a frame may have arrived after the
 //! comparison, the segment is refused. If the segment is already stored, the frame is refused.
@@ -19,12 +22,12 @@ use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 /// Every segment is a whole number of blocks of this size.
 const BLOCK_LEN: u64 = 1 << 20;
 
-/// The last frame with WAL that a stream received in this tenure.
+/// The last frame with WAL that a stream received in this tenure (the current leader's period of service).
 #[derive(Debug)]
 pub(super) struct LastFrame {
     agent: Name,
     range: StreamRange,
-    /// The catalog index when the frame was written. Sessions that were opened after it can read the frame.
+    /// The applied Raft log index when the frame was written. Sessions that were opened after it can read the frame.
     index: u64,
 }
 
@@ -37,15 +40,15 @@ pub(super) type OrderGuard = OwnedMutexGuard<Option<LastFrame>>;
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Submitter<'a> {
     pub agent: &'a Name,
-    /// The catalog index at which its session was opened.
+    /// The Raft log index at which its session was opened.
     pub opened_at: u64,
     /// Whether the page contains the bytes that this agent itself streamed.
     pub is_follower: bool,
 }
 
-/// Ordering state for one tenure (a leader's period of service), with one entry per streamed PostgreSQL source.
+/// Ordering state for one tenure, with one entry per streamed PostgreSQL source.
 pub(super) struct SegmentOrder {
-    /// The catalog index at the start of the tenure. Nothing is known about earlier frames.
+    /// The Raft log index at the start of the tenure. Nothing is known about earlier frames.
     start_index: u64,
     sources: Mutex<HashMap<SourceRef, Slot>>,
 }
@@ -89,13 +92,14 @@ impl SegmentOrder {
             return Ok(None);
         }
         let guard = self.slot(source).lock_owned().await;
+        // Whether the submitter may not have seen this frame when it compared its segments.
         let was_missed = |last: &LastFrame| {
             let frame = last.range;
             let overlaps = |segment: &StreamRange| {
                 segment.stream == frame.stream && frame.start < segment.end && segment.start < frame.end
             };
-            let is_own = submitter.is_follower && last.agent == *submitter.agent;
-            !is_own && last.index >= submitter.opened_at && segments.iter().any(overlaps)
+            let was_streamed_by_submitter = submitter.is_follower && last.agent == *submitter.agent;
+            !was_streamed_by_submitter && last.index >= submitter.opened_at && segments.iter().any(overlaps)
         };
         // An earlier leader may have acknowledged frames that this one knows nothing about.
         let predates_tenure = submitter.opened_at <= self.start_index && !submitter.is_follower;
@@ -112,9 +116,17 @@ impl SegmentOrder {
 pub(super) struct FrameCheck {
     slot: Slot,
     agent: Name,
-    /// The catalog index, stream and block of the last lookup that found no stored segment. A frame in the same block
-    /// needs no lookup until the catalog changes.
-    last_checked: Option<(u64, StreamId, u64)>,
+    /// The last lookup that found no stored segment. A frame in the same block needs no lookup until the catalog
+    /// changes.
+    last_checked: Option<Lookup>,
+}
+
+/// Identifies a search of the catalog for the segment that contains one block of a stream.
+#[derive(PartialEq, Eq)]
+struct Lookup {
+    applied_index: u64,
+    stream: StreamId,
+    block: u64,
 }
 
 impl FrameCheck {
@@ -140,13 +152,19 @@ impl FrameCheck {
         let mut guard = Arc::clone(&self.slot).lock_owned().await;
         let index = view.applied_index();
         for range in ranges() {
-            let block = |offset: u64| Some((index, range.stream, offset / BLOCK_LEN));
-            if self.last_checked != block(range.start) || self.last_checked != block(range.end - 1) {
+            let lookup_at = |offset: u64| {
+                Some(Lookup {
+                    applied_index: index,
+                    stream: range.stream,
+                    block: offset / BLOCK_LEN,
+                })
+            };
+            if self.last_checked != lookup_at(range.start) || self.last_checked != lookup_at(range.end - 1) {
                 if let Some(segment) = stored_segment(&view, id, &range)? {
                     let text = format!("{segment} was archived while it was still being streamed");
                     return Err(Error::refused(ErrorKind::Conflict, text));
                 }
-                self.last_checked = block(range.end - 1);
+                self.last_checked = lookup_at(range.end - 1);
             }
         }
         *guard = Some(LastFrame {

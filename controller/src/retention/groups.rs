@@ -1,5 +1,5 @@
-//! Decides which runs of a group to retain. The rules select whole runs, and a run expires only if all its snapshots
-//! may expire.
+//! Decides which runs of a group to retain. A *group* is a set of sources that are backed up together, and a *run* is
+//! one such backup. The policy's rules select whole runs, and a run expires only if all its snapshots may expire.
 
 use super::{RetentionPlan, retention_releasing};
 use crate::{
@@ -11,14 +11,14 @@ use crate::{
         query::groups::{Condition, GroupQueries as _, InspectedRun},
     },
     error::Result,
-    policies::Policies,
+    policies::{CompiledPolicy, Policies},
 };
 use holdfast_core::{SnapshotId, SourceRef, UnixMillis, limits};
-use holdfast_policy::{RetentionCandidate, retention_reasons};
+use holdfast_policy::{RetentionCandidate, Rules, retention_reasons};
 use std::collections::{BTreeMap, HashSet};
 
-/// Maximum number of runs that one log entry expires, so that their snapshots fit into a batch. A run has at most 32
-/// members.
+/// Maximum number of runs that one Raft log entry expires, so that their snapshots fit into a batch. A run has at
+/// most 32 members.
 const RUNS_PER_ENTRY: usize = GC_BATCH / 32;
 
 /// The retention decision for the runs of a group.
@@ -89,6 +89,63 @@ pub fn group_retention(
             .push(snapshot.clone());
     }
     let lacking = lacking_files(view, &by_source)?;
+    let mut result = GroupRetention {
+        runs: apply_rules(&runs, policy, &rules, &lacking),
+        changed_at: group.changed_at.max(policy.record.changed_at),
+        settings: (group.changed_at, policy.record.changed_at),
+        histories: Vec::new(),
+    };
+    // The snapshots of the runs that no rule retains.
+    let mut released = HashSet::new();
+    for (inspected_run, (_, reasons)) in runs.iter().zip(&result.runs) {
+        if reasons.is_empty() {
+            released.extend(inspected_run.snapshots.iter().map(|snapshot| snapshot.id));
+        }
+    }
+
+    // Check those snapshots against each source's own retention. Anything that protects one snapshot, such as a hold
+    // or a recovery window, retains its whole run.
+    for (source, snapshots) in by_source {
+        if !snapshots.iter().any(|snapshot| released.contains(&snapshot.id)) {
+            continue;
+        }
+        // A member without a policy assignment of its own uses the group's policy.
+        let assignment = view.source_plan(source)?;
+        let source_policy = match &assignment {
+            Some(assignment) => policies.get(&assignment.policy),
+            None => Some(policy),
+        };
+        let Some(source_policy) = source_policy else {
+            return Ok(retain_all(&format!("the policy of {source} is invalid")));
+        };
+        result.changed_at = result
+            .changed_at
+            .max(assignment.map_or(0, |assignment| assignment.assigned_at))
+            .max(source_policy.record.changed_at);
+        let source_decision = retention_releasing(view, source, source_policy, now, &released)?;
+        for (inspected_run, (_, reasons)) in runs.iter().zip(&mut result.runs) {
+            let snapshot = inspected_run
+                .snapshots
+                .iter()
+                .find(|snapshot| snapshot.source == *source);
+            if let Some(snapshot) = snapshot.filter(|snapshot| released.contains(&snapshot.id)) {
+                let extra_reasons = source_reasons(&source_decision, snapshot.id);
+                reasons.extend(extra_reasons.iter().map(|reason| format!("{source}: {reason}")));
+            }
+        }
+        result.histories.push((source.clone(), source_decision.history));
+    }
+    Ok(result)
+}
+
+/// Returns each run with the reasons for which the group's policy retains it, in the order of `runs`. `lacking` has the
+/// snapshots that lack files.
+fn apply_rules(
+    runs: &[InspectedRun],
+    policy: &CompiledPolicy,
+    rules: &Rules,
+    lacking: &HashSet<SnapshotId>,
+) -> Vec<(GroupRunRef, Vec<String>)> {
     let includes_manual = policy.policy.keep.as_ref().is_some_and(|keep| keep.manual);
     let is_subject_to_rules = |inspected_run: &InspectedRun| {
         !inspected_run.run.is_expired && (includes_manual || inspected_run.run.requested_by.is_none())
@@ -96,21 +153,15 @@ pub fn group_retention(
     let series: Vec<RetentionCandidate> = runs
         .iter()
         .filter(|inspected_run| is_subject_to_rules(inspected_run))
-        .map(|inspected_run| to_candidate(inspected_run, &lacking))
+        .map(|inspected_run| to_candidate(inspected_run, lacking))
         .collect();
-    let mut selected = retention_reasons(&series, &rules, policy.timetable.zone()).into_iter();
-    let mut result = GroupRetention {
-        runs: Vec::new(),
-        changed_at: group.changed_at.max(policy.record.changed_at),
-        settings: (group.changed_at, policy.record.changed_at),
-        histories: Vec::new(),
-    };
-    let mut released = HashSet::new();
+    let mut selected = retention_reasons(&series, rules, policy.timetable.zone()).into_iter();
+    let mut decisions = Vec::new();
     let restorable = runs
         .iter()
         .find(|inspected_run| inspected_run.condition.is_restorable());
     let restorable = restorable.map(|inspected_run| inspected_run.run.id());
-    for inspected_run in &runs {
+    for inspected_run in runs {
         let mut reasons: Vec<String> = if is_subject_to_rules(inspected_run) {
             let reasons = selected.next().unwrap_or_default();
             reasons
@@ -127,42 +178,9 @@ pub fn group_retention(
         if reasons.is_empty() && restorable == Some(inspected_run.run.id()) {
             reasons.push("newest".into());
         }
-        if reasons.is_empty() {
-            released.extend(inspected_run.snapshots.iter().map(|snapshot| snapshot.id));
-        }
-        result.runs.push((inspected_run.run.id(), reasons));
+        decisions.push((inspected_run.run.id(), reasons));
     }
-    // Anything that protects one snapshot, such as a hold or a recovery window, retains its whole run.
-    for (source, snapshots) in by_source {
-        if !snapshots.iter().any(|snapshot| released.contains(&snapshot.id)) {
-            continue;
-        }
-        // A member without a policy assignment of its own uses the group's policy.
-        let source_plan = view.source_plan(source)?;
-        let Some(source_policy) = source_plan
-            .as_ref()
-            .map_or(Some(policy), |source_plan| policies.get(&source_plan.policy))
-        else {
-            return Ok(retain_all(&format!("the policy of {source} is invalid")));
-        };
-        result.changed_at = result
-            .changed_at
-            .max(source_plan.map_or(0, |source_plan| source_plan.assigned_at))
-            .max(source_policy.record.changed_at);
-        let source_decision = retention_releasing(view, source, source_policy, now, &released)?;
-        for (inspected_run, (_, reasons)) in runs.iter().zip(&mut result.runs) {
-            let snapshot = inspected_run
-                .snapshots
-                .iter()
-                .find(|snapshot| snapshot.source == *source);
-            if let Some(snapshot) = snapshot.filter(|snapshot| released.contains(&snapshot.id)) {
-                let extra_reasons = source_reasons(&source_decision, snapshot.id);
-                reasons.extend(extra_reasons.iter().map(|reason| format!("{source}: {reason}")));
-            }
-        }
-        result.histories.push((source.clone(), source_decision.history));
-    }
-    Ok(result)
+    decisions
 }
 
 /// The reasons why a source needs a snapshot that the group's rules do not retain.

@@ -107,12 +107,17 @@ fn needed_ranges(
         return Ok(None);
     };
     let window = policy.recovery_window_ms()?;
-    let assigned_at = view.source_plan(name)?.map_or(now.date, |plan| plan.assigned_at);
-    let is_settled = now.date.saturating_sub(assigned_at.max(policy.record.changed_at)) >= GRACE_MS;
-    if !is_settled || (source.is_journal_only() && window.is_none()) {
+    let assigned_at = view
+        .source_plan(name)?
+        .map_or(now.date, |assignment| assignment.assigned_at);
+    let is_grace_over = now.date.saturating_sub(assigned_at.max(policy.record.changed_at)) >= GRACE_MS;
+    if !is_grace_over || (source.is_journal_only() && window.is_none()) {
         return Ok(None);
     }
-    if let Some(retirement) = view.retirement(name)?.filter(|_| snapshots.is_empty()) {
+    // The entries of a deleted host expire once its last snapshot is gone and its retention period is over.
+    if let Some(retirement) = view.retirement(name)?
+        && snapshots.is_empty()
+    {
         return Ok(retirement.is_over(now).then_some(NeededRanges::NOTHING));
     }
     // Ages count from the newest data, so nothing expires while the source is not being recorded.
@@ -144,8 +149,14 @@ impl NeededRanges {
     /// window, every snapshot keeps its ranges.
     fn of(newest_first: &[Snapshot], spans: &[Span], window: Option<u64>, newest: UnixMillis) -> Self {
         let mut time = newest.saturating_sub(window.unwrap_or(0).saturating_add(GRACE_MS));
-        let bases = window.map(|window| window_bases(newest_first.iter(), spans, window));
-        let first_base = bases.map_or(Some(0), |bases| bases.iter().map(|base| base.sequence).min());
+        // The sequence number of the oldest snapshot from which the stream must be replayable.
+        let first_base = match window {
+            Some(window) => {
+                let bases = window_bases(newest_first.iter(), spans, window);
+                bases.iter().map(|base| base.sequence).min()
+            }
+            None => Some(0),
+        };
         let positions = newest_first
             .iter()
             .filter(|snapshot| {
@@ -157,12 +168,12 @@ impl NeededRanges {
         // An imported snapshot has no position in the catalog, but a restore finds one in the snapshot itself and
         // replays from there. So the ranges after a snapshot without a position are retained by time instead.
         let mut usable = newest_first.iter().filter(|snapshot| is_usable(snapshot));
-        let first_in_window = window
+        let newest_before_window = window
             .zip(usable.clone().next())
             .and_then(|(window, latest)| usable.find(|snapshot| age(snapshot, latest) >= window));
-        let first_in_window = first_in_window.map_or(0, |snapshot| snapshot.sequence);
+        let first_needed = newest_before_window.map_or(0, |snapshot| snapshot.sequence);
         for snapshot in newest_first {
-            if snapshot.position.is_none() && snapshot.sequence >= first_in_window {
+            if snapshot.position.is_none() && snapshot.sequence >= first_needed {
                 time = time.min(snapshot.started_at.saturating_sub(REPLICA_LAG_MS));
             }
         }
@@ -193,23 +204,28 @@ fn window_bases<'s>(
     let Some(newest) = usable.first().copied() else {
         return Vec::new();
     };
-    let is_old = |snapshot: &Snapshot| age(snapshot, newest) >= window;
-    // Positions after `sealed` exist only in the stream tail so far, so their spans are not known. Keep every snapshot
-    // in the window that has such a position.
-    let sealed = spans.last().map(|span| span.range.end_position());
+    let is_before_window = |snapshot: &Snapshot| age(snapshot, newest) >= window;
+    // Positions after `stored_end` exist only in the stream tail so far, so their spans are not known. Keep every
+    // snapshot in the window that has such a position.
+    let stored_end = spans.last().map(|span| span.range.end_position());
     let mut kept = usable.clone();
-    kept.retain(|snapshot| snapshot.position > sealed && !is_old(snapshot));
+    kept.retain(|snapshot| snapshot.position > stored_end && !is_before_window(snapshot));
     for span in spans.iter().rev() {
-        let mut bases = usable.clone();
-        bases.retain(|snapshot| snapshot.position.is_some_and(|position| span.contains(position)));
-        let Some(base) = bases.iter().find(|base| is_old(base)).or(bases.last()).copied() else {
+        let mut in_span = usable.clone();
+        in_span.retain(|snapshot| snapshot.position.is_some_and(|position| span.contains(position)));
+        let Some(base) = in_span
+            .iter()
+            .find(|base| is_before_window(base))
+            .or(in_span.last())
+            .copied()
+        else {
             continue;
         };
-        if !is_old(base) || newest.finished_at.saturating_sub(span.range.last_time) <= window {
+        if !is_before_window(base) || newest.finished_at.saturating_sub(span.range.last_time) <= window {
             kept.push(base);
-            kept.extend(bases.iter().rfind(|next| age(base, next) >= window).copied());
+            kept.extend(in_span.iter().rfind(|next| age(base, next) >= window).copied());
         }
-        if is_old(base) {
+        if is_before_window(base) {
             break;
         }
     }

@@ -1,4 +1,7 @@
 //! Retention of archived PostgreSQL WAL: which files have expired, and which base backups the recovery window needs.
+//!
+//! The *recovery window* is the period within which a policy guarantees point-in-time recovery. A WAL segment's name
+//! consists of a timeline ID and a *position*. Both are fixed-width hexadecimal, so they are compared as strings.
 
 mod ranges;
 
@@ -62,6 +65,7 @@ pub fn expired_wal(
         window.saturating_add(RESTORE_MARGIN_MS).max(RECENT_MS)
     });
     let is_recent = |at: u64| now.date.saturating_sub(at) < recent_ms;
+    // Journals from before a reset expire as a whole.
     for closed in view.closed_journals(name)? {
         let generation = closed.journal.generation();
         if !is_recent(closed.closed_at)
@@ -76,6 +80,8 @@ pub fn expired_wal(
             }));
         }
     }
+
+    // In the current journal, a file expires if it is neither recent nor needed.
     let generation = source.generation();
     snapshots.retain(|snapshot| Generation::of_snapshot(snapshot.sequence) == generation);
     let timelines = archived_timelines(view, source, is_recent)?;
@@ -100,6 +106,7 @@ pub fn expired_wal(
             break;
         }
     }
+    // With no expired files left, delete streamed WAL that an archived segment has replaced.
     if files.is_empty() {
         files = ranges::superseded(view, source, size, now, GC_BATCH)?;
     }
@@ -177,9 +184,9 @@ fn timeline_and_position(file: &str) -> Option<(&str, &str)> {
 /// Summary of the archived WAL of one timeline.
 struct Timeline {
     /// The first archived position.
-    begin: String,
+    first_position: String,
     /// Whether a file was received recently.
-    is_alive: bool,
+    has_recent_wal: bool,
     /// When the last file was received.
     last_at: u64,
 }
@@ -198,14 +205,14 @@ fn archived_timelines(
         let streamed = ranges::segments(&file.name, size).map(|(_, last)| last.to_string());
         if let Some((timeline, position)) = timeline_and_position(streamed.as_deref().unwrap_or(&file.name)) {
             let summary = timelines.entry(timeline.to_owned()).or_insert_with(|| Timeline {
-                begin: position.to_owned(),
-                is_alive: false,
+                first_position: position.to_owned(),
+                has_recent_wal: false,
                 last_at: 0,
             });
-            summary.is_alive |= is_recent(file.at);
+            summary.has_recent_wal |= is_recent(file.at);
             summary.last_at = summary.last_at.max(file.at);
-            if position < summary.begin.as_str() {
-                position.clone_into(&mut summary.begin);
+            if position < summary.first_position.as_str() {
+                position.clone_into(&mut summary.first_position);
             }
         }
     }
@@ -250,13 +257,13 @@ pub(super) fn keep_live_timelines(
     if usable.iter().all(|decision| !decision.stays.is_empty()) {
         return Ok(());
     }
-    // `is_alive` is not used here, so no file needs to count as recent.
+    // `has_recent_wal` is not used here, so no file needs to count as recent.
     let timelines = archived_timelines(view, source, |_| false)?;
     for timeline in active_timelines(&timelines, &newest, window) {
         let base = base_of(
             usable.iter().map(|decision| &decision.snapshot),
             timeline,
-            &timelines[timeline].begin,
+            &timelines[timeline].first_position,
         );
         if let Some(base) = base
             .map(|index| &mut usable[index])
@@ -275,17 +282,18 @@ pub(super) fn keep_live_timelines(
 fn base_of<'s>(
     newest_first: impl Iterator<Item = &'s Snapshot>,
     timeline: &str,
-    begin: &str,
+    first_position: &str,
 ) -> Option<usize> {
-    // Each `end` is the `(timeline, position)` of a backup's last segment.
+    // The index of each backup, with the timeline and position of its last segment.
     let ends = newest_first
         .enumerate()
         .filter_map(|(index, snapshot)| Some((index, timeline_and_position(&snapshot.wal.as_ref()?.last)?)));
-    let ends: Vec<_> = ends.filter(|(_, end)| end.0 <= timeline).collect();
-    let candidates = ends
-        .iter()
-        .rev()
-        .filter(|(_, end)| end.0 == timeline || end.1 < begin);
+    let ends: Vec<_> = ends
+        .filter(|(_, (end_timeline, _))| *end_timeline <= timeline)
+        .collect();
+    let candidates = ends.iter().rev().filter(|(_, (end_timeline, end_position))| {
+        *end_timeline == timeline || *end_position < first_position
+    });
     candidates
         .max_by_key(|(_, end)| *end)
         .or(ends.last())
@@ -294,10 +302,12 @@ fn base_of<'s>(
 
 /// The WAL that the snapshots and the recovery window need.
 struct NeededWal {
-    /// A timeline and a position. All WAL of that timeline from that position onwards is needed.
-    from: (String, String),
-    /// The highest timeline that is needed. Controllers cannot read history files, so any timeline between `from` and
-    /// this one may be its ancestor, and is needed in full.
+    /// The lowest timeline that is needed.
+    first_timeline: String,
+    /// All WAL of `first_timeline` from this position onwards is needed.
+    first_position: String,
+    /// The highest timeline that is needed. Controllers cannot read history files, so any timeline between
+    /// `first_timeline` and this one may be its ancestor, and is needed in full.
     last_timeline: String,
     /// The first and last segment of each snapshot. The WAL in these ranges is needed too.
     ranges: Vec<(String, String)>,
@@ -318,63 +328,75 @@ impl NeededWal {
             .position(|snapshot| is_usable(snapshot) && spans_window(snapshot, newest, window));
         // Find the highest timeline that may still be in use. Inactivity alone does not end a timeline, because its
         // server may be idle or lost. A later backup must also have passed the timeline's start position.
-        let (_, reached) = timeline_and_position(&newest.wal.as_ref()?.last)?;
+        let (_, newest_end) = timeline_and_position(&newest.wal.as_ref()?.last)?;
         let highest_in_use = timelines.iter().rev().find(|(_, summary)| {
-            summary.is_alive || summary.last_at >= newest.started_at || summary.begin.as_str() >= reached
+            summary.has_recent_wal
+                || summary.last_at >= newest.started_at
+                || summary.first_position.as_str() >= newest_end
         });
         // The lowest active timeline, if it is below that of the newest backup. It may be the production timeline.
-        let earlier = active_timelines(timelines, newest, window)
+        let lower_active = active_timelines(timelines, newest, window)
             .first()
             .copied()
             .filter(|name| Some(*name) < timeline_of(newest));
-        // Move the base to older backups until it can reach every needed timeline. `lowest` is the `(timeline,
-        // position)` where the needed WAL starts.
-        let (from, last_timeline) = loop {
+        // Move the base to older backups until it can reach every needed timeline.
+        loop {
             let index = base.unwrap_or(newest_first.len() - 1);
-            let (timeline, last) = timeline_and_position(&ranges[index].1)?;
-            let ranges_since_base = &ranges[..=index];
-            let lowest =
-                timeline_and_position(ranges_since_base.iter().map(|range| range.0.as_str()).min()?)?;
-            let (highest, _) =
-                timeline_and_position(ranges_since_base.iter().map(|range| range.1.as_str()).max()?)?;
-            let highest = highest_in_use.map_or(highest, |(name, _)| highest.max(name.as_str()));
-            // After a point-in-time recovery, a later timeline begins before the end of this snapshot. Only an older
-            // snapshot can reach that timeline.
-            let forks_earlier = |(later, summary): (&String, &Timeline)| {
-                later.as_str() > timeline && later.as_str() <= highest && summary.begin.as_str() <= last
-            };
-            // Likewise, a snapshot of a promoted standby cannot reach an earlier timeline on which backups or WAL
-            // continued. The empty position sorts before all others, so it includes that whole timeline.
-            let lowest = earlier
-                .filter(|earlier| *earlier < lowest.0)
-                .map_or(lowest, |earlier| (earlier, ""));
-            let needs_older_base = lowest.0 < timeline || timelines.iter().any(forks_earlier);
-            let older = newest_first.iter().skip(index + 1).position(is_usable);
-            match older.filter(|_| needs_older_base) {
-                Some(older) => base = Some(index + 1 + older),
-                None => break ((lowest.0.to_owned(), lowest.1.to_owned()), highest.to_owned()),
+            let (_, base_last_segment) = &ranges[index];
+            let (base_timeline, base_end) = timeline_and_position(base_last_segment)?;
+            // The needed WAL extends over the base and all later backups.
+            let since_base = &ranges[..=index];
+            let first_segment = since_base.iter().map(|(first, _)| first.as_str()).min()?;
+            let (mut first_timeline, mut first_position) = timeline_and_position(first_segment)?;
+            let last_segment = since_base.iter().map(|(_, last)| last.as_str()).max()?;
+            let (mut last_timeline, _) = timeline_and_position(last_segment)?;
+            if let Some((in_use, _)) = highest_in_use {
+                last_timeline = last_timeline.max(in_use.as_str());
             }
-        };
-        Some(Self {
-            from,
-            last_timeline,
-            ranges,
-        })
+            // A backup of a promoted standby cannot reach an earlier timeline on which backups or WAL continued. The
+            // empty position sorts before all others, so it includes that whole timeline.
+            if let Some(active) = lower_active
+                && active < first_timeline
+            {
+                (first_timeline, first_position) = (active, "");
+            }
+            // After a point-in-time recovery, a later timeline begins before the end of the base. Only an older backup
+            // can reach that timeline.
+            let forks_before_base_end = |(name, summary): (&String, &Timeline)| {
+                name.as_str() > base_timeline
+                    && name.as_str() <= last_timeline
+                    && summary.first_position.as_str() <= base_end
+            };
+            let needs_older_base =
+                first_timeline < base_timeline || timelines.iter().any(forks_before_base_end);
+            match newest_first.iter().skip(index + 1).position(is_usable) {
+                Some(offset) if needs_older_base => base = Some(index + 1 + offset),
+                _ => {
+                    return Some(Self {
+                        first_timeline: first_timeline.to_owned(),
+                        first_position: first_position.to_owned(),
+                        last_timeline: last_timeline.to_owned(),
+                        ranges,
+                    });
+                }
+            }
+        }
     }
 
+    /// Whether the journal file with this name is needed.
     fn contains(&self, file: &str) -> bool {
         // Timeline history files are small, and every later timeline needs them.
         let Some((timeline, position)) = timeline_and_position(file) else {
             return true;
         };
-        let is_reached = match timeline.cmp(self.from.0.as_str()) {
+        let is_in_window = match timeline.cmp(self.first_timeline.as_str()) {
             Ordering::Less => false,
-            Ordering::Equal => position >= self.from.1.as_str(),
+            Ordering::Equal => position >= self.first_position.as_str(),
             Ordering::Greater => timeline <= self.last_timeline.as_str(),
         };
         let segment = segment_of(file).unwrap_or_default();
         let mut ranges = self.ranges.iter();
-        is_reached || ranges.any(|(first, last)| first.as_str() <= segment && segment <= last.as_str())
+        is_in_window || ranges.any(|(first, last)| first.as_str() <= segment && segment <= last.as_str())
     }
 }
 

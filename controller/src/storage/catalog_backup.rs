@@ -2,6 +2,9 @@
 //! catalog backup, which also contains the key objects.
 //!
 //! Each catalog backup is written as two identical files. Lost or damaged key objects and backups are rewritten.
+//!
+//! A file is named by a 128-bit *number*; see `next_number`. Its low 32 bits are the *catalog tag*, which tells this
+//! catalog's backups from those of an earlier controller in the same store.
 
 mod keys;
 mod newer_keys;
@@ -162,17 +165,19 @@ impl CatalogBackupWriter {
             repair_keys(&view, &*self.store).await?;
         }
         // An empty catalog must not supersede the backup of a populated one.
-        let (Some(meta), false) = (view.meta()?, view.vaults()?.is_empty()) else {
+        let (meta, vaults) = (view.meta()?, view.vaults()?);
+        let Some(meta) = meta else { return Ok(repaired) };
+        if vaults.is_empty() {
             return Ok(repaired);
-        };
+        }
         if is_due {
             *last_backup = LastBackup {
-                names: self.write(tag(&meta)).await?,
+                names: self.write(catalog_tag(&meta)).await?,
                 fingerprint: current,
             };
         }
         if is_due || read_back {
-            self.remove_old(tag(&meta), read_back).await?;
+            self.remove_old(catalog_tag(&meta), read_back).await?;
         }
         Ok(repaired)
     }
@@ -187,7 +192,7 @@ impl CatalogBackupWriter {
         let newest = list_backups(&*self.store)
             .await?
             .into_iter()
-            .rfind(|(number, _)| *number as u32 == tag(&meta));
+            .rfind(|(number, _)| tag_of(*number) == catalog_tag(&meta));
         if newest.map_or(0, |(number, _)| audit_sequence_of(number)) > self.last_audit_sequence()? {
             tracing::warn!(
                 "the catalog is older than its copy in the store; retention is paused and all users are revoked"
@@ -221,6 +226,7 @@ impl CatalogBackupWriter {
         self.put_twice(tag, bytes).await
     }
 
+    /// Writes the files of one backup, and reads each back. Returns their names.
     async fn put_twice(&self, tag: u32, bytes: Bytes) -> Result<Vec<ObjectName>> {
         let (now, audit_sequence) = (self.catalog.now(), self.last_audit_sequence()?);
         let mut number = list_backups(&*self.store)
@@ -247,12 +253,12 @@ impl CatalogBackupWriter {
     /// Removes this catalog's older backups, and with `also_damaged` every corrupt backup. Intact backups of another
     /// catalog are kept, because they may be all that is left of that catalog.
     async fn remove_old(&self, tag: u32, also_damaged: bool) -> Result<()> {
-        let mut own = 0;
+        let mut own_count = 0;
         for (number, name) in list_backups(&*self.store).await?.iter().rev() {
-            let is_own = *number as u32 == tag;
-            own += usize::from(is_own);
+            let is_own = tag_of(*number) == tag;
+            own_count += usize::from(is_own);
             let is_damaged = |bytes: Bytes| !catalog_copy::is_whole(&bytes);
-            if (is_own && own > FILES_KEPT)
+            if (is_own && own_count > FILES_KEPT)
                 || (also_damaged && self.store.get(name, COPY_MAX).await.is_ok_and(is_damaged))
             {
                 self.store.delete(name).await?;
@@ -290,7 +296,7 @@ pub(crate) async fn list_backups(store: &dyn Store) -> Result<Vec<(u128, ObjectN
 
 /// Returns the value in the low 32 bits of this catalog's backup numbers, which distinguishes its backups from another
 /// catalog's.
-fn tag(meta: &Meta) -> u32 {
+fn catalog_tag(meta: &Meta) -> u32 {
     (u128::from_be_bytes(*meta.cluster.as_bytes()) as u32) ^ (meta.founded_at as u32)
 }
 
@@ -299,6 +305,10 @@ fn tag(meta: &Meta) -> u32 {
 fn next_number(last: u128, now: u64, audit_sequence: u64, tag: u32) -> u128 {
     let time = now.max((last >> 80) as u64 + 1).min(FIELD_MAX);
     (u128::from(time) << 80) | (u128::from(audit_sequence & FIELD_MAX) << 32) | u128::from(tag)
+}
+
+fn tag_of(number: u128) -> u32 {
+    number as u32
 }
 
 fn audit_sequence_of(number: u128) -> u64 {

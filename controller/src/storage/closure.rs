@@ -1,7 +1,8 @@
-//! The closure check, which verifies that every blob reachable from a new root is stored.
+//! The closure check, which verifies before a commit that every blob reachable from a new root object is stored.
 //!
-//! The parent snapshot was checked at its own commit and is pinned. The walk therefore stops at the parent's nodes, and
-//! reads only the paths that differ.
+//! The blobs form a tree, in which a *node* is a blob with links to others. The *parent* is the source's previous
+//! snapshot. It was checked at its own commit, and cannot be removed while the new backup runs. The walk therefore
+//! stops at the parent's nodes, and reads only the paths that differ.
 
 use super::links::{LinkReader, NODES_AT_ONCE};
 use crate::error::Result;
@@ -84,20 +85,21 @@ fn nodes(links: &Links) -> Vec<ChunkId> {
 impl Walk<'_> {
     /// Marks the child nodes of the parent's differing nodes as seen, and returns them.
     async fn parents_next_level(&mut self, level: &[ChunkId]) -> Result<Vec<ChunkId>> {
-        let mut below = Vec::new();
+        let mut child_nodes = Vec::new();
         for ids in level.chunks(NODES_AT_ONCE) {
             // An unreadable node of the parent is harmless: it merely does not shorten the walk.
             for link in self.reader.links(ids).await?.into_iter().flatten().flatten() {
                 if link.is_node && self.seen.insert(id_prefix(&link.id)) {
-                    below.push(link.id);
+                    child_nodes.push(link.id);
                 }
             }
         }
-        Ok(below)
+        Ok(child_nodes)
     }
 
+    /// Checks the children of one level of the new tree, and returns the nodes of the next level.
     async fn next_level(&mut self, level: &[ChunkId]) -> Result<Vec<ChunkId>> {
-        let mut below = Vec::new();
+        let mut child_nodes = Vec::new();
         for ids in level.chunks(NODES_AT_ONCE) {
             let mut children = Vec::new();
             for (id, links) in ids.iter().zip(self.reader.links(ids).await?) {
@@ -106,9 +108,9 @@ impl Walk<'_> {
                     None => self.record_missing(*id),
                 }
             }
-            below.extend(self.check_links(&children).await?);
+            child_nodes.extend(self.check_links(&children).await?);
         }
-        Ok(below)
+        Ok(child_nodes)
     }
 
     /// Checks that the linked blobs are stored, and returns the nodes among them that must be walked.
@@ -124,27 +126,27 @@ impl Walk<'_> {
         to_check.sort_unstable();
         to_check.dedup();
         let (index, vault) = (&self.reader.index, self.reader.vault);
-        let answers = (0..to_check.len()).step_by(limits::IDS_PER_QUERY).map(|from| {
+        let lookups = (0..to_check.len()).step_by(limits::IDS_PER_QUERY).map(|from| {
             let part = to_check.iter().skip(from).take(limits::IDS_PER_QUERY);
             let ids: Vec<ChunkId> = part.map(|link| link.id).collect();
             index.blocking(move |index| index.contains(vault, &ids))
         });
-        let answers: Vec<Vec<bool>> = stream::iter(answers)
+        let answers: Vec<Vec<bool>> = stream::iter(lookups)
             .buffered(CONCURRENT_LOOKUPS)
             .try_collect()
             .await?;
-        let mut below = Vec::new();
-        for (link, known) in to_check.iter().zip(answers.into_iter().flatten()) {
-            if !known {
+        let mut child_nodes = Vec::new();
+        for (link, is_stored) in to_check.iter().zip(answers.into_iter().flatten()) {
+            if !is_stored {
                 self.record_missing(link.id);
             }
             // `contains` is false for a node in a damaged pack. Walk such a node too, in case it is still readable, so
             // that all missing blobs are reported at once.
             if link.is_node {
-                below.push(link.id);
+                child_nodes.push(link.id);
             }
         }
-        Ok(below)
+        Ok(child_nodes)
     }
 
     fn record_missing(&mut self, id: ChunkId) {

@@ -2,9 +2,10 @@
 //! dead packs.
 //!
 //! An exclusive run, during which nothing writes, deletes packs immediately. A concurrent run (`beside`) lets backups
-//! continue, and first condemns the packs (`gc/condemn.rs`). Each run has a *fence*, a token that its catalog commands
-//! carry, so that the catalog can reject those of a run that has ended. To *forget* a snapshot or page is to remove its
-//! record permanently.
+//! continue, and first *condemns* the packs, that is, announces their deletion in the catalog (`gc/condemn.rs`).
+//!
+//! Each run has a *fence*, a token that its catalog commands carry, so that the catalog can reject those of a run that
+//! has ended. To *forget* a snapshot or journal page is to remove its record permanently.
 //!
 //! **Architecture invariants.** Every destructive action is first described by a [`Plan`]. A pack file is deleted only
 //! after the catalog has recorded its permanent deletion. A rewritten pack is registered and indexed before its
@@ -197,7 +198,7 @@ impl Gc {
         if let Some(run) = self.catalog.read().await?.gc_run()? {
             self.end(run.fence).await?;
         }
-        let (fence, options) = self.begin(actor, options).await?;
+        let (fence, options) = self.begin_run(actor, options).await?;
         let collected = self.collect_with_fence(fence, options).await;
         let ended = self.end(fence).await;
         if let Err(error) = &ended {
@@ -211,7 +212,7 @@ impl Gc {
 
     /// Begins an exclusive run, or falls back to a concurrent one if sessions are writing. Returns the run's fence and
     /// the effective options.
-    async fn begin(&self, actor: Actor, options: GcOptions) -> Result<(u64, GcOptions)> {
+    async fn begin_run(&self, actor: Actor, options: GcOptions) -> Result<(u64, GcOptions)> {
         // An exclusive run stops all streams, which blocks synchronous commits and can force Redis to resynchronise.
         let sources: Vec<Source> = self.catalog.view().all(&[keys::SOURCE])?;
         let must_not_pause = sources
@@ -271,6 +272,8 @@ impl Gc {
         drop(running);
     }
 
+    /// Does the work of a run that has begun: forgets expired snapshots and journal pages, collects each vault, and
+    /// removes the root objects and packs that the catalog no longer lists.
     async fn collect_with_fence(&self, fence: u64, options: GcOptions) -> Result<GcReport> {
         let view = self.catalog.read().await?;
         let deleted = classify_deleted(&view, self.catalog.both_clocks()?, options.ignore_undo)?;
@@ -295,7 +298,7 @@ impl Gc {
         for vault in view.vaults()? {
             // A damaged vault must not prevent the collection of the others.
             if let Err(error) = self
-                .collect_vault(fence, &vault, (&unknown.kept, options), &mut report)
+                .collect_vault(fence, &vault, &unknown.kept, options, &mut report)
                 .await
             {
                 tracing::error!(vault = %vault.name, %error, "garbage collection failed for a vault");
@@ -303,7 +306,7 @@ impl Gc {
                 first_error.get_or_insert(error);
             }
         }
-        // An unregistered pack may hold the content of a damaged one.
+        // Damaged vaults keep their unregistered packs, because one of them may hold the content of a damaged pack.
         damaged_vaults.extend(view.damaged_packs(None)?.iter().map(|damage| damage.vault));
         self.remove_roots(&unknown.dead).await?;
         for roots in forgotten_roots.chunks(BATCH) {
@@ -324,25 +327,28 @@ impl Gc {
         }
     }
 
+    /// Marks, plans and deletes in one vault. `unknown_roots` are in the store but not in the catalog; their data is
+    /// retained.
     async fn collect_vault(
         &self,
         fence: u64,
         vault: &Vault,
-        (unknown, options): (&[RootId], GcOptions),
+        unknown_roots: &[RootId],
+        options: GcOptions,
         report: &mut GcReport,
     ) -> Result<()> {
         let view = self.catalog.view();
         tracing::debug!(target: "holdfast::phase", phase = "gc-mark");
-        // Read the index before marking. Packs that are registered later are kept, because roots that were not marked
-        // may reference them.
+        // Read the Raft log index before marking. Packs that are registered later are kept, because roots that were not
+        // marked may reference them.
         let as_of = view.applied_index();
         let mut live = LiveSet::default();
         self.mark_readable(&view, vault.id, &HashSet::new(), &mut live)
             .await?;
-        self.mark_unknown(vault, unknown, &mut live).await?;
-        let plan_point = (as_of, self.catalog.now());
+        self.mark_unknown(vault, unknown_roots, &mut live).await?;
+        let now = self.catalog.now();
         let plan = self
-            .plan(&view, vault.id, &live, plan_point, options.ignore_undo)
+            .plan(&view, vault.id, &live, as_of, now, options.ignore_undo)
             .await?;
         tracing::info!(%plan, "garbage collection");
         report.add(&plan);
@@ -371,9 +377,9 @@ impl Gc {
             let mut live = LiveSet::default();
             self.mark_readable(&view, vault.id, &forget, &mut live).await?;
             self.mark_unknown(&vault, &unknown.kept, &mut live).await?;
-            let plan_point = (as_of, self.catalog.now());
+            let now = self.catalog.now();
             let plan = self
-                .plan(&view, vault.id, &live, plan_point, options.ignore_undo)
+                .plan(&view, vault.id, &live, as_of, now, options.ignore_undo)
                 .await?;
             if let Some(unreadable) = live.unreadable {
                 return Err(unreadable.error("would free", plan.bytes_to_free()));

@@ -1,4 +1,8 @@
-//! Reads the links of nodes from their unencrypted headers, so that a controller can walk a tree without keys.
+//! Lets a controller walk the tree of a snapshot without having its encryption keys.
+//!
+//! A snapshot is a tree of chunks, each stored as a *blob* in a pack file. A *node* is a chunk that refers to other
+//! chunks, such as a directory. These references, its *links*, are listed in the blob's unencrypted header. Garbage
+//! collection, verification and the check before a commit follow them to find the chunks that a snapshot needs.
 
 use crate::{
     error::Result,
@@ -9,9 +13,10 @@ use holdfast_repo::{BlobHeader, Link, Links, blob};
 use holdfast_store::{Store, read_places};
 use std::{collections::HashSet, sync::Arc};
 
-/// Maximum length of a node header. Each link takes a 32-byte ID and one bit.
+/// Maximum length of a node header. Each link takes a 32-byte ID, and one bit that marks its target as a node.
 const HEADER_MAX: usize = blob::FIXED_LEN + NODE_LINKS_MAX * 32 + NODE_LINKS_MAX / 8 + blob::CRC_LEN;
-/// Nodes read per batch. Limits a walk to 256 headers in memory, 16 MiB at worst.
+/// The batch size of a tree walk: the maximum number of nodes to pass to one call of [`LinkReader::links`]. Their
+/// headers are all held in memory, which takes 16 MiB at worst.
 pub const NODES_AT_ONCE: usize = 256;
 
 /// Reads the nodes of one vault.
@@ -26,37 +31,44 @@ pub struct LinkReader {
 }
 
 impl LinkReader {
-    /// Returns the links of each node, for at most [`NODES_AT_ONCE`] nodes. An entry is `None` if no blob of the node
-    /// is readable. If an ID has several blobs, their links are merged, because a reader may get any of them.
+    /// Returns the links of each node in `ids`, in the same order. Pass at most [`NODES_AT_ONCE`] IDs.
+    ///
+    /// A node may be stored more than once. The links of all its blobs are merged, because a restore may read any of
+    /// them. An entry is `None` if no blob of the node is readable.
     ///
     /// # Errors
     /// If the index or the whole store fails.
     pub async fn links(&self, ids: &[ChunkId]) -> Result<Vec<Option<Vec<Link>>>> {
         let (vault, requested) = (self.vault, ids.to_vec());
-        let located = self
+        let locations_by_node = self
             .index
             .blocking(move |index| index.locate(vault, &requested))
             .await?;
-        let mut ranges = Vec::new();
-        // For each entry of `ranges`, the position of its node in `ids`.
-        let mut owners = Vec::new();
-        for (position, locations) in located.into_iter().enumerate() {
+
+        // Read only the start of each blob, which contains its header.
+        let mut header_ranges = Vec::new();
+        // For each entry of `header_ranges`, the position of its node in `ids`.
+        let mut node_positions = Vec::new();
+        for (position, locations) in locations_by_node.into_iter().enumerate() {
             for location in locations {
                 let len = location.len.min(HEADER_MAX as u32);
-                ranges.push(Location { len, ..location });
-                owners.push(position);
+                header_ranges.push(Location { len, ..location });
+                node_positions.push(position);
             }
         }
-        let headers = read_places(&*self.store, &ranges).await?;
-        let mut found: Vec<Option<Vec<Link>>> = vec![None; ids.len()];
-        for ((position, range), bytes) in owners.into_iter().zip(&ranges).zip(headers) {
+        // The bytes of each range, or `None` if it cannot be read.
+        let headers = read_places(&*self.store, &header_ranges).await?;
+
+        // Decode the headers. A pack with an unreadable or wrong header is queued for verification (`suspect`).
+        let mut links_by_node: Vec<Option<Vec<Link>>> = vec![None; ids.len()];
+        for ((position, range), bytes) in node_positions.into_iter().zip(&header_ranges).zip(headers) {
             let Some(bytes) = bytes else {
                 self.index.suspect(range.pack);
                 continue;
             };
             match BlobHeader::decode(&bytes) {
                 Ok(header) if header.id == ids[position] && header.kind.is_node() => {
-                    merge_links(&mut found[position], header.links)
+                    merge_links(&mut links_by_node[position], header.links)
                 }
                 Ok(_) => {
                     self.index.suspect(range.pack);
@@ -68,10 +80,11 @@ impl LinkReader {
                 }
             }
         }
-        Ok(found)
+        Ok(links_by_node)
     }
 }
 
+/// Adds `links` to those already found for a node, skipping duplicates.
 fn merge_links(found: &mut Option<Vec<Link>>, links: Links) {
     match found {
         None => *found = Some(links.0),

@@ -29,7 +29,7 @@ pub(crate) struct Object {
     pub hash: [u8; 32],
     /// When the catalog recorded it.
     pub at: UnixMillis,
-    /// For a pack, the index of the log entry that registered it.
+    /// For a pack, the index of the Raft log entry that registered it; `None` for a root object.
     pub index: Option<u64>,
 }
 
@@ -78,6 +78,11 @@ impl From<JournalPage> for Object {
 }
 
 impl Object {
+    /// Whether this is a pack rather than a root object.
+    pub fn is_pack(&self) -> bool {
+        matches!(self.kind, ObjectKind::Pack(_))
+    }
+
     fn root(vault: VaultId, id: SnapshotId, len: u64, hash: [u8; 32], at: UnixMillis) -> Self {
         Self {
             kind: ObjectKind::Root(vault, id),

@@ -1,4 +1,7 @@
 //! Determines from the catalog which parts of a stream tail are already covered by the journal's pages.
+//!
+//! A *stream tail* holds the newest frames of a source's stream. A frame is *covered*, and can be removed, once the
+//! journal has its bytes in a range entry or a WAL segment, or once retention has expired them.
 
 use crate::{
     catalog::{
@@ -26,7 +29,8 @@ pub(super) struct Coverage {
     /// The coalesced ranges of the WAL segments that are stored or have expired. Their `last_time` is 0.
     segments: Vec<StreamRange>,
     expired: Option<ExpiredRanges>,
-    /// Ranges of files whose root is only in the catalog. `recover` would not find them, so they cover nothing yet.
+    /// Ranges of files whose page has its root object in the catalog, but not yet in enough stores. `recover` would not
+    /// find them, so they cover nothing yet.
     pending: Vec<StreamRange>,
 }
 
@@ -49,6 +53,7 @@ impl Coverage {
                 coverage.add_segments(view, id, &range, size)?;
             }
         }
+        // WAL segments that retention has deleted count as covered too.
         for pruned in &journal.pruned {
             let span = |name: &str| segment_range(name, size?);
             if let (Some(first), Some(last)) = (span(&pruned.first), span(&pruned.last)) {
@@ -102,6 +107,7 @@ impl Coverage {
         })
     }
 
+    /// Adds the range entries that touch `range`.
     fn add_entries(&mut self, view: &CatalogView, id: &TailId, range: &StreamRange) -> Result<()> {
         let name = |offset: u64| format!("{RANGE_ENTRY_PREFIX}{:016x}.{offset:016x}.", range.stream.0);
         // Entry names sort by start offset. An overlapping entry starts at most one maximum entry length earlier.
@@ -120,6 +126,7 @@ impl Coverage {
         })
     }
 
+    /// Adds the complete WAL segments that touch `range`.
     fn add_segments(
         &mut self,
         view: &CatalogView,

@@ -1,6 +1,9 @@
 //! One stream tail's file in the store, and its claim file in the data directory. All operations here block on the
 //! disk.
 //!
+//! A *stream tail* holds the newest part of a source's stream, as a sequence of *frames*, until a journal page stores
+//! it. Frames are appended in place; every other change replaces the whole file.
+//!
 //! The claim file records that the tail belongs to this catalog, and contains the creation time of the tail's source.
 //! Without it, a lost file could not be told from one that never existed, and a file whose source is gone could not be
 //! deleted safely.
@@ -28,7 +31,8 @@ use std::{
 
 /// Minimum and maximum number of zero bytes by which a file is extended. Syncing blocks that were already written needs
 /// no metadata update.
-const PREALLOCATION: (u64, u64) = (64 << 10, 1 << 20);
+const PREALLOCATION_MIN: u64 = 64 << 10;
+const PREALLOCATION_MAX: u64 = 1 << 20;
 /// For a write of at least this size, preallocation would cost more than it saves.
 const LARGE_WRITE: u64 = 256 << 10;
 const TEMPORARY_SUFFIX: &str = ".tmp";
@@ -55,9 +59,11 @@ pub(crate) struct TailLog {
     path: PathBuf,
     claim_path: PathBuf,
     state: TailState,
-    /// The stamp of the file, and the number of frames in it.
-    written: (Stamp, usize),
-    /// The length of the file.
+    /// The header of the file, as last read or written.
+    stamp: Stamp,
+    /// The number of frames in the file.
+    frame_count: usize,
+    /// The length of the file, including preallocated space.
     allocated: u64,
     /// Whether the file may have unsynced data, or the remains of a write after its last frame.
     must_rewrite: bool,
@@ -75,7 +81,8 @@ impl TailLog {
             path: store.join(TAIL_DIR).join(&name),
             claim_path: claims.join(name),
             state: TailState::default(),
-            written: Default::default(),
+            stamp: Stamp::default(),
+            frame_count: 0,
             allocated: 0,
             must_rewrite: true,
             required_version: Version::default(),
@@ -105,12 +112,13 @@ impl TailLog {
             claim,
             version,
             is_damaged: !is_intact || version < self.required_version,
-            is_incomplete: stamp[3] != 0,
+            is_incomplete: is_marked_incomplete(stamp),
             bytes,
             ranges: Vec::new(),
         };
         self.state.add_ranges(&frames);
-        (self.written, self.must_rewrite) = ((stamp, frames.len()), true);
+        (self.stamp, self.frame_count) = (stamp, frames.len());
+        self.must_rewrite = true;
         if self.state.is_damaged && !was_damaged {
             tracing::error!(source = %self.id.source, path = %self.path.display(), "a stream tail is missing or damaged");
         }
@@ -133,15 +141,15 @@ impl TailLog {
         if !self.state.exists {
             return Ok(Vec::new());
         }
-        let (stamp, count) = self.written;
         if !self.state.is_damaged
             && let Some(mut file) = self.decode()?
-            && file.stamp == stamp
-            && file.frames.len() >= count
+            && file.stamp == self.stamp
+            && file.frames.len() >= self.frame_count
         {
-            file.frames.truncate(count);
+            file.frames.truncate(self.frame_count);
             return Ok(file.frames);
         }
+        // The file is not as it was left. Load it again, which marks it as damaged if it has lost frames.
         self.required_version = self.required_version.max(self.state.version);
         self.load()
     }
@@ -173,8 +181,8 @@ impl TailLog {
         let (end, mut padded_end) = (start + len, start + len);
         if end > self.allocated {
             if len < LARGE_WRITE {
-                padded_end =
-                    (end + end.clamp(PREALLOCATION.0, PREALLOCATION.1)).min(limits::STREAM_TAIL_MAX as u64);
+                padded_end = (end + end.clamp(PREALLOCATION_MIN, PREALLOCATION_MAX))
+                    .min(limits::STREAM_TAIL_MAX as u64);
             }
             self.check_space(padded_end - self.allocated, reserve)?;
         }
@@ -191,7 +199,7 @@ impl TailLog {
             .map_err(|error| Error::io("write", &self.path, error))?;
         self.must_rewrite = false;
         self.allocated = self.allocated.max(padded_end);
-        self.written.1 += frames.len();
+        self.frame_count += frames.len();
         self.state.bytes = end;
         self.state.version.frames += frames.len() as u64;
         self.state.add_ranges(frames);
@@ -201,7 +209,7 @@ impl TailLog {
     /// Creates or rewrites the file for a new writer. `claim` is the creation time of the source. A tail left by an
     /// earlier source of the same name is deleted first.
     pub(crate) fn begin(&mut self, tenure: u64, writer: u64, claim: UnixMillis) -> Result<()> {
-        if self.state.claim.is_some_and(|own| own < claim) {
+        if self.state.claim.is_some_and(|current| current < claim) {
             self.delete()?;
         }
         let frames = self.read_intact()?;
@@ -225,7 +233,7 @@ impl TailLog {
     }
 
     /// Clears the incomplete mark, for a source whose stream no writer will continue.
-    pub(super) fn forget_loss(&mut self) -> Result<()> {
+    pub(super) fn clear_incomplete(&mut self) -> Result<()> {
         if !self.state.is_incomplete {
             return Ok(());
         }
@@ -237,7 +245,7 @@ impl TailLog {
     pub(super) fn trim(&mut self, is_covered: impl Fn(&StreamRange) -> bool) -> Result<()> {
         let mut frames = self.read_intact()?;
         frames.retain(|frame| !is_covered(&frame.range));
-        if self.state.exists && frames.len() < self.written.1 {
+        if self.state.exists && frames.len() < self.frame_count {
             self.write(&frames, self.state.version, self.state.is_incomplete)?;
         }
         Ok(())
@@ -299,7 +307,7 @@ impl TailLog {
             return Ok(());
         }
         self.check_space(bytes.len() as u64, reserve)?;
-        self.write(&file.frames, version, file.stamp[3] != 0)?;
+        self.write(&file.frames, version, is_marked_incomplete(file.stamp))?;
         claim.map_or(Ok(()), |claim| self.set_claim(claim))
     }
 
@@ -314,7 +322,7 @@ impl TailLog {
                 durable::sync_dir(dir)?;
             }
         }
-        (self.state, self.written, self.required_version) = Default::default();
+        (self.state, self.stamp, self.frame_count, self.required_version) = Default::default();
         Ok(())
     }
 
@@ -395,7 +403,8 @@ impl TailLog {
             ranges: Vec::new(),
         };
         self.state.add_ranges(frames);
-        (self.written, self.allocated) = ((stamp, frames.len()), self.state.bytes);
+        (self.stamp, self.frame_count) = (stamp, frames.len());
+        self.allocated = self.state.bytes;
         (self.must_rewrite, self.required_version) = (false, version);
         Ok(())
     }
@@ -450,6 +459,11 @@ fn version_of([tenure, writer, trimmed, _]: Stamp, count: usize) -> Version {
         writer,
         frames: trimmed.saturating_add(count as u64),
     }
+}
+
+/// Whether this header records that frames were lost.
+fn is_marked_incomplete([.., incomplete]: Stamp) -> bool {
+    incomplete != 0
 }
 
 /// Appends a suffix to a path. Names can contain dots, so the suffix cannot be set as an extension.

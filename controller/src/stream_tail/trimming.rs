@@ -1,4 +1,7 @@
-//! Trims, checks and deletes this controller's stream tails. Each member does so based on its own catalog.
+//! Trims, checks and deletes this controller's stream tails. Each cluster member does so based on its own catalog.
+//!
+//! To *trim* a tail is to remove the frames that journal pages now store. A tail is *claimed* once a file records that
+//! it belongs to a source of this catalog; only a claimed tail is ever deleted.
 
 use super::{StreamTails, coverage::Coverage, file::TailLog, state::TailRange, tail::Tail};
 use crate::{
@@ -22,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a file is read even without a new page, to detect damage while other members still have a copy.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// A fingerprint of a journal, which changes when the journal gains or loses a file.
+/// A journal's next page number, file count and expired ranges. It changes when the journal gains or loses a file.
 type JournalFingerprint = (u64, u64, Option<ExpiredRanges>);
 
 /// The result of the last trimming pass over a tail.
@@ -54,17 +57,17 @@ pub(crate) async fn keep_trimmed(
     loop {
         let _ = timeout(POLL_INTERVAL, tails.wake.notified()).await;
         for tail in tails.all() {
-            let passes = passes.entry(tail.id.clone()).or_insert_with(LastPass::new);
+            let last_pass = passes.entry(tail.id.clone()).or_insert_with(LastPass::new);
             let outcome = match reconcile_claim(&tail, view).await {
-                Ok(true) => trim(tails, &tail, view, &has_all_pages, passes).await,
+                Ok(true) => trim(tails, &tail, view, &has_all_pages, last_pass).await,
                 outcome => outcome.map(drop),
             };
             if let Err(error) = &outcome
-                && !passes.has_failed
+                && !last_pass.has_failed
             {
                 tracing::warn!(source = %tail.id.source, %error, "cannot trim a stream tail; will retry");
             }
-            passes.has_failed = outcome.is_err();
+            last_pass.has_failed = outcome.is_err();
         }
         tails.forget_unused();
         passes.retain(|id, _| tails.get(id).is_some());
@@ -102,7 +105,7 @@ async fn reconcile_claim(tail: &Arc<Tail>, view: &CatalogView) -> Result<bool> {
                 .source(&id.source)?
                 .is_some_and(|source| !source.is_followed())
         {
-            tail.with_log(TailLog::forget_loss).await?;
+            tail.with_log(TailLog::clear_incomplete).await?;
         }
         return Ok(!state.is_damaged);
     }
@@ -161,7 +164,8 @@ async fn trim(
             .await?;
         last_pass.read_at = Instant::now();
     }
-    last_pass.fingerprint = fingerprint.filter(|_| !is_pending);
+    // A pending page will cover more frames without changing the fingerprint, so the next pass must not be skipped.
+    last_pass.fingerprint = if is_pending { None } else { fingerprint };
     Ok(())
 }
 

@@ -98,7 +98,8 @@ mod tests {
     #[test]
     fn a_range_entry_is_needed_like_its_segment() {
         let needed = NeededWal {
-            from: ("00000001".into(), "0000000000000005".into()),
+            first_timeline: "00000001".into(),
+            first_position: "0000000000000005".into(),
             last_timeline: "00000002".into(),
             ranges: Vec::new(),
         };

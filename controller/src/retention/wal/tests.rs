@@ -49,13 +49,13 @@ fn snapshot(day: u64, timeline: u32, first: u32, last: u32) -> Snapshot {
     }
 }
 
-/// Builds timelines from `(ID, first segment, is_alive)`. A timeline that is not alive has received no WAL for a long
-/// time.
+/// Builds timelines from `(ID, first segment, has_recent_wal)`. Without `has_recent_wal`, a timeline has received no
+/// WAL for a long time.
 fn timelines(all: &[(u32, u32, bool)]) -> Timelines {
-    let known = all.iter().map(|(timeline, begin, is_alive)| {
+    let known = all.iter().map(|(timeline, begin, has_recent_wal)| {
         let known = Timeline {
-            begin: format!("{:08X}{begin:08X}", 0),
-            is_alive: *is_alive,
+            first_position: format!("{:08X}{begin:08X}", 0),
+            has_recent_wal: *has_recent_wal,
             last_at: 0,
         };
         (format!("{timeline:08X}"), known)

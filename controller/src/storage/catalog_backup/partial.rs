@@ -1,7 +1,7 @@
 //! Catalog backups for a secondary store. They list only the snapshots and packs of the vaults that are copied to that
 //! store.
 
-use super::{CatalogBackupWriter, CatalogCopy, records::PartialFingerprint, tag};
+use super::{CatalogBackupWriter, CatalogCopy, catalog_tag, records::PartialFingerprint};
 use crate::{blocking::blocking, catalog::Queries as _, error::Result, raft::Catalog};
 use bytes::Bytes;
 use holdfast_core::{UnixMillis, VaultId};
@@ -14,10 +14,6 @@ const ROUTINE_INTERVAL_MS: u64 = 3600 * 1000;
 /// In a bucket, new snapshots trigger one backup per interval, after an initial burst of `SNAPSHOT_BURST`.
 const SNAPSHOT_INTERVAL_MS: u64 = 15 * 60 * 1000;
 const SNAPSHOT_BURST: u64 = 4;
-
-/// `.0` is the secondary store's epoch, a counter that advances when its last listing can no longer be trusted (not a
-/// key epoch). `.1` identifies the last deletion in the catalog, and is `None` during a garbage collection.
-type EpochAndDeletion = (u64, Option<u64>);
 
 /// Tracks the last catalog backup that was written to one secondary store.
 pub(crate) struct PartialCatalogBackups {
@@ -44,7 +40,11 @@ pub(crate) struct PreparedBackup {
 /// The state from which a backup was made.
 struct Version {
     fingerprint: PartialFingerprint,
-    epoch_and_deletion: EpochAndDeletion,
+    /// The secondary store's epoch, a counter that advances when its last listing can no longer be trusted. It is
+    /// unrelated to a key epoch.
+    epoch: u64,
+    /// Identifies the last deletion in the catalog; `None` during a garbage collection.
+    last_deletion: Option<u64>,
 }
 
 impl PartialCatalogBackups {
@@ -59,11 +59,7 @@ impl PartialCatalogBackups {
 
     /// Reads the last backup back once in each epoch. If it is lost or corrupt, a new one becomes due.
     pub async fn check(&mut self, store: &Arc<dyn Store>, epoch: u64) {
-        let Some(last) = self
-            .last
-            .as_mut()
-            .filter(|last| last.version.epoch_and_deletion.0 != epoch)
-        else {
+        let Some(last) = self.last.as_mut().filter(|last| last.version.epoch != epoch) else {
             return;
         };
         let mut is_intact = true;
@@ -71,7 +67,7 @@ impl PartialCatalogBackups {
             let bytes = store.get(name, COPY_MAX).await;
             is_intact &= bytes.is_ok_and(|bytes| catalog_copy::is_whole(&bytes));
         }
-        last.version.epoch_and_deletion.0 = epoch;
+        last.version.epoch = epoch;
         self.must_check_old = true;
         if !is_intact {
             self.last = None;
@@ -83,23 +79,22 @@ impl PartialCatalogBackups {
         &self,
         catalog: &Catalog,
         vaults: &BTreeSet<VaultId>,
-        (_, deletion): EpochAndDeletion,
+        last_deletion: Option<u64>,
     ) -> Result<Option<UnixMillis>> {
         let Some(last) = &self.last else {
             return Ok(Some(0));
         };
         let (view, vaults) = (catalog.view(), vaults.clone());
-        let (current, previous) = (
-            blocking(move || PartialFingerprint::of(&view, &vaults)).await?,
-            &last.version.fingerprint,
-        );
+        let current = blocking(move || PartialFingerprint::of(&view, &vaults)).await?;
+        let previous = &last.version.fingerprint;
         // The last backup may list objects that are about to be deleted from the store.
-        let is_pruned = deletion.is_some() && deletion != last.version.epoch_and_deletion.1;
+        let has_new_deletions = last_deletion.is_some() && last_deletion != last.version.last_deletion;
         Ok(if current == *previous {
             None
-        } else if current.settings != previous.settings || is_pruned {
+        } else if current.settings != previous.settings || has_new_deletions {
             Some(0)
         } else if current.snapshots != previous.snapshots {
+            // Due as soon as the rate limit allows one more backup.
             Some(
                 self.limited_until
                     .saturating_sub((SNAPSHOT_BURST - 1) * SNAPSHOT_INTERVAL_MS),
@@ -113,7 +108,8 @@ impl PartialCatalogBackups {
     pub async fn prepare(
         catalog: &Catalog,
         vaults: &BTreeSet<VaultId>,
-        epoch_and_deletion: EpochAndDeletion,
+        epoch: u64,
+        last_deletion: Option<u64>,
     ) -> Result<PreparedBackup> {
         let (view, now, vaults) = (catalog.view(), catalog.now(), vaults.clone());
         blocking(move || {
@@ -124,13 +120,15 @@ impl PartialCatalogBackups {
                 .into();
             let version = Version {
                 fingerprint,
-                epoch_and_deletion,
+                epoch,
+                last_deletion,
             };
             Ok(PreparedBackup { version, bytes })
         })
         .await
     }
 
+    /// Writes a prepared backup to the store, and counts it against the rate limit.
     pub async fn write(
         &mut self,
         catalog: &Catalog,
@@ -141,7 +139,10 @@ impl PartialCatalogBackups {
             return Ok(());
         };
         let writer = CatalogBackupWriter::new(catalog.clone(), Arc::clone(store));
-        let (names, at) = (writer.put_twice(tag(&meta), backup.bytes).await?, catalog.now());
+        let (names, at) = (
+            writer.put_twice(catalog_tag(&meta), backup.bytes).await?,
+            catalog.now(),
+        );
         if self.is_rate_limited {
             self.limited_until = (self.limited_until.max(at) + SNAPSHOT_INTERVAL_MS)
                 .min(at + SNAPSHOT_BURST * SNAPSHOT_INTERVAL_MS);
@@ -158,7 +159,7 @@ impl PartialCatalogBackups {
             return Ok(());
         };
         CatalogBackupWriter::new(catalog.clone(), Arc::clone(store))
-            .remove_old(tag(&meta), std::mem::take(&mut self.must_check_old))
+            .remove_old(catalog_tag(&meta), std::mem::take(&mut self.must_check_old))
             .await
     }
 }

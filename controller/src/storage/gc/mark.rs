@@ -1,5 +1,5 @@
 //! The mark phase of garbage collection: follows unencrypted links to find every chunk that a vault's snapshots and
-//! journal pages reach.
+//! journal pages reach. Such a chunk is *live*. A chunk that links to other chunks is a *node*; any other is a *leaf*.
 
 use super::{
     Gc,
@@ -62,7 +62,7 @@ pub(super) struct LiveSet {
     /// The snapshots and pages that have been marked.
     roots: HashSet<SnapshotId>,
     /// Packs registered up to this time are kept, because a page whose root is missing may need any of them.
-    pub kept_until: UnixMillis,
+    pub keep_packs_registered_until: UnixMillis,
     /// The unreadable object with the most recently committed root, if there is any.
     pub unreadable: Option<Unreadable>,
     /// Whether marking continues after an unreadable object. Set only before the plan is made, because the plan
@@ -93,7 +93,7 @@ impl LiveSet {
     }
 
     /// Records an unreadable root or node of `owner`, a snapshot or page. Fails unless unreadable objects are being
-    /// skipped and the log index of the root's commit is known.
+    /// skipped and the Raft log index of the root's commit is known.
     fn record_unreadable(&mut self, owner: &str, reason: String, committed_index: Option<u64>) -> Result<()> {
         let Some(committed_index) = committed_index.filter(|_| self.skips_unreadable) else {
             return Err(skip_vault_error(owner, &reason));
@@ -148,14 +148,14 @@ pub(super) struct KeptDuplicates(HashMap<(IdPrefix, [u8; 16]), u32>);
 
 impl KeptDuplicates {
     /// Records that pack number `pack` keeps this blob. Returns the pack that kept it before.
-    pub fn claim(&mut self, id: &ChunkId, check: [u8; 16], pack: u32) -> Option<u32> {
-        self.0.insert((id_prefix(id), check), pack)
+    pub fn claim(&mut self, id: &ChunkId, checksum: [u8; 16], pack: u32) -> Option<u32> {
+        self.0.insert((id_prefix(id), checksum), pack)
     }
 
     /// Whether pack number `pack` is the one that keeps this blob.
-    pub fn is_kept(&self, id: &ChunkId, check: [u8; 16], pack: u32) -> bool {
+    pub fn is_kept(&self, id: &ChunkId, checksum: [u8; 16], pack: u32) -> bool {
         self.0
-            .get(&(id_prefix(id), check))
+            .get(&(id_prefix(id), checksum))
             .is_none_or(|kept| *kept == pack)
     }
 }
@@ -166,21 +166,21 @@ impl Gc {
         &self,
         view: &CatalogView,
         vault: VaultId,
-        without: &HashSet<SnapshotId>,
+        excluded: &HashSet<SnapshotId>,
         live: &mut LiveSet,
     ) -> Result<()> {
         live.skips_unreadable = true;
-        let marked = self.mark(view, vault, without, live).await;
+        let marked = self.mark(view, vault, excluded, live).await;
         live.skips_unreadable = false;
         marked
     }
 
-    /// Marks from all snapshots and pages of a vault, skipping those in `without` and those already marked.
+    /// Marks from all snapshots and pages of a vault, skipping those in `excluded` and those already marked.
     pub(super) async fn mark(
         &self,
         view: &CatalogView,
         vault: VaultId,
-        without: &HashSet<SnapshotId>,
+        excluded: &HashSet<SnapshotId>,
         live: &mut LiveSet,
     ) -> Result<()> {
         let reader = self.link_reader(vault);
@@ -192,7 +192,7 @@ impl Gc {
         for snapshot in paged(|after, limit| view.snapshots(after, limit)) {
             let snapshot = &snapshot?;
             if snapshot.vault == vault
-                && !without.contains(&snapshot.id)
+                && !excluded.contains(&snapshot.id)
                 && !live.roots.contains(&snapshot.id)
             {
                 self.mark_snapshot(&reader, snapshot, live).await?;
@@ -266,7 +266,7 @@ impl Gc {
                     whose = owner,
                     "the root is missing from the store; earlier packs are retained"
                 );
-                live.kept_until = live.kept_until.max(page.at);
+                live.keep_packs_registered_until = live.keep_packs_registered_until.max(page.at);
                 live.roots.insert(*id);
                 continue;
             }
@@ -277,6 +277,7 @@ impl Gc {
         Ok(())
     }
 
+    /// Marks every chunk that a root object reaches. `owner` names its snapshot or journal page in error messages.
     async fn mark_root(
         &self,
         reader: &LinkReader,
@@ -299,10 +300,10 @@ impl Gc {
         while !nodes.is_empty() {
             let batch = nodes.split_off(nodes.len().saturating_sub(MARK_BATCH_NODES));
             // Collect the whole batch's links first, because sorted lookups hit the cache more often.
-            let mut below = Vec::new();
+            let mut child_links = Vec::new();
             for (id, links) in batch.iter().zip(reader.links(&batch).await?) {
                 match links {
-                    Some(links) => below.extend(links),
+                    Some(links) => child_links.extend(links),
                     None => live.record_unreadable(
                         owner,
                         format!("its node {id} cannot be read"),
@@ -310,7 +311,7 @@ impl Gc {
                     )?,
                 }
             }
-            nodes.extend(self.mark_links(reader, owner, &below, live).await?);
+            nodes.extend(self.mark_links(reader, owner, &child_links, live).await?);
         }
         Ok(())
     }

@@ -99,14 +99,15 @@ impl fmt::Debug for Plan {
 }
 
 impl Gc {
-    /// Classifies every pack of a vault by its live blobs. Packs that were registered after the log index `as_of` are
-    /// kept. With `needs_space`, the packs of interrupted backups are not kept for reuse.
+    /// Classifies every pack of a vault by its live blobs. Packs that were registered after the Raft log index `as_of`
+    /// are kept. With `needs_space`, the packs of interrupted backups are not kept for reuse.
     pub(super) async fn plan(
         &self,
         view: &CatalogView,
         vault: VaultId,
         live: &LiveSet,
-        (as_of, now): (u64, UnixMillis),
+        as_of: u64,
+        now: UnixMillis,
         needs_space: bool,
     ) -> Result<Plan> {
         let mut plan = Plan {
@@ -117,13 +118,15 @@ impl Gc {
         let mut packs: Vec<PackPlan> = Vec::new();
         let mut grace = OrphanGrace::new(view, now, needs_space);
         let mut verified = HashSet::new();
+        // If a root object or node was unreadable, the packs that it may refer to must be kept.
         let protected_until = match &live.unreadable {
             Some(unreadable) => Some(self.protected_until(view, vault, unreadable).await?),
             None => None,
         };
+        // Measure the live bytes of each pack.
         for pack in paged(|after, limit| view.packs_of(vault, after, limit)) {
             let pack = &pack?;
-            if pack.registered_index > as_of || pack.registered_at <= live.kept_until {
+            if pack.registered_index > as_of || pack.registered_at <= live.keep_packs_registered_until {
                 plan.kept += 1;
                 continue;
             }
@@ -143,7 +146,7 @@ impl Gc {
             };
             if live.is_damaged(pack.id) {
                 // A damaged pack is either deleted or kept whole. Nothing is copied from it, and its blobs never
-                // replace duplicates elsewhere. Its sizes are set to placeholders that the loop below classifies as
+                // replace duplicates elsewhere. Its sizes are set to placeholders that `classify_packs` treats as
                 // fully live (1 of 1) or dead (0).
                 let is_kept = !self.is_replaced(view, pack, live, &mut verified).await?;
                 (pack_plan.live, pack_plan.blobs) = (u64::from(is_kept), u64::from(is_kept));
@@ -153,31 +156,7 @@ impl Gc {
             }
             packs.push(pack_plan);
         }
-        let mut small = SmallPacks::default();
-        for pack_plan in packs {
-            let is_dead = pack_plan.live == 0;
-            let is_sparse = pack_plan.live * 100 < pack_plan.blobs * REWRITE_BELOW_PERCENT;
-            if (is_dead || is_sparse) && grace.covers(pack_plan.id)? {
-                plan.waiting += 1;
-                plan.kept += 1;
-            } else if is_dead {
-                plan.delete.push(pack_plan);
-            } else if is_sparse {
-                plan.rewrite.push(pack_plan);
-            } else {
-                plan.kept += 1;
-                if pack_plan.len < SMALL_PACK_BYTES
-                    && !live.is_damaged(pack_plan.id)
-                    && !grace.covers(pack_plan.id)?
-                {
-                    small.add(pack_plan);
-                }
-            }
-        }
-        for group in small.merge_groups() {
-            plan.kept -= group.len() as u64;
-            plan.rewrite.extend(group);
-        }
+        classify_packs(packs, live, &mut grace, &mut plan)?;
         plan.duplicates = Arc::new(duplicates);
         Ok(plan)
     }
@@ -258,6 +237,41 @@ impl Gc {
         }
         Ok(())
     }
+}
+
+/// Adds each pack to `plan` as one to delete, rewrite or keep, according to its share of live bytes.
+fn classify_packs(
+    packs: Vec<PackPlan>,
+    live: &LiveSet,
+    grace: &mut OrphanGrace<'_>,
+    plan: &mut Plan,
+) -> Result<()> {
+    let mut small = SmallPacks::default();
+    for pack_plan in packs {
+        let is_dead = pack_plan.live == 0;
+        let is_sparse = pack_plan.live * 100 < pack_plan.blobs * REWRITE_BELOW_PERCENT;
+        if (is_dead || is_sparse) && grace.covers(pack_plan.id)? {
+            plan.waiting += 1;
+            plan.kept += 1;
+        } else if is_dead {
+            plan.delete.push(pack_plan);
+        } else if is_sparse {
+            plan.rewrite.push(pack_plan);
+        } else {
+            plan.kept += 1;
+            if pack_plan.len < SMALL_PACK_BYTES
+                && !live.is_damaged(pack_plan.id)
+                && !grace.covers(pack_plan.id)?
+            {
+                small.add(pack_plan);
+            }
+        }
+    }
+    for group in small.merge_groups() {
+        plan.kept -= group.len() as u64;
+        plan.rewrite.extend(group);
+    }
+    Ok(())
 }
 
 /// Small live packs, by size class. Each frequent backup leaves some small packs in which a few blobs stay live for

@@ -1,5 +1,9 @@
 //! Takeover: imports the backups that an earlier controller left in the store.
 //!
+//! The client decrypts the store's *roots*, the root objects of snapshots and journal pages, with the earlier
+//! controller's recovery kit. It sends the verified roots together with the newest backup of the old catalog. This
+//! module adds the vaults, policies, sources, snapshots and journal pages that they describe to the catalog.
+//!
 //! **Architecture invariants.** A root is imported only if the holder of the old recovery kit has verified it and
 //! everything it references is stored. A host's vault is derived from such roots, never from the old catalog backup,
 //! which is unsigned. No session is open during a takeover and nothing is deleted, so an interrupted takeover can
@@ -10,7 +14,7 @@ mod groups;
 use super::{Gc, reimport::StoredRoot, unknown::has_record};
 use crate::{
     catalog::{
-        Actor, Command, NewFile, NewPage, Queries as _, Reply,
+        Actor, CatalogView, Command, NewFile, NewPage, Queries as _, Reply,
         model::{Agent, FilesSpec, JournalMode, PostgresSpec, Snapshot, SnapshotState, Source, SourceSpec},
         recovery::{RecoveryChange, RecoveryQueries as _},
     },
@@ -124,6 +128,7 @@ struct TakeoverRun<'t> {
 }
 
 impl<'t> TakeoverRun<'t> {
+    /// Runs all steps of the takeover, and returns its report.
     async fn import_all(mut self) -> Result<TakeOverResponse> {
         let (gc, takeover) = (self.gc, self.takeover);
         let view = gc.catalog.read().await?;
@@ -131,6 +136,8 @@ impl<'t> TakeoverRun<'t> {
             self.report.known_snapshots += u64::from(view.snapshot(root.id)?.is_some());
             self.report.known_pages += u64::from(view.journal_page(root.id)?.is_some());
         }
+
+        // Copy the backups from a secondary store, if one was given. Then make the stored data known to the catalog.
         let importable = self.reserve_sequence_numbers().await?;
         let wanted: Vec<&StoredRoot> = importable.values().flatten().map(|(stored, _)| stored).collect();
         let copied = match &takeover.from {
@@ -138,45 +145,17 @@ impl<'t> TakeoverRun<'t> {
             None => HashSet::new(),
         };
         let mut histories = self.read_histories().await?;
-        for vault in &takeover.vaults {
-            for key_object in vault.key_objects.iter().cloned() {
-                self.propose(Command::PutVault {
-                    vault: vault.id,
-                    name: vault.name.clone(),
-                    key_object,
-                })
-                .await?;
-            }
-        }
+        self.import_vaults().await?;
         // Make the vaults readable with the new kit before anything is added to them.
         repair_keys(&view, &*gc.store).await?;
         gc.register_found_packs(&view).await?;
         gc.merge_former_member(&takeover.copy.snapshots, &mut self.report)
             .await?;
-        for policy in &takeover.copy.policies {
-            if view.policy(&policy.name)?.is_none() {
-                self.propose(Command::PutPolicy {
-                    name: policy.name.clone(),
-                    document: policy.document.clone(),
-                    time_zone: policy.time_zone.clone(),
-                })
-                .await?;
-            }
-        }
+
+        // Import the settings, then each source with its snapshots and journal pages.
+        self.import_policies(&view).await?;
         self.import_recovery_plans().await?;
-        // Map each agent to its vault: that of its verified roots, or else the vault with the agent's name.
-        let mut vaults: HashMap<Name, VaultId> = takeover
-            .vaults
-            .iter()
-            .map(|vault| (vault.name.clone(), vault.id))
-            .collect();
-        for (source, history) in &histories {
-            vaults.extend(
-                history
-                    .last()
-                    .map(|(stored, _)| (source.agent.clone(), stored.root.vault)),
-            );
-        }
+        let vaults = vaults_by_agent(takeover, &histories);
         for source in &takeover.copy.sources {
             histories.entry(source.source.clone()).or_default();
         }
@@ -191,6 +170,53 @@ impl<'t> TakeoverRun<'t> {
                 self.import_roots(history).await?;
             }
         }
+        self.count_imported(&view)?;
+        self.import_groups().await?;
+        self.report.weaker_policies = gc.weaker_policies(&takeover.copy)?;
+        gc.remove_refused(&wanted, &copied).await?;
+        // Check after importing the roots. Otherwise a snapshot with a damaged pack would be refused, although most of
+        // it can be restored.
+        self.examine_suspect_packs().await?;
+        let unknown = gc.roots_to_reimport(&view).await?;
+        gc.record_unknown(&view, &unknown, BTreeSet::new()).await?;
+        Ok(self.report)
+    }
+
+    /// Adds the old vaults and their key objects to the catalog.
+    async fn import_vaults(&mut self) -> Result<()> {
+        let takeover = self.takeover;
+        for vault in &takeover.vaults {
+            for key_object in vault.key_objects.iter().cloned() {
+                self.propose(Command::PutVault {
+                    vault: vault.id,
+                    name: vault.name.clone(),
+                    key_object,
+                })
+                .await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Imports the policies whose names are not in use.
+    async fn import_policies(&mut self, view: &CatalogView) -> Result<()> {
+        let takeover = self.takeover;
+        for policy in &takeover.copy.policies {
+            if view.policy(&policy.name)?.is_none() {
+                self.propose(Command::PutPolicy {
+                    name: policy.name.clone(),
+                    document: policy.document.clone(),
+                    time_zone: policy.time_zone.clone(),
+                })
+                .await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Counts in the report which of the verified roots the catalog has now, and which were left unimported.
+    fn count_imported(&mut self, view: &CatalogView) -> Result<()> {
+        let takeover = self.takeover;
         for root in &takeover.roots {
             if let Some(snapshot) = view.snapshot(root.id)? {
                 self.report.deleted += u64::from(snapshot.state == SnapshotState::Deleted);
@@ -201,15 +227,7 @@ impl<'t> TakeoverRun<'t> {
                 self.report.left += 1;
             }
         }
-        self.import_groups().await?;
-        self.report.weaker_policies = gc.weaker_policies(&takeover.copy)?;
-        gc.remove_refused(&wanted, &copied).await?;
-        // Check after importing the roots. Otherwise a snapshot with a damaged pack would be refused, although most of
-        // it can be restored.
-        self.examine_suspect_packs().await?;
-        let unknown = gc.roots_to_reimport(&view).await?;
-        gc.record_unknown(&view, &unknown, BTreeSet::new()).await?;
-        Ok(self.report)
+        Ok(())
     }
 
     /// Returns the roots to import from a secondary store. Their sequence numbers are reserved before the slow copying
@@ -359,8 +377,9 @@ impl<'t> TakeoverRun<'t> {
         let mut policy = backup
             .plans
             .iter()
-            .find(|plan| plan.0 == *name)
-            .map(|plan| plan.1.clone());
+            .find(|(source, _)| source == name)
+            .map(|(_, policy)| policy.clone());
+        // Do not assign a policy that has the same name but different settings in this cluster.
         if let Some(old) = backup
             .policies
             .iter()
@@ -447,19 +466,19 @@ impl<'t> TakeoverRun<'t> {
     /// Builds a snapshot record from its root and, if it matches, the old catalog's record. The old catalog's counted
     /// time is not comparable with this one's, so hold and undo periods start again.
     fn snapshot_record(&self, stored: &StoredRoot) -> Result<Snapshot> {
-        let bare = self.gc.snapshot_from_root(stored)?;
+        let from_root = self.gc.snapshot_from_root(stored)?;
         let is_same = |old: &&&Snapshot| {
             (old.root_hash, old.root_len, old.vault, &old.source, old.sequence)
                 == (
-                    bare.root_hash,
-                    bare.root_len,
-                    bare.vault,
-                    &bare.source,
-                    bare.sequence,
+                    from_root.root_hash,
+                    from_root.root_len,
+                    from_root.vault,
+                    &from_root.source,
+                    from_root.sequence,
                 )
         };
-        let Some(old) = self.snapshots.get(&bare.id).filter(is_same) else {
-            return Ok(bare);
+        let Some(old) = self.snapshots.get(&from_root.id).filter(is_same) else {
+            return Ok(from_root);
         };
         let now = self.gc.catalog.both_clocks()?;
         let mut record = Snapshot {
@@ -496,6 +515,26 @@ impl<'t> TakeoverRun<'t> {
             self.report.reasons.push(reason);
         }
     }
+}
+
+/// Maps each agent to its vault: that of its verified roots, or else the vault with the agent's name.
+fn vaults_by_agent(
+    takeover: &Takeover,
+    histories: &BTreeMap<SourceRef, History<'_>>,
+) -> HashMap<Name, VaultId> {
+    let mut vaults: HashMap<Name, VaultId> = takeover
+        .vaults
+        .iter()
+        .map(|vault| (vault.name.clone(), vault.id))
+        .collect();
+    for (source, history) in histories {
+        vaults.extend(
+            history
+                .last()
+                .map(|(stored, _)| (source.agent.clone(), stored.root.vault)),
+        );
+    }
+    vaults
 }
 
 /// Reconstructs a source from its roots alone.

@@ -25,14 +25,15 @@ use holdfast_core::{ErrorKind, Name, SnapshotId, SourceRef, UnixMillis, VaultId}
 use holdfast_store::ObjectKind;
 use std::{sync::Arc, time::Duration};
 
-/// How long one attempt waits for a site: `.0` for a snapshot, `.1` for WAL. The WAL timeout is shorter, because WAL
-/// accumulates on its server meanwhile.
-const SITE_TIMEOUTS: (Duration, Duration) = (Duration::from_secs(1800), Duration::from_secs(120));
+/// How long one attempt waits for a site to receive a snapshot.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(1800);
+/// The same for a journal page. It is shorter, because WAL accumulates on its server meanwhile.
+const JOURNAL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum number of immediate attempts at a copy. A copy is repeated if the store's epoch changed during it, which
 /// means that the store may have lost objects.
 const COPY_ATTEMPTS_MAX: usize = 3;
 
-/// A root that is waiting to be acknowledged.
+/// The root object of a snapshot or journal page that is waiting to be acknowledged.
 pub(crate) struct PendingAcknowledgement<'a> {
     pub session: &'a Session,
     pub id: SnapshotId,
@@ -119,6 +120,8 @@ impl Sites {
     }
 
     /// Copies the root to a site. It succeeds as soon as one store of the site has it.
+    ///
+    /// `replicas` pairs each secondary store with the epoch in which it had all earlier roots of the source, if any.
     async fn copy_to_site(
         &self,
         site: &Name,
@@ -135,9 +138,9 @@ impl Sites {
             return Err("the site has no store".into());
         }
         let timeout = if pending.session.is_journal {
-            SITE_TIMEOUTS.1
+            JOURNAL_TIMEOUT
         } else {
-            SITE_TIMEOUTS.0
+            SNAPSHOT_TIMEOUT
         };
         match tokio::time::timeout(timeout, select_ok(copies)).await {
             Ok(copied) => copied.map(drop).map_err(|error| error.to_string()),
@@ -166,7 +169,7 @@ impl Sites {
     /// Fails if the store has moved any object of the vault to an archive tier. A new root may rely on any pack of its
     /// vault, and an archived pack cannot be restored.
     async fn check_not_archived(&self, replica: &Replica, vault: VaultId) -> Result<()> {
-        let (view, archived) = (self.catalog.view(), replica.state.lock().archived.clone());
+        let (view, archived) = (self.catalog.view(), replica.state.lock().in_archive_tier.clone());
         if archived.is_empty() {
             return Ok(());
         }

@@ -14,7 +14,7 @@ const ROOTS_PER_TURN: usize = 256;
 pub(super) struct Backlog {
     /// Once the backlog is copied, the store has everything below this watermark.
     pub mark: Watermark,
-    /// The roots need no pack that was registered after this log index.
+    /// The roots need no pack that was registered after this Raft log index.
     pub as_of: u64,
     /// Some objects have no intact copy in any store.
     pub has_lost_objects: bool,
@@ -26,9 +26,7 @@ pub(super) struct Backlog {
 impl Backlog {
     /// Creates a backlog of the `missing` objects. The caller must read `mark` first, then `missing`, then `as_of`.
     pub fn new(missing: Vec<Object>, mark: Watermark, as_of: u64) -> Self {
-        // Only packs have a log index.
-        let (packs, mut roots): (Vec<_>, Vec<_>) =
-            missing.into_iter().partition(|object| object.index.is_some());
+        let (packs, mut roots): (Vec<_>, Vec<_>) = missing.into_iter().partition(Object::is_pack);
         roots.sort_by_key(|root| std::cmp::Reverse(root.at));
         Self {
             mark,
@@ -62,11 +60,10 @@ impl Backlog {
         let roots = self
             .roots
             .split_off(self.roots.len().saturating_sub(ROOTS_PER_TURN));
-        // The result is the number of objects that have no intact copy.
-        self.has_lost_objects |= transfer
+        let lost_count = transfer
             .copy_vault_as_of(vault, roots, u64::MAX, self.as_of)
-            .await?
-            > 0;
+            .await?;
+        self.has_lost_objects |= lost_count > 0;
         Ok(self.roots.is_empty())
     }
 }

@@ -55,7 +55,7 @@ impl Sites {
         for replica in self.replicas() {
             let store = format!("store {}", replica.document.name);
             let verified = self.verify_secondary(&replica, read_data).await;
-            let archived = replica.state.lock().archived.len();
+            let archived = replica.state.lock().in_archive_tier.len();
             match self.record_damage(&replica).await.and(verified) {
                 Ok((_, 0)) if archived > 0 => findings.push(finding(store, describe_archived(archived))),
                 Ok((checked, 0)) => notes.push(format!("{store}: {checked} objects checked")),
@@ -63,7 +63,7 @@ impl Sites {
                     store,
                     format!("{lost} objects are corrupt or missing, and no other store has an intact copy"),
                 )),
-                Err(_) if replica.document.removable && replica.state.lock().is_absent() => {
+                Err(_) if replica.document.removable && replica.state.lock().is_offline() => {
                     notes.push(format!("{store}: offline, not checked"));
                 }
                 Err(error) => findings.push(finding(

@@ -130,14 +130,14 @@ impl Sites {
         let (packs, roots): (Vec<_>, Vec<_>) = missing
             .into_iter()
             .filter(|object| replicas.iter().any(|replica| replica.has(object)))
-            .partition(|object| object.index.is_some());
+            .partition(Object::is_pack);
         for objects in [packs, roots] {
             let mut reads = stream::iter(objects)
                 .map(|object| async move { (object.vault, self.read_intact(object).await) })
                 .buffer_unordered(TRANSFERS_MAX);
             while let Some((vault, read)) = reads.next().await {
-                // An object was bypassed, so the primary store rejects repairs, and fetching the rest would be
-                // pointless.
+                // An entry in `bypassed` means that the primary store has rejected a repair. Stop, because fetching the
+                // remaining objects would be pointless.
                 if !self.bypassed.lock().is_empty() {
                     return Ok(());
                 }
@@ -157,15 +157,16 @@ impl Sites {
                 verify.examine(&pack).await?;
             }
         }
-        let mut copied = Vec::new();
+        // Damaged root objects that a secondary store can supply.
+        let mut repairable_roots = Vec::new();
         for damage in view.all::<RootDamage>(&[keys::ROOT_DAMAGE])? {
             if let Some(root) = Object::find(&view, ObjectKind::Root(damage.vault, damage.id))?
                 && replicas.iter().any(|replica| replica.has(&root))
             {
-                copied.push(damage.id);
+                repairable_roots.push(damage.id);
             }
         }
-        root_damage::examine(&self.catalog, &*verify.store, &copied).await
+        root_damage::examine(&self.catalog, &*verify.store, &repairable_roots).await
     }
 
     /// Number of objects that the primary store is known to lack.

@@ -1,5 +1,11 @@
-//! Object locks in buckets. With `lock_for`, each object is locked when it is uploaded, and all locks are renewed when
-//! half of the period has passed. The catalog records a lock date only after every lock has been read back.
+//! Object locks (S3 Object Lock) in buckets that serve as secondary stores. A lock prevents the deletion of one version
+//! of an object until a given date.
+//!
+//! With a store's `lock_for` setting, each object is locked when it is uploaded, and all locks are renewed when half of
+//! the period has passed. The catalog records a lock date only after every lock has been read back.
+//!
+//! An object may have several versions. The *genuine* one is the version with the expected content.
+//! `BucketStore::choose` selects it for the calls that follow, and returns whether there is one.
 
 use super::{
     Sites, TRANSFERS_MAX, blocking,
@@ -41,7 +47,7 @@ pub(super) async fn keep_renewed(sites: Arc<Sites>, replica: Arc<Replica>) {
         // Sample the locks once after each listing of the store.
         if listed_at.is_some() && listed_at != sampled_listing {
             outcome = sites.sample_locks(&replica).await;
-            sampled_listing = listed_at.filter(|_| outcome.is_ok());
+            sampled_listing = if outcome.is_ok() { listed_at } else { None };
         }
         let error = sites.renew_if_due(&replica).await.and(outcome).err();
         match &error {
@@ -197,13 +203,14 @@ impl<'a> Locker<'a> {
 
     /// Locks the keys of these objects' vaults. Returns a vault for which a key is missing, if there is one.
     async fn lock_keys(&self, objects: &[Object], until: UnixMillis) -> Result<Option<VaultId>> {
-        let mut wanted: HashMap<_, _> = objects.iter().map(|object| (object.vault, Vec::new())).collect();
-        for (vault, keys) in &mut wanted {
+        // For each vault, the key objects that have not been locked yet.
+        let mut unlocked: HashMap<_, _> = objects.iter().map(|object| (object.vault, Vec::new())).collect();
+        for (vault, keys) in &mut unlocked {
             *keys = self.sites.catalog.view().key_objects(*vault)?;
         }
         for listed in self.bucket.list(Area::Keys, None, usize::MAX).await? {
             if let Some(ObjectKind::Key(vault, _)) = listed.name.kind()
-                && let Some(keys) = wanted.get_mut(&vault)
+                && let Some(keys) = unlocked.get_mut(&vault)
                 && self
                     .bucket
                     .choose(&listed.name, limits::KEY_OBJECT_MAX, |bytes| {
@@ -216,7 +223,7 @@ impl<'a> Locker<'a> {
                 keys.retain(|key| *key != locked);
             }
         }
-        Ok(wanted
+        Ok(unlocked
             .into_iter()
             .find_map(|(vault, keys)| (!keys.is_empty()).then_some(vault)))
     }
@@ -226,7 +233,7 @@ impl<'a> Locker<'a> {
     async fn lock_genuine(
         &self,
         name: &ObjectName,
-        max: usize,
+        max_len: usize,
         is_genuine: impl Fn(&[u8]) -> bool,
         until: UnixMillis,
     ) -> Result<bool> {
@@ -236,15 +243,13 @@ impl<'a> Locker<'a> {
         let is_trusted = (self.is_renewal || was_read)
             && self.bucket.version_count(name) == 1
             && self.bucket.lock_end(name).await?.is_some();
-        if !is_trusted && !self.bucket.choose(name, max, is_genuine).await? {
+        if !is_trusted && !self.bucket.choose(name, max_len, is_genuine).await? {
             return Ok(false);
         }
         self.bucket.lock(Some(name), until).await?;
-        self.replica
-            .state
-            .lock()
-            .read_and_locked
-            .extend(name.kind().filter(|_| !is_trusted));
+        if !is_trusted {
+            self.replica.state.lock().read_and_locked.extend(name.kind());
+        }
         Ok(true)
     }
 }

@@ -167,7 +167,7 @@ impl Sites {
         replica.state.lock().owner = None;
         self.attach(&replica).await?;
         self.reloaded.notify_one();
-        let has_unknown_roots = !replica.state.lock().newest_unknown.is_empty();
+        let has_unknown_roots = !replica.state.lock().newest_unknown_roots.is_empty();
         Ok(v1::ClaimStoreResponse {
             has_unknown_roots,
             location: replica.document.location.clone(),

@@ -1,5 +1,8 @@
-//! Derives from the policies which sites must hold which vaults. The sources of a vault share packs, so a site that one
-//! of them names holds the entire vault.
+//! Computes from the backup policies which vaults must be copied to which sites.
+//!
+//! A *site* is a named location with one or more secondary stores, and a policy lists the sites that receive its
+//! sources' backups. A *vault* is the unit of deduplication: its sources share pack files, which cannot be split by
+//! source. So if the policy of one source lists a site, that site receives the source's entire vault.
 
 use super::Sites;
 use crate::{
@@ -15,13 +18,15 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The requirements that policies place on one site.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct SiteRequirements {
-    /// The site's vaults, each with the strictest lag limit of any policy, in milliseconds.
+    /// The vaults to copy to the site. Each has the longest time for which its data may remain uncopied, in
+    /// milliseconds; if policies differ, the shortest applies.
     pub vaults: BTreeMap<VaultId, u64>,
-    /// Sources whose acknowledgements wait while the site is offline.
+    /// Sources whose backups are not acknowledged to the agent while the site is offline, because their policy requires
+    /// a copy there first.
     pub waiting: BTreeSet<SourceRef>,
 }
 
-/// The requirements that policies place on each site of secondary stores.
+/// Which vaults must be copied to which sites, and how urgently. Sites of the controllers' own stores are not included.
 #[derive(Debug, Default)]
 pub(crate) struct Placement {
     pub sites: BTreeMap<Name, SiteRequirements>,
@@ -30,8 +35,10 @@ pub(crate) struct Placement {
 }
 
 impl Placement {
+    /// Computes the placement from the policy of every source.
     pub fn read(view: &CatalogView) -> Result<Self> {
         let (policies, mut placement) = (Policies::read(view)?, Self::default());
+        // Fast path: no policy lists a site.
         if policies
             .iter()
             .all(|policy| policy.policy.all_sites().next().is_none())
@@ -40,31 +47,38 @@ impl Placement {
         }
         let primary = primary_sites(view)?;
         for Source { source, .. } in view.all(&[keys::SOURCE])? {
-            let policy = view
-                .source_plan(&source)?
-                .and_then(|plan| policies.get(&plan.policy));
-            let Some(policy) = policy.map(|policy| &policy.policy) else {
+            let assignment = view.source_plan(&source)?;
+            let Some(compiled) = assignment.and_then(|assignment| policies.get(&assignment.policy)) else {
                 continue;
             };
+            let policy = &compiled.policy;
             for vault in vaults_of(view, &source)? {
                 for site in policy.all_sites().filter(|site| !primary.contains(*site)) {
-                    let priority = placement
-                        .priorities
-                        .entry((site.clone(), vault))
-                        .or_insert(policy.priority);
-                    *priority = policy.priority.min(*priority);
-                    let requirements = placement.sites.entry(site.clone()).or_default();
-                    let lag = requirements.vaults.entry(vault).or_insert(u64::MAX);
-                    *lag = policy.max_lag_ms().min(*lag);
-                    if policy.after.contains(site) && policy.on_unavailable.is_wait() {
-                        requirements.waiting.insert(source.clone());
-                    }
+                    placement.add(site, vault, &source, policy);
                 }
             }
         }
         Ok(placement)
     }
 
+    /// Records that the `policy` of `source` copies `vault` to `site`.
+    fn add(&mut self, site: &Name, vault: VaultId, source: &SourceRef, policy: &Policy) {
+        // The most urgent priority sorts first.
+        let priority = self
+            .priorities
+            .entry((site.clone(), vault))
+            .or_insert(policy.priority);
+        *priority = policy.priority.min(*priority);
+        let requirements = self.sites.entry(site.clone()).or_default();
+        let max_lag = requirements.vaults.entry(vault).or_insert(u64::MAX);
+        *max_lag = policy.max_lag_ms().min(*max_lag);
+        // `after` lists the sites that must have a backup before it is acknowledged.
+        if policy.after.contains(site) && policy.on_unavailable.is_wait() {
+            requirements.waiting.insert(source.clone());
+        }
+    }
+
+    /// How urgently `vault` is copied to `site`.
     pub fn priority(&self, site: &Name, vault: VaultId) -> Priority {
         self.priorities
             .get(&(site.clone(), vault))
@@ -72,6 +86,7 @@ impl Placement {
             .unwrap_or_default()
     }
 
+    /// The vaults that must be copied to `site`.
     pub fn vaults(&self, site: &Name) -> BTreeSet<VaultId> {
         self.sites
             .get(site)
@@ -81,7 +96,8 @@ impl Placement {
     }
 }
 
-/// The vault that a source's host writes to, and that of its newest snapshot.
+/// The vaults with a source's current data: the one that its agent writes to, and the one with its newest snapshot.
+/// They differ if the agent has changed vaults since that snapshot.
 fn vaults_of(view: &CatalogView, source: &SourceRef) -> Result<BTreeSet<VaultId>> {
     let agent = view.agent(&source.agent)?.or(view.deleted_agent(&source.agent)?);
     let newest = view.snapshots_of(source, None, 1)?.items;
@@ -92,7 +108,8 @@ fn vaults_of(view: &CatalogView, source: &SourceRef) -> Result<BTreeSet<VaultId>
         .collect())
 }
 
-/// The sites of the controllers' own stores, which are filled by ingest and mirroring.
+/// The sites of the controllers' own (primary) stores. They need no copying: agents upload to the leader's store, which
+/// is mirrored to the other cluster members.
 pub(super) fn primary_sites(view: &CatalogView) -> Result<BTreeSet<Name>> {
     if let Some(roster) = view.roster()? {
         return Ok(roster.data_members().map(|member| member.site.clone()).collect());
@@ -102,17 +119,17 @@ pub(super) fn primary_sites(view: &CatalogView) -> Result<BTreeSet<Name>> {
 
 /// The policy of a source, if an operator applied one. The built-in policy names no site.
 pub(super) fn policy_of(view: &CatalogView, source: &SourceRef) -> Result<Option<Policy>> {
-    let Some(plan) = view.source_plan(source)? else {
+    let Some(assignment) = view.source_plan(source)? else {
         return Ok(None);
     };
     let policy = view
-        .policy(&plan.policy)?
+        .policy(&assignment.policy)?
         .map(|record| Policy::from_json(&record.document));
     match policy.transpose() {
         // Without secondary stores, an unreadable policy does not block acknowledgements.
         Err(_) if view.replicas()?.is_empty() => Ok(None),
         policy => {
-            policy.map_err(|error| Error::corrupt(format!("policy {}", plan.policy), error.to_string()))
+            policy.map_err(|error| Error::corrupt(format!("policy {}", assignment.policy), error.to_string()))
         }
     }
 }

@@ -111,10 +111,10 @@ impl Sites {
         until: UnixMillis,
     ) -> Result<()> {
         let transfer = Transfer::begin(self, replica).await?;
-        // Only packs have a log index.
+        // Copy whatever the store still lacks, so that it can be locked.
         let roots = objects
             .iter()
-            .filter(|object| object.index.is_none())
+            .filter(|object| !object.is_pack())
             .copied()
             .collect();
         transfer.copy_vault(vault, roots, u64::MAX).await?;

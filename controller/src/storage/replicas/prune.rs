@@ -1,5 +1,6 @@
-//! Deletion in secondary stores. It follows the catalog's tombstones, and runs only while the primary store is healthy
-//! and the secondary store has all data that replaces the deleted objects.
+//! Deletion in secondary stores. It follows the catalog's *tombstones*, the records of objects that garbage collection
+//! has deleted. It runs only while the primary store is healthy and the secondary store has all data that replaces the
+//! deleted objects.
 //!
 //! Deletions that have been pending for more than a day need an operator's confirmation, because a disk may have been
 //! reconnected precisely to recover the deleted data.
@@ -74,6 +75,7 @@ impl Surplus {
         Ok(surplus)
     }
 
+    /// Whether some root object was deleted more than a day ago, or was never known to the catalog.
     fn needs_confirmation(&self, now: UnixMillis) -> bool {
         self.roots
             .iter()
@@ -82,8 +84,8 @@ impl Surplus {
 }
 
 impl Sites {
-    /// Stamps the owner file before a deletion, so that a clone lists the store again. Returns the store's current
-    /// epoch; deleting is safe only until that epoch changes.
+    /// Stamps the owner file before a deletion, so that a clone of this controller lists the store again; see
+    /// `ownership.rs`. Returns the store's current epoch; deleting is safe only until that epoch changes.
     async fn announce_deletion(
         &self,
         replica: &Replica,
@@ -153,13 +155,13 @@ impl Sites {
         Ok(true)
     }
 
-    /// Reports the pending deletions in a store, and performs them if `confirmed_by` is set. With `makes_room`, it does
-    /// not wait for the store to catch up, which a full store never would.
+    /// Reports the pending deletions in a store, and performs them if `confirmed_by` is set. With `skips_catch_up`
+    /// (`--make-room`), it does not wait for the store to catch up, which a full store never would.
     pub(crate) async fn prune(
         &self,
         name: &Name,
         confirmed_by: Option<Actor>,
-        makes_room: bool,
+        skips_catch_up: bool,
     ) -> Result<v1::PruneStoreResponse> {
         let replica = self.replica(name)?;
         let store = self.attach(&replica).await?;
@@ -184,7 +186,7 @@ impl Sites {
                 Some(REASON_CONTESTED)
             } else if Split::read(&self.catalog.view())?.is_some() {
                 Some(REASON_SPLIT)
-            } else if makes_room {
+            } else if skips_catch_up {
                 (!self.is_primary_healthy().await?).then_some(REASON_PRIMARY_DAMAGED)
             } else {
                 self.deletion_obstacle(&replica, &*store, &vaults, &surplus)

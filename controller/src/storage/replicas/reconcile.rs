@@ -40,11 +40,15 @@ pub(super) const PROBE_INTERVAL_MS: u64 = 10 * 60 * 1000;
 /// How often an idle bucket is attached again, which also verifies that its newest object is present.
 const ATTACH_INTERVAL_MS: u64 = 3600 * 1000;
 /// Initial and maximum backoff after a failure.
-const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// Initial and maximum backoff after a failed deletion. The store's credentials may lack that permission on purpose.
-const PRUNE_BACKOFF_MS: (u64, u64) = (2000, DAY_MS);
-/// The pause between rounds is the larger of `.0` and `.1` times the time spent reading the catalog.
-const ROUND_PAUSE: (Duration, u32) = (Duration::from_millis(200), 10);
+const PRUNE_BACKOFF_MIN_MS: u64 = 2000;
+const PRUNE_BACKOFF_MAX_MS: u64 = DAY_MS;
+/// The shortest pause between rounds.
+const ROUND_PAUSE_MIN: Duration = Duration::from_millis(200);
+/// The pause between rounds is at least this multiple of the time spent reading the catalog.
+const SCAN_PAUSE_FACTOR: u32 = 10;
 /// How long one vault copies before the next one's turn, unless the pause between rounds would be longer.
 const TURN_DURATION: Duration = Duration::from_secs(5);
 
@@ -52,20 +56,58 @@ struct Reconciler<'a> {
     sites: &'a Sites,
     replica: &'a Arc<Replica>,
     catalog_backups: PartialCatalogBackups,
-    /// Epoch and applied index of the last round that left no work.
-    completed: Option<(u64, u64)>,
+    /// The position at the start of the last round that left no work.
+    completed: Option<Position>,
     /// When a postponed catalog backup is due.
     backup_due_at: Option<UnixMillis>,
     progress: Progress,
-    /// Epoch and last deletion at the time of the last search for surplus objects.
-    last_pruned: Option<(u64, u64)>,
-    /// After a failed deletion: when to try again, and the backoff.
-    prune_retry: Option<(UnixMillis, u64)>,
+    /// The state at which the catalog's deletions were last applied to the store.
+    last_pruned: Option<PruneTarget>,
+    /// Set after a failed deletion.
+    prune_retry: Option<PruneRetry>,
     scrub: Scrub,
     /// The time that this round spent reading the catalog.
     scan_time: Duration,
-    /// A bucket, kept here so that its connections stay open, and the time at which it was last attached.
-    connected: Option<(Arc<dyn Store>, UnixMillis)>,
+    connected: Option<ConnectedBucket>,
+}
+
+/// The state of the store and the catalog. While it is unchanged, no new work can have arisen.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Position {
+    epoch: u64,
+    /// The last Raft log index that the catalog has applied.
+    applied_index: u64,
+}
+
+/// The state up to which deletions are applied. The store is searched for deleted objects whenever it changes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct PruneTarget {
+    epoch: u64,
+    /// See [`Reconciler::last_deletion`].
+    last_deletion: u64,
+}
+
+#[derive(Clone, Copy)]
+struct PruneRetry {
+    due_at: UnixMillis,
+    backoff_ms: u64,
+}
+
+/// A bucket that is kept between rounds, so that its connections stay open.
+#[derive(Clone)]
+struct ConnectedBucket {
+    store: Arc<dyn Store>,
+    /// When it was last opened and checked by [`Sites::attach`].
+    attached_at: UnixMillis,
+}
+
+/// A catalog backup that is written once the store has all the data that it refers to.
+struct PendingBackup {
+    backup: PreparedBackup,
+    /// The applied Raft log index after the backup was prepared.
+    index: u64,
+    /// The vaults that have not yet finished a backlog started at or after `index`.
+    waiting_for: BTreeSet<VaultId>,
 }
 
 /// The state of copying that spans several rounds of one epoch.
@@ -73,13 +115,12 @@ struct Reconciler<'a> {
 struct Progress {
     epoch: u64,
     backlogs: HashMap<VaultId, Backlog>,
-    /// A catalog backup that waits to be written, the applied index after it was prepared, and the vaults that have not
-    /// yet finished a backlog started at or after that index.
-    catalog_backup: Option<(PreparedBackup, u64, BTreeSet<VaultId>)>,
+    catalog_backup: Option<PendingBackup>,
     /// See [`Transfer::throttled`].
     idle_since: Option<Instant>,
 }
 
+/// Runs rounds for one store until the catalog shuts down.
 pub(super) async fn run(sites: Arc<Sites>, replica: Arc<Replica>, verify: Verify) {
     let is_directory = replica.document.is_directory();
     let mut reconciler = Reconciler {
@@ -95,29 +136,33 @@ pub(super) async fn run(sites: Arc<Sites>, replica: Arc<Replica>, verify: Verify
         scan_time: Duration::ZERO,
         connected: None,
     };
-    let (mut applied, mut backoff) = (sites.catalog.subscribe(), BACKOFF.0);
+    let (mut applied, mut backoff) = (sites.catalog.subscribe(), BACKOFF_MIN);
     loop {
         applied.borrow_and_update();
         let outcome = reconciler.round().await;
         let outcome = outcome.and(sites.record_damage(&replica).await);
         let suspects = std::mem::take(&mut *sites.suspects.lock());
         suspects.into_iter().for_each(|pack| verify.index.suspect(pack));
-        let (is_offline, is_unreachable) = {
+
+        // Record the error for `status`. An unavailable store keeps the error from when it was last available.
+        let (is_unavailable, is_unreachable) = {
             let state = replica.state.lock();
             (state.unavailable_reason.is_some(), state.is_unreachable())
         };
         let error = outcome
             .as_ref()
             .err()
-            .filter(|error| !is_offline && error.kind() != ErrorKind::Interrupted);
-        if !is_offline {
+            .filter(|error| !is_unavailable && error.kind() != ErrorKind::Interrupted);
+        if !is_unavailable {
             replica.state.lock().error = error.map(ToString::to_string);
         }
         if let Some(error) = error {
             tracing::warn!(store = %replica.document.name, %error, "copying failed; will retry");
         }
+
+        // Continue with unfinished backlogs, or else pause before the next round.
         let scan_time = std::mem::take(&mut reconciler.scan_time);
-        // Corrupt data in one vault does not slow down the others.
+        // An error discards the progress. Corrupt data is the exception, so that one vault does not slow the others.
         if outcome
             .as_ref()
             .err()
@@ -127,27 +172,27 @@ pub(super) async fn run(sites: Arc<Sites>, replica: Arc<Replica>, verify: Verify
         }
         if !reconciler.progress.backlogs.is_empty() {
             if outcome.is_err() {
-                tokio::time::sleep(BACKOFF.0).await;
+                tokio::time::sleep(BACKOFF_MIN).await;
             }
             continue;
         }
         reconciler.progress = Progress::default();
-        tokio::time::sleep(ROUND_PAUSE.0.max(scan_time * ROUND_PAUSE.1)).await;
+        tokio::time::sleep(ROUND_PAUSE_MIN.max(scan_time * SCAN_PAUSE_FACTOR)).await;
         if outcome.is_err() {
             reconciler.connected = None;
-            let max_backoff = match (is_directory, is_offline) {
+            let max_backoff = match (is_directory, is_unavailable) {
                 (true, true) => POLL_INTERVAL,
                 // A bucket that responds with errors charges for each attempt, so retry it rarely. An unreachable
                 // bucket gets the shorter default, because backups may be waiting for it.
                 (false, _) if !is_unreachable => Duration::from_millis(PROBE_INTERVAL_MS),
-                _ => BACKOFF.1,
+                _ => BACKOFF_MAX,
             };
             backoff = backoff.min(max_backoff);
             tokio::time::sleep(backoff).await;
             backoff *= 2;
             continue;
         }
-        backoff = BACKOFF.0;
+        backoff = BACKOFF_MIN;
         // Wait for a catalog change, unless a scrub has work to do. `Ok(Err(_))` means that the catalog has shut down.
         if !reconciler.scrub.is_running()
             && matches!(
@@ -169,12 +214,14 @@ impl Reconciler<'_> {
         let mut progress = std::mem::take(&mut self.progress);
         let transfer = Transfer::begin(self.sites, self.replica).await?;
         let transfer = transfer.throttled(progress.idle_since.unwrap_or_else(Instant::now));
-        self.connected = (!self.replica.document.is_directory())
-            .then(|| (Arc::clone(&transfer.store), self.sites.catalog.now()));
+        self.connected = (!self.replica.document.is_directory()).then(|| ConnectedBucket {
+            store: Arc::clone(&transfer.store),
+            attached_at: self.sites.catalog.now(),
+        });
         let position = self.position();
-        if progress.epoch != position.0 {
+        if progress.epoch != position.epoch {
             progress = Progress {
-                epoch: position.0,
+                epoch: position.epoch,
                 ..Progress::default()
             };
         }
@@ -188,18 +235,20 @@ impl Reconciler<'_> {
             }
             self.completed = Some(position);
         }
-        self.replica.state.lock().is_settled = true;
+        self.replica.state.lock().is_caught_up = true;
         self.scrub.step(self.sites, self.replica, &transfer).await
     }
 
-    /// The store's epoch and the catalog's applied index.
-    fn position(&self) -> (u64, u64) {
+    fn position(&self) -> Position {
         let epoch = self.replica.state.lock().epoch;
-        (epoch, self.sites.catalog.view().applied_index())
+        Position {
+            epoch,
+            applied_index: self.sites.catalog.view().applied_index(),
+        }
     }
 
     fn is_retry_due(&self) -> bool {
-        let times = [self.backup_due_at, self.prune_retry.map(|(at, _)| at)];
+        let times = [self.backup_due_at, self.prune_retry.map(|retry| retry.due_at)];
         times
             .into_iter()
             .flatten()
@@ -208,19 +257,25 @@ impl Reconciler<'_> {
 
     /// Whether the store is a bucket with no work in this round. If so, the periodic probe is made here.
     async fn is_idle_bucket(&mut self) -> Result<bool> {
-        let (Some((store, attached_at)), true) = (self.connected.clone(), self.completed.is_some()) else {
+        let Some(ConnectedBucket { store, attached_at }) = self.connected.clone() else {
             return Ok(false);
         };
+        if self.completed.is_none() {
+            return Ok(false);
+        }
         let (now, position) = (self.sites.catalog.now(), self.position());
         let (is_current, contact) = {
             let state = self.replica.state.lock();
-            (state.is_settled && !state.needs_listing(now), state.last_contact)
+            (
+                state.is_caught_up && !state.needs_listing(now),
+                state.last_contact,
+            )
         };
         if !is_current
             || now.abs_diff(attached_at) >= ATTACH_INTERVAL_MS
             || self.is_retry_due()
             || self.scrub.is_due(self.sites, self.replica)?
-            || (self.completed != Some(position) && self.has_work(position.0).await?)
+            || (self.completed != Some(position) && self.has_work(position.epoch).await?)
         {
             return Ok(false);
         }
@@ -229,7 +284,7 @@ impl Reconciler<'_> {
             let checked = self.sites.check_owner(self.replica, &*store).await;
             checked.inspect_err(|error| self.replica.note_unavailable(error))?;
         }
-        Ok(self.position().0 == position.0)
+        Ok(self.position().epoch == position.epoch)
     }
 
     /// Whether [`Self::catch_up`] would do anything. Decided without a request to the store.
@@ -246,7 +301,7 @@ impl Reconciler<'_> {
         let (last_deletion, keys) = (self.last_deletion(&vaults)?, self.replica.state.lock().key_count);
         self.backup_due_at = self
             .catalog_backups
-            .due_at(&self.sites.catalog, &vaults, (epoch, last_deletion))
+            .due_at(&self.sites.catalog, &vaults, last_deletion)
             .await?;
         let is_degraded = view
             .degraded()?
@@ -265,7 +320,7 @@ impl Reconciler<'_> {
         Ok(has_work)
     }
 
-    /// Gives each vault one turn. Returns whether the store now has everything that the catalog had when this call began.
+    /// Gives each vault one turn. Returns whether the store now has everything that the catalog had at the start.
     async fn catch_up(&mut self, transfer: &Transfer<'_>) -> Result<bool> {
         let (view, started, epoch) = (self.sites.catalog.view(), Instant::now(), self.progress.epoch);
         let placement = Placement::read(&view)?;
@@ -280,26 +335,26 @@ impl Reconciler<'_> {
         // Prepare the catalog backup before the backlogs, so that the store has everything it references once they are
         // copied.
         if self.progress.catalog_backup.is_none() {
-            let (catalog, backups, epoch_and_deletion) = (
-                &self.sites.catalog,
-                &mut self.catalog_backups,
-                (epoch, last_deletion),
-            );
+            let (catalog, backups) = (&self.sites.catalog, &mut self.catalog_backups);
             backups.check(&transfer.store, epoch).await;
-            self.backup_due_at = backups.due_at(catalog, &vaults, epoch_and_deletion).await?;
+            self.backup_due_at = backups.due_at(catalog, &vaults, last_deletion).await?;
             if self.backup_due_at.take_if(|at| *at <= catalog.now()).is_some() {
-                let backup = PartialCatalogBackups::prepare(catalog, &vaults, epoch_and_deletion).await?;
-                self.progress.catalog_backup = Some((backup, view.applied_index(), vaults.clone()));
+                let backup = PartialCatalogBackups::prepare(catalog, &vaults, epoch, last_deletion).await?;
+                self.progress.catalog_backup = Some(PendingBackup {
+                    backup,
+                    index: view.applied_index(),
+                    waiting_for: vaults.clone(),
+                });
             }
         }
         self.start_backlogs(&vaults).await?;
         self.scan_time = started.elapsed();
         let has_lost_objects = self.take_turns(transfer, &placement).await?;
-        let is_ready =
-            |(_, _, waiting): &mut (PreparedBackup, u64, BTreeSet<VaultId>)| waiting.is_disjoint(&vaults);
-        if let Some((backup, ..)) = self.progress.catalog_backup.take_if(is_ready) {
+        let is_ready = |pending: &mut PendingBackup| pending.waiting_for.is_disjoint(&vaults);
+        if let Some(PendingBackup { backup, .. }) = self.progress.catalog_backup.take_if(is_ready) {
             self.write_catalog_backup(transfer, backup).await?;
         }
+        // Stop tracking the root objects that the catalog has committed since they were written.
         self.replica
             .state
             .lock()
@@ -338,7 +393,7 @@ impl Reconciler<'_> {
         };
         let missing = self.sites.missing_objects(self.replica, &needs_backlog).await?;
         let as_of = view.applied_index();
-        self.withdraw_marks(&missing).await?;
+        self.withdraw_watermarks(&missing).await?;
         let mut by_vault: HashMap<VaultId, Vec<Object>> = HashMap::new();
         for object in missing {
             by_vault.entry(object.vault).or_default().push(object);
@@ -361,9 +416,10 @@ impl Reconciler<'_> {
         // priority.
         let highest = backlogs.iter().find(|(_, backlog)| backlog.bytes() > 0);
         let highest = highest.map(|(vault, _)| priority(*vault)).unwrap_or_default();
-        let (duration, mut has_lost_objects, mut damage) =
-            (TURN_DURATION.max(self.scan_time * ROUND_PAUSE.1), false, None);
+        let duration = TURN_DURATION.max(self.scan_time * SCAN_PAUSE_FACTOR);
+        let (mut has_lost_objects, mut damage) = (false, None);
         for (vault, mut backlog) in backlogs {
+            // `Ok(true)` means that the backlog is finished.
             match backlog
                 .take_turn(transfer, vault, priority(vault).turn(highest, duration))
                 .await
@@ -371,18 +427,18 @@ impl Reconciler<'_> {
                 Ok(false) => {
                     self.progress.backlogs.insert(vault, backlog);
                 }
-                Ok(true) if self.position().0 == self.progress.epoch => {
-                    if let Some((_, index, waiting)) = &mut self.progress.catalog_backup
-                        && backlog.mark.index >= *index
+                Ok(true) if self.position().epoch == self.progress.epoch => {
+                    if let Some(pending) = &mut self.progress.catalog_backup
+                        && backlog.mark.index >= pending.index
                     {
-                        waiting.remove(&vault);
+                        pending.waiting_for.remove(&vault);
                     }
                     has_lost_objects |= backlog.has_lost_objects;
                     if !backlog.has_lost_objects {
                         self.record_watermark(vault, backlog.mark).await?;
                     }
                 }
-                // The store may have lost objects, so the next round starts again.
+                // The epoch has changed: the store may have lost objects, so the next round starts again.
                 Ok(true) => {}
                 // Damage in one vault does not block the others.
                 Err(error) if error.kind() == ErrorKind::Corrupt => damage = Some(error),
@@ -413,15 +469,15 @@ impl Reconciler<'_> {
     }
 
     /// The next value of `last_pruned`, if deletions should be applied now.
-    fn prune_target(&self, epoch: u64, last_deletion: Option<u64>) -> Result<Option<(u64, u64)>> {
+    fn prune_target(&self, epoch: u64, last_deletion: Option<u64>) -> Result<Option<PruneTarget>> {
         let is_postponed = self
             .prune_retry
-            .is_some_and(|(at, _)| at > self.sites.catalog.now());
+            .is_some_and(|retry| retry.due_at > self.sites.catalog.now());
         if is_postponed || self.sites.is_contested(self.replica)? {
             return Ok(None);
         }
         Ok(last_deletion
-            .map(|last| (epoch, last))
+            .map(|last_deletion| PruneTarget { epoch, last_deletion })
             .filter(|target| self.last_pruned != Some(*target)))
     }
 
@@ -434,8 +490,8 @@ impl Reconciler<'_> {
     ) -> Result<()> {
         let target = self.prune_target(self.progress.epoch, last_deletion)?;
         let now = self.sites.catalog.now();
-        let failed = self.prune_retry.take_if(|(at, _)| *at <= now);
-        if target.is_none() || self.position().0 != self.progress.epoch {
+        let last_retry = self.prune_retry.take_if(|retry| retry.due_at <= now);
+        if target.is_none() || self.position().epoch != self.progress.epoch {
             return Ok(());
         }
         match self
@@ -447,8 +503,13 @@ impl Reconciler<'_> {
             Ok(false) => {}
             Err(Error::Store(error)) => {
                 tracing::warn!(store = %self.replica.document.name, %error, "cannot delete expired data; will retry");
-                let backoff = failed.map_or(PRUNE_BACKOFF_MS.0, |(_, last)| PRUNE_BACKOFF_MS.1.min(last * 4));
-                self.prune_retry = Some((self.sites.catalog.now() + backoff, backoff));
+                let backoff_ms = last_retry.map_or(PRUNE_BACKOFF_MIN_MS, |retry| {
+                    PRUNE_BACKOFF_MAX_MS.min(retry.backoff_ms * 4)
+                });
+                self.prune_retry = Some(PruneRetry {
+                    due_at: self.sites.catalog.now() + backoff_ms,
+                    backoff_ms,
+                });
                 self.replica.state.lock().prune_error = Some(error.to_string());
             }
             Err(error) => return Err(error),
@@ -468,7 +529,7 @@ impl Reconciler<'_> {
 
     /// Withdraws the watermarks that claim to cover a missing object, because they would understate the lag after a
     /// restart.
-    async fn withdraw_marks(&self, missing: &[Object]) -> Result<()> {
+    async fn withdraw_watermarks(&self, missing: &[Object]) -> Result<()> {
         let record = self.replica.record(&self.sites.catalog.view())?;
         for (vault, mark) in record.map(|record| record.marks).unwrap_or_default() {
             if missing

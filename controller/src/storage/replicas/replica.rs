@@ -42,7 +42,9 @@ pub(super) struct Replica {
     pub cluster: ClusterId,
     pub document: StoreDocument,
     pub state: Mutex<ReplicaState>,
+    /// In-memory locks that allow only one copy of an object at a time. Unrelated to a bucket's object locks.
     pub locks: Locks,
+    /// Limits the number of concurrent copies to this store.
     pub transfers: Semaphore,
     /// Held while the store is listed, receives keys, or has its owner file checked or written.
     pub maintenance: Arc<tokio::sync::Mutex<()>>,
@@ -69,8 +71,8 @@ pub(super) struct ReplicaState {
     sentinel: Option<ObjectKind>,
     /// Objects that are listed but damaged.
     pub damaged: HashSet<ObjectKind>,
-    /// Objects that are needed but are in an archive tier.
-    pub archived: HashSet<ObjectKind>,
+    /// Objects that are needed, but cannot be read because the bucket has moved them to an archive tier.
+    pub in_archive_tier: HashSet<ObjectKind>,
     /// Incremented whenever objects may have been lost, which also resets `cursors`, `in_sync_sources` and `key_count`.
     /// Unrelated to the epoch of a vault's key.
     pub epoch: u64,
@@ -83,7 +85,7 @@ pub(super) struct ReplicaState {
     /// When an object of each vault was last written.
     pub written_at: HashMap<VaultId, UnixMillis>,
     /// Whether the store had all data, including the catalog backup, at the reconciler's last round.
-    pub is_settled: bool,
+    pub is_caught_up: bool,
     /// Roots that were written to the store before they were committed to the catalog.
     pub uncommitted_roots: HashSet<ObjectKind>,
     /// Why the store is unavailable.
@@ -93,7 +95,7 @@ pub(super) struct ReplicaState {
     /// Whether the store is present, but counts as unavailable because its marker file cannot be read.
     pub is_unusable: bool,
     /// For each vault, the newest root object in the store that the catalog has never known.
-    pub newest_unknown: HashMap<VaultId, SnapshotId>,
+    pub newest_unknown_roots: HashMap<VaultId, SnapshotId>,
     /// Why the last renewal of the bucket's object locks failed.
     pub lock_error: Option<String>,
     /// Objects that an unfinished renewal of object locks has read and locked, so that the next attempt does not
@@ -119,7 +121,7 @@ impl ReplicaState {
     }
 
     /// Whether the store is offline, as opposed to present but foreign or unusable.
-    pub fn is_absent(&self) -> bool {
+    pub fn is_offline(&self) -> bool {
         self.is_unreachable() && !self.is_unusable
     }
 
@@ -127,11 +129,11 @@ impl ReplicaState {
     pub fn add(&mut self, kind: ObjectKind, vault: VaultId, len: u64, now: UnixMillis) {
         let replaced_len = self.inventory.as_mut().and_then(|all| all.insert(kind, len));
         self.bytes = (self.bytes + len).saturating_sub(replaced_len.unwrap_or(0));
-        self.archived.remove(&kind);
+        self.in_archive_tier.remove(&kind);
         self.sentinel = Some(kind);
         self.damaged.remove(&kind);
         self.written_at.insert(vault, now);
-        self.is_settled = false;
+        self.is_caught_up = false;
         self.note_contact(now);
     }
 
@@ -150,9 +152,9 @@ impl ReplicaState {
     }
 
     pub fn remove(&mut self, kind: ObjectKind) {
-        self.newest_unknown
+        self.newest_unknown_roots
             .retain(|vault, id| kind != ObjectKind::Root(*vault, *id));
-        self.archived.remove(&kind);
+        self.in_archive_tier.remove(&kind);
         let len = self.inventory.as_mut().and_then(|all| all.remove(&kind));
         self.bytes = self.bytes.saturating_sub(len.unwrap_or(0));
     }
@@ -169,7 +171,7 @@ impl ReplicaState {
         self.cursors.clear();
         self.in_sync_sources.clear();
         self.key_count = 0;
-        self.is_settled = false;
+        self.is_caught_up = false;
     }
 }
 
@@ -362,22 +364,25 @@ impl Sites {
         if is_intact && !needs_listing {
             return Ok(());
         }
-        let ((inventory, mut archived), view) =
-            (objects::list_with_archived(store).await?, self.catalog.view());
+
+        // List the store, and compare the listing with the catalog.
+        let (inventory, mut archived) = objects::list_with_archived(store).await?;
+        let view = self.catalog.view();
         let directories = [store, &*self.primary].map(|store| store.directory().map(Path::to_owned));
         let (unknown, mut inventory, archived, sentinel, shares_disk) = blocking(move || {
+            // Ignore objects that the catalog has deleted.
             archived.retain(|kind| !matches!(Object::find(&view, *kind), Ok(None)));
             let newest = objects::roots(&view, |root| root.is_in(&inventory))?
                 .into_iter()
                 .max_by_key(|root| root.at);
             let sentinel = newest.map(|root| root.kind).or(inventory.keys().next().copied());
-            let [own_device, primary_device] = directories.map(|directory| location::device(&directory?));
+            let [store_device, primary_device] = directories.map(|directory| location::device(&directory?));
             Ok((
                 objects::newest_unknown(&view, &inventory)?,
                 inventory,
                 archived,
                 sentinel,
-                own_device.is_some() && own_device == primary_device,
+                store_device.is_some() && store_device == primary_device,
             ))
         })
         .await?;
@@ -385,16 +390,14 @@ impl Sites {
         inventory.retain(|kind, _| !state.damaged.contains(kind));
         state.bytes = inventory.values().sum();
         state.inventory = Some(inventory);
-        state.archived = archived;
-        state.newest_unknown = unknown;
+        state.in_archive_tier = archived;
+        state.newest_unknown_roots = unknown;
         // If the ownership check failed, the inventory is kept but the store stays unavailable.
         ownership?;
-        (
-            state.listed_at,
-            state.sentinel,
-            state.unavailable_reason,
-            state.is_unusable,
-        ) = (Some(now), sentinel, None, false);
+        state.listed_at = Some(now);
+        state.sentinel = sentinel;
+        state.unavailable_reason = None;
+        state.is_unusable = false;
         state.shares_disk = shares_disk;
         state.next_epoch();
         self.listed.notify_one();

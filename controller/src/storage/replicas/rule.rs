@@ -63,33 +63,29 @@ pub(crate) fn evaluate(
         let is_tested = source.is_journal_only() || source.is_tested(now);
         // The original data on the source's host counts as the first copy.
         let copy_count = 1 + usize::from(is_primary_healthy) + copies.len();
-        // `shortfalls` and `met` are in the order of `PARTS`. A shortfall names what the source lacks.
-        let shortfalls = [
-            if is_primary_healthy {
-                "recent test restore"
-            } else {
-                "intact primary store"
-            }
-            .into(),
-            format!("copies ({copy_count} of 3)"),
-            "media types (1 of 2)".into(),
-            "offline copy".into(),
-            "offsite copy".into(),
+        let missing_evidence = if is_primary_healthy {
+            "recent test restore"
+        } else {
+            "intact primary store"
+        };
+        let has_other_medium = copies.iter().any(|store| store.document.is_other_medium());
+        let has_offline_copy = copies
+            .iter()
+            .any(|store| store.is_offline || store.status.locked_until > now);
+        // A removable disk is on site while it is plugged in, so it counts only while it is offline. Any other store
+        // counts only while it is online.
+        let has_offsite_copy = copies
+            .iter()
+            .any(|store| store.document.offsite && store.is_offline == store.document.removable);
+        // In the order of `PARTS`: whether the source meets the part, and what it lacks if not.
+        let results: [(bool, String); 5] = [
+            (is_tested && is_primary_healthy, missing_evidence.into()),
+            (copy_count >= 3, format!("copies ({copy_count} of 3)")),
+            (has_other_medium, "media types (1 of 2)".into()),
+            (has_offline_copy, "offline copy".into()),
+            (has_offsite_copy, "offsite copy".into()),
         ];
-        let met = [
-            is_tested && is_primary_healthy,
-            copy_count >= 3,
-            copies.iter().any(|store| store.document.is_other_medium()),
-            copies
-                .iter()
-                .any(|store| store.is_offline || store.status.locked_until > now),
-            // A removable disk is on site while it is plugged in, so it counts only while it is offline. Any other
-            // store counts only while it is online.
-            copies
-                .iter()
-                .any(|store| store.document.offsite && store.is_offline == store.document.removable),
-        ];
-        for (((part, (_, step)), is_met), shortfall) in parts.iter_mut().zip(PARTS).zip(met).zip(shortfalls) {
+        for ((part, (_, step)), (is_met, shortfall)) in parts.iter_mut().zip(PARTS).zip(results) {
             // Only the first source that fails a part is reported.
             if part.is_met && !is_met {
                 part.is_met = false;
@@ -101,8 +97,8 @@ pub(crate) fn evaluate(
     Ok(parts.into())
 }
 
-/// Whether a store counts as a copy of the source. It must have one of the source's visible snapshots (or the first page
-/// of a journal-only source), lag no more than the policy allows, and not share the primary store's disk.
+/// Whether a store counts as a copy of the source. It must have one of the source's visible snapshots (or the first
+/// page of a journal-only source), lag no more than the policy allows, and not share the primary store's disk.
 pub(crate) fn counts_as_copy(
     view: &CatalogView,
     placement: &Placement,

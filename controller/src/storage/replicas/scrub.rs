@@ -15,9 +15,18 @@ const SCRUB_DAYS: u64 = 30;
 /// The shares of several days are read together if they have no more objects than this in total.
 const COMBINED_OBJECTS_MAX: usize = 64;
 
-/// A scrub in progress: the last day whose share it covers, and the objects that remain to be read.
+/// The scrub state of one store.
 #[derive(Default)]
-pub(super) struct Scrub(Option<(u64, Vec<Object>)>);
+pub(super) struct Scrub {
+    running: Option<RunningScrub>,
+}
+
+struct RunningScrub {
+    /// The last day whose share this scrub covers.
+    last_day: u64,
+    /// The objects that remain to be read.
+    remaining: Vec<Object>,
+}
 
 /// Returns the last day whose share was scrubbed, or `None` if the store needs no scrub today.
 fn last_scrubbed_day_if_due(sites: &Sites, replica: &Replica, today: u64) -> Result<Option<u64>> {
@@ -29,7 +38,7 @@ fn last_scrubbed_day_if_due(sites: &Sites, replica: &Replica, today: u64) -> Res
 
 impl Scrub {
     pub fn is_running(&self) -> bool {
-        self.0.is_some()
+        self.running.is_some()
     }
 
     pub fn is_due(&self, sites: &Sites, replica: &Replica) -> Result<bool> {
@@ -49,11 +58,11 @@ impl Scrub {
             && let Some(last) = last_scrubbed_day_if_due(sites, replica, today)?
         {
             // Resume after the last scrubbed day, but never catch up on more than one full cycle.
-            let day = (last + 1).clamp((today + 1).saturating_sub(SCRUB_DAYS), today);
+            let first_day = (last + 1).clamp((today + 1).saturating_sub(SCRUB_DAYS), today);
             let replica = Arc::clone(replica);
-            // The first day, from `day` onwards, whose share includes the object.
+            // The first day, from `first_day` onwards, whose share includes the object.
             let due_day = move |object: &Object| {
-                day + (u64::from(object.hash[1]) + SCRUB_DAYS - day % SCRUB_DAYS) % SCRUB_DAYS
+                first_day + (u64::from(object.hash[1]) + SCRUB_DAYS - first_day % SCRUB_DAYS) % SCRUB_DAYS
             };
             let mut due = blocking(move || {
                 objects::all(&view, |object| due_day(object) <= today && replica.has(object))
@@ -62,12 +71,15 @@ impl Scrub {
             let last_day = if due.len() <= COMBINED_OBJECTS_MAX {
                 today
             } else {
-                day
+                first_day
             };
             due.retain(|object| due_day(object) <= last_day);
-            self.0 = Some((last_day, due));
+            self.running = Some(RunningScrub {
+                last_day,
+                remaining: due,
+            });
         }
-        let Some((day, remaining)) = &mut self.0 else {
+        let Some(RunningScrub { last_day, remaining }) = &mut self.running else {
             return Ok(());
         };
         for _ in 0..TRANSFERS_MAX {
@@ -82,10 +94,10 @@ impl Scrub {
             sites
                 .propose_change(ReplicaChange::Scrubbed {
                     id: replica.id,
-                    day: *day,
+                    day: *last_day,
                 })
                 .await?;
-            self.0 = None;
+            self.running = None;
         }
         Ok(())
     }

@@ -16,7 +16,7 @@ use std::{collections::HashSet, time::Duration};
 /// How long an upload may take to register a pack that it has stored.
 const REGISTRATION_GRACE: Duration = Duration::from_secs(15);
 /// Maximum number of unregistered packs that are collected while journals are open.
-const OVERDUE_MAX: usize = 100_000;
+const UNREGISTERED_MAX: usize = 100_000;
 
 /// Appended to the finding for a damaged pack, to explain how it is repaired.
 const REPAIR_HINT: &str =
@@ -33,6 +33,8 @@ pub(super) struct DamagedPack {
 }
 
 impl Verify {
+    /// Checks every registered pack, records changes in its damage, and reports each problem with the snapshots that
+    /// it affects. Then looks for unregistered packs.
     pub(super) async fn check_packs(
         &self,
         view: &CatalogView,
@@ -41,10 +43,10 @@ impl Verify {
     ) -> Result<()> {
         let mut tracer = DamageTracer::new(self, view);
         let known_damaged = view.damaged_packs(None)?;
-        let known_damaged: HashSet<PackId> = known_damaged.into_iter().map(|tracer| tracer.id).collect();
+        let known_damaged: HashSet<PackId> = known_damaged.into_iter().map(|damage| damage.id).collect();
         let mut list = paged(|after, limit| view.packs(after, limit));
         while let Some(packs) = list.next_page()? {
-            let (mut damaged, mut intact) = (Vec::new(), Vec::new());
+            let (mut newly_damaged, mut repaired) = (Vec::new(), Vec::new());
             for pack in &packs {
                 report.summary.packs += 1;
                 report.summary.pack_bytes += pack.len;
@@ -62,17 +64,21 @@ impl Verify {
                     found => found,
                 };
                 let Some(found) = found else {
-                    intact.extend(was_damaged.then_some(pack.id));
+                    if was_damaged {
+                        repaired.push(pack.id);
+                    }
                     continue;
                 };
                 let found = self.confirm_damage(found).await?;
                 // A concurrent garbage collection may have deleted the pack.
                 if view.pack_exists(pack.id)? {
-                    damaged.extend((found.is_damaged && !was_damaged).then_some(pack.id));
+                    if found.is_damaged && !was_damaged {
+                        newly_damaged.push(pack.id);
+                    }
                     tracer.add(found);
                 }
             }
-            self.record_pack_states(&damaged, &intact).await?;
+            self.record_pack_states(&newly_damaged, &repaired).await?;
         }
         for (found, snapshots) in tracer.find_affected().await? {
             let snapshots: Vec<SnapshotId> = snapshots.into_iter().collect();
@@ -84,6 +90,11 @@ impl Verify {
             let name = ObjectName::pack(&found.pack.id);
             report.finding(name.as_str(), &problem, &snapshots).await?;
         }
+        self.check_unregistered_packs(view, report).await
+    }
+
+    /// Reports the packs that are in the store but not in the catalog.
+    async fn check_unregistered_packs(&self, view: &CatalogView, report: &mut Report) -> Result<()> {
         // A backup's packs are on disk shortly before they are registered, so unreferenced packs are not reported while
         // a backup runs.
         let open_sessions = view.open_sessions()?;
@@ -92,12 +103,16 @@ impl Verify {
         }
         // A stream's session is always open, so it must not disable the check. Instead, a pack is reported only if it
         // stays unregistered for the grace period.
-        let overdue = if open_sessions.is_empty() {
+        let unregistered_before = if open_sessions.is_empty() {
             None
         } else {
             Some(self.unregistered_packs(view).await?)
         };
-        let is_new = |id| overdue.as_ref().is_some_and(|overdue| !overdue.contains(&id));
+        let is_new = |id| {
+            unregistered_before
+                .as_ref()
+                .is_some_and(|packs| !packs.contains(&id))
+        };
         self.check_unreferenced(Area::Packs, report, |kind| match kind {
             ObjectKind::Pack(id) => Ok(is_new(id) || view.pack_exists(id)?),
             _ => Ok(false),
@@ -110,7 +125,7 @@ impl Verify {
     async fn unregistered_packs(&self, view: &CatalogView) -> Result<HashSet<PackId>> {
         let mut found = HashSet::new();
         let mut listing = Listing::new(&*self.store, Area::Packs);
-        while found.len() < OVERDUE_MAX
+        while found.len() < UNREGISTERED_MAX
             && let Some(page) = listing.next_page().await?
         {
             for listed in page {
