@@ -195,6 +195,7 @@ impl Config {
         (applied, needs_restart.map(|(name, _)| name).collect())
     }
 
+    /// Validates the settings, and returns the first error.
     fn check(&self) -> std::result::Result<(), String> {
         if self.controllers.len() > CONTROLLERS_MAX {
             return Err(format!(
@@ -220,6 +221,13 @@ impl Config {
         if let Some(relative) = dirs.into_iter().find(|path| !path.is_absolute()) {
             return Err(format!("{} is not an absolute path", relative.display()));
         }
+        self.check_named_sections()?;
+        self.check_postgres_sections()?;
+        self.check_pipeline()
+    }
+
+    /// Validates the `[KIND.NAME]` sections, other than those for Git and PostgreSQL clusters.
+    fn check_named_sections(&self) -> std::result::Result<(), String> {
         for (name, command) in &self.command {
             command
                 .check()
@@ -258,6 +266,10 @@ impl Config {
                 .check()
                 .map_err(|error| format!("[kubernetes.{name}]: {error}"))?;
         }
+        Ok(())
+    }
+
+    fn check_postgres_sections(&self) -> std::result::Result<(), String> {
         let mut assigned_sources = BTreeSet::new();
         for (name, cluster) in &self.postgres {
             if let Some(source) = &cluster.source
@@ -283,6 +295,10 @@ impl Config {
                 ));
             }
         }
+        Ok(())
+    }
+
+    fn check_pipeline(&self) -> std::result::Result<(), String> {
         if !(1..=WORKERS_MAX).contains(&self.pipeline.workers()) {
             return Err(format!("pipeline.workers must be 1 to {WORKERS_MAX}"));
         }

@@ -49,9 +49,17 @@ use tokio_util::sync::CancellationToken;
 
 /// How long jobs may take to stop when the agent shuts down.
 const STOP_TIMEOUT: Duration = Duration::from_secs(8);
+/// The request ID of a report that no controller requested.
+const UNSOLICITED: u64 = 0;
 
 /// The components that the control stream serves.
-type Components<'a> = (&'a State, &'a Jobs, &'a Archives, &'a Supervisor);
+#[derive(Clone, Copy)]
+struct Components<'a> {
+    state: &'a State,
+    jobs: &'a Jobs,
+    archives: &'a Archives,
+    followers: &'a Supervisor,
+}
 
 /// Runs the agent until SIGTERM. `config` was loaded from `path`. Restores are delegated to the restore service, if one
 /// is given.
@@ -71,6 +79,7 @@ pub async fn run(config: Config, path: &Path, restores: Option<RestoreService>) 
     result
 }
 
+/// Starts the components, serves the controllers until `stop` is cancelled, and then stops the components.
 async fn serve(
     config: Config,
     path: &Path,
@@ -97,7 +106,7 @@ async fn serve(
     jobs.clear_scratch();
     tokio::spawn(Arc::clone(&jobs.standbys).monitor(jobs.settings(), stop.clone()));
     // Differs for each run of the agent, so that the controllers can tell a restart from a reconnect.
-    let boot_id = u64::from(std::process::id()) ^ boot_nanos();
+    let boot_id = u64::from(std::process::id()) ^ unix_nanos();
     let archives = wal::Archives::start(
         Arc::clone(&state),
         Arc::clone(&config),
@@ -124,13 +133,13 @@ async fn serve(
     notify::ready();
     // The agent has no health condition of its own for systemd's watchdog.
     notify::spawn_watchdog(stop.clone(), || true);
-    let (reach_sender, reach) = watch::channel(ReachReport::default());
+    let (reachability_sender, reachability_reports) = watch::channel(ReachReport::default());
     tokio::spawn(reachability::monitor(
         state.addresses.clone(),
         tls.clone(),
-        reach_sender,
+        reachability_sender,
     ));
-    tokio::spawn(keep_certificate_fresh(
+    tokio::spawn(keep_renewing_certificate(
         Arc::clone(&state),
         tls.clone(),
         stop.clone(),
@@ -138,21 +147,49 @@ async fn serve(
     // Run the post-hooks that an earlier run left pending before the controllers can start the next backup of their
     // sources.
     crate::sources::hooks::run_pending(&config, &state).await;
+    let components = Components {
+        state: &state,
+        jobs: &jobs,
+        archives: &archives,
+        followers: &followers,
+    };
+    stay_connected(components, &tls, boot_id, &reachability_reports, &stop).await;
+    tokio::join!(jobs.stop(STOP_TIMEOUT), followers.stopped());
+    let _ = tokio::time::timeout(STOP_TIMEOUT, reloader).await;
+    let _ = tokio::time::timeout(STOP_TIMEOUT, archives.close()).await;
+    Ok(())
+}
+
+/// Keeps a control stream open until `stop` is cancelled, and reconnects with a backoff whenever the stream ends.
+async fn stay_connected(
+    components: Components<'_>,
+    tls: &ClientTls,
+    boot_id: u64,
+    reachability_reports: &watch::Receiver<ReachReport>,
+    stop: &CancellationToken,
+) {
+    let Components { state, jobs, .. } = components;
     let mut backoff = Backoff::between(RECONNECT_PAUSE);
     let options = ConnectOptions::default();
     while !stop.is_cancelled() {
         let connected = tokio::select! {
             () = stop.cancelled() => break,
-            connected = connect(&state.addresses, &tls, &options) => connected,
+            connected = connect(&state.addresses, tls, &options) => connected,
         };
         let result = match connected {
             Ok(connection) => {
                 let connected_at = tokio::time::Instant::now();
                 let mut settings = jobs.settings();
-                let hello = hello(&state, &settings.borrow_and_update(), boot_id);
-                let components = (&*state, &jobs, &archives, &followers);
-                let result =
-                    run_control_stream(connection, hello, settings, reach.clone(), components, &stop).await;
+                let hello = hello(state, &settings.borrow_and_update(), boot_id);
+                let result = run_control_stream(
+                    connection,
+                    hello,
+                    settings,
+                    reachability_reports.clone(),
+                    components,
+                    stop,
+                )
+                .await;
                 // The stream lasted longer than the last pause, so this is a new failure: reset the backoff.
                 if connected_at.elapsed() > backoff.peek() {
                     backoff.reset();
@@ -180,17 +217,13 @@ async fn serve(
             () = tokio::time::sleep(backoff.advance()) => {}
         }
     }
-    tokio::join!(jobs.stop(STOP_TIMEOUT), followers.stopped());
-    let _ = tokio::time::timeout(STOP_TIMEOUT, reloader).await;
-    let _ = tokio::time::timeout(STOP_TIMEOUT, archives.close()).await;
-    Ok(())
 }
 
 fn is_rejection(fault: &Fault) -> bool {
     matches!(fault.kind, ErrorKind::Denied | ErrorKind::Unauthenticated)
 }
 
-fn boot_nanos() -> u64 {
+fn unix_nanos() -> u64 {
     let since_epoch = holdfast_core::now()
         .duration_since(SystemTime::UNIX_EPOCH)
         .unwrap_or_default();
@@ -223,12 +256,17 @@ async fn run_control_stream(
     connection: Connection,
     hello: AgentHello,
     mut settings: watch::Receiver<Arc<Config>>,
-    mut reach: watch::Receiver<ReachReport>,
+    mut reachability_reports: watch::Receiver<ReachReport>,
     components: Components<'_>,
     stop: &CancellationToken,
 ) -> std::result::Result<(), Fault> {
-    let (_, jobs, archives, followers) = components;
-    // One extra slot holds the hello message.
+    let Components {
+        jobs,
+        archives,
+        followers,
+        ..
+    } = components;
+    // The outbox queues the messages to the controller. One extra slot holds the hello message.
     let (outbox, messages) = mpsc::channel(OUTBOX_LEN + 1);
     let hello = AgentHello {
         jobs: jobs.known(),
@@ -248,31 +286,31 @@ async fn run_control_stream(
     let mut follower_reports = followers.changes();
     let mut backup_request_ticks = tokio::time::interval(on_change::REQUEST_INTERVAL);
     backup_request_ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    reach.mark_changed();
+    reachability_reports.mark_changed();
     loop {
         let message = tokio::select! {
             () = stop.cancelled() => return Ok(()),
             // The hello message tells the controllers what this host allows, so reconnect to send a new one.
             Ok(()) = settings.changed() => return Ok(()),
             Ok(()) = queues.changed() => {
-                send_queue_report(components, 0, &outbox);
+                send_queue_report(components, UNSOLICITED, &outbox);
                 continue;
             }
             Ok(()) = standbys.changed() => {
-                send_queue_report(components, 0, &outbox);
+                send_queue_report(components, UNSOLICITED, &outbox);
                 continue;
             }
             Ok(()) = follower_reports.changed() => {
                 // Half of the outbox is left for the results of jobs.
                 if outbox.capacity() > OUTBOX_LEN / 2 {
-                    send_queue_report(components, 0, &outbox);
+                    send_queue_report(components, UNSOLICITED, &outbox);
                 }
                 continue;
             }
             // A reachability report is not repeated, so it must not be dropped. Wait until the half of the outbox that
             // is not reserved for job results has space.
-            Ok(()) = reach.changed(), if outbox.capacity() > OUTBOX_LEN / 2 => {
-                let body = Some(agent_message::Body::Reach(reach.borrow_and_update().clone()));
+            Ok(()) = reachability_reports.changed(), if outbox.capacity() > OUTBOX_LEN / 2 => {
+                let body = Some(agent_message::Body::Reach(reachability_reports.borrow_and_update().clone()));
                 let _ = outbox.try_send(AgentMessage { body });
                 continue;
             }
@@ -290,14 +328,13 @@ async fn run_control_stream(
 }
 
 /// Reports the state of this agent's WAL queues, standbys and follower tasks. `request_id` identifies the controller's
-/// request, and is 0 for an unsolicited report.
+/// request, or is [`UNSOLICITED`].
 ///
 /// The report is dropped if the outbox is full; a controller that requested it then treats the state as unknown.
 fn send_queue_report(components: Components<'_>, request_id: u64, outbox: &mpsc::Sender<AgentMessage>) {
-    let (_, jobs, archives, followers) = components;
-    let mut report = archives.report(request_id);
-    report.standbys = jobs.standbys.current();
-    report.followers = followers.reports();
+    let mut report = components.archives.report(request_id);
+    report.standbys = components.jobs.standbys.current();
+    report.followers = components.followers.reports();
     let _ = outbox.try_send(AgentMessage {
         body: Some(agent_message::Body::Queues(report)),
     });
@@ -320,7 +357,12 @@ fn handle_message(
     outbox: &mpsc::Sender<AgentMessage>,
 ) {
     use controller_message::Body;
-    let (state, jobs, archives, followers) = components;
+    let Components {
+        state,
+        jobs,
+        archives,
+        followers,
+    } = components;
     match message.body {
         Some(Body::Welcome(welcome)) => {
             state.clock.observe(welcome.now);
@@ -328,7 +370,7 @@ fn handle_message(
             tracing::info!("connected to the controllers");
             notify::status("connected to the controllers");
             jobs.attach(outbox.clone());
-            send_queue_report(components, 0, outbox);
+            send_queue_report(components, UNSOLICITED, outbox);
             archives.confirm_tails();
         }
         Some(Body::Addresses(update)) => state.learn_addresses(&update.addresses),
@@ -351,7 +393,7 @@ fn handle_message(
 }
 
 /// Renews the certificate after two thirds of its lifetime.
-async fn keep_certificate_fresh(state: Arc<State>, tls: ClientTls, stop: CancellationToken) {
+async fn keep_renewing_certificate(state: Arc<State>, tls: ClientTls, stop: CancellationToken) {
     let mut backoff = Backoff::between(RECONNECT_PAUSE);
     loop {
         let pause = match renew_if_due(&state, &tls).await {

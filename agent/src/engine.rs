@@ -193,7 +193,9 @@ pub struct Outcome {
 
 /// The state that all threads of a run share.
 pub(crate) struct Shared {
+    /// Collects [`Outcome::lost`].
     lost: Mutex<Vec<(Vec<u8>, String)>>,
+    /// Collects [`Outcome::file_counts`].
     file_counts: Mutex<Vec<FileCount>>,
     density: Density,
     sync_point: SyncPoint,
@@ -223,9 +225,15 @@ pub(crate) struct Shared {
     /// The number of reported paths that are missing from the trees entirely.
     omitted_count: AtomicU64,
     skipped_mounts: SkippedMounts,
-    /// The user IDs and the group IDs that occur in the trees.
-    owners: Mutex<(BTreeSet<u32>, BTreeSet<u32>)>,
+    owners: Mutex<OwnerIds>,
     failure: Mutex<Option<AgentError>>,
+}
+
+/// The user IDs and the group IDs that occur in the trees.
+#[derive(Default)]
+struct OwnerIds {
+    uids: BTreeSet<u32>,
+    gids: BTreeSet<u32>,
 }
 
 impl Shared {
@@ -321,11 +329,13 @@ pub fn run_with_streams(
         sink.store_node(&shared, node)?;
     }
     drop(sink);
+    // Report the roots that could not be opened.
     for MissingRoot { path, reason } in &shared.settings.selection.missing {
         stats::add(&shared.omitted_count, 1);
         let (path, reason) = (path.as_os_str().as_bytes().to_vec(), reason.to_string());
         record_problem(&shared.stats, &mut shared.problems.lock(), path, &reason);
     }
+    // Walk the roots, which are the entries of a virtual top directory.
     let (top, mut first_tasks) = Directory::top(&shared);
     first_tasks.extend(producer.map(|producer| Task::Streams(Arc::clone(&top), producer)));
     shared.queue.push_tasks(first_tasks);
@@ -337,13 +347,18 @@ pub fn run_with_streams(
     let entries = top
         .take_finished()
         .ok_or_else(|| AgentError::Internal("the directory scan did not finish".into()))?;
+    into_outcome(shared, entries)
+}
+
+/// Finishes the caches and streams of a successful run, and collects its results.
+fn into_outcome(shared: Shared, entries: RootEntries) -> Result<Outcome> {
     shared.nodes.finish();
     shared.signatures.finish();
     let mut trees = pair_with_paths(&shared.settings.selection, entries);
     for stream in shared.streams.into_inner() {
         trees.push(stream.finish()?);
     }
-    let (uids, gids) = std::mem::take(&mut *shared.owners.lock());
+    let OwnerIds { uids, gids } = std::mem::take(&mut *shared.owners.lock());
     let problems = std::mem::take(&mut *shared.problems.lock());
     let unused = shared.settings.selection.unused_excludes();
     let unused = unused.into_iter().take(LISTED_LEFT_OUT_MAX);

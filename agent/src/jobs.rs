@@ -49,7 +49,7 @@ pub const OUTBOX_LEN: usize = 64;
 /// Maximum number of offers that wait for a free slot. The controllers repeat any others later.
 const WAITING_OFFERS_MAX: usize = 1024;
 /// The number of recent results that are sent again after a reconnect, in case the stream broke before they arrived.
-const RESULTS_KEPT: usize = 64;
+const RECENT_RESULTS_MAX: usize = 64;
 
 struct RunningJob {
     attempt: u32,
@@ -72,7 +72,8 @@ struct JobTable {
     cancelled: BTreeSet<JobId>,
     /// The agent is shutting down. Running jobs are abandoned without a result, and the controllers offer them again.
     stopping: bool,
-    results: VecDeque<AgentMessage>,
+    recent_results: VecDeque<AgentMessage>,
+    /// The queue of messages to the controller on the current control stream.
     outbox: Option<mpsc::Sender<AgentMessage>>,
 }
 
@@ -177,10 +178,13 @@ impl Jobs {
     pub fn known(&self) -> Vec<bytes::Bytes> {
         let table = self.table.lock();
         let running = table.running.keys().map(|job| job.as_bytes().to_vec().into());
-        let finished = table.results.iter().filter_map(|message| match &message.body {
-            Some(agent_message::Body::Update(update)) => Some(update.job.clone()),
-            _ => None,
-        });
+        let finished = table
+            .recent_results
+            .iter()
+            .filter_map(|message| match &message.body {
+                Some(agent_message::Body::Update(update)) => Some(update.job.clone()),
+                _ => None,
+            });
         running.chain(finished).collect()
     }
 
@@ -190,7 +194,7 @@ impl Jobs {
         // The controllers repeat their offers on each new stream.
         table.accepted.clear();
         table.waiting.clear();
-        for result in &table.results {
+        for result in &table.recent_results {
             // The outbox can hold all retained results.
             let _ = outbox.try_send(result.clone());
         }
@@ -214,7 +218,7 @@ impl Jobs {
         if table.accepted.contains_key(&(job, attempt)) {
             drop(table);
             // Acknowledge the offer again, in case the first acceptance was lost.
-            return self.send(update(job, attempt, job_update::What::Accepted(true)));
+            return self.send(update_message(job, attempt, job_update::What::Accepted(true)));
         }
         table.accepted.retain(|(other, _), _| *other != job);
         let position = table.waiting.iter().position(|(other, _)| *other == job);
@@ -240,7 +244,7 @@ impl Jobs {
             let attempt = offer.attempt;
             table.accepted.insert((job, attempt), offer);
             drop(table);
-            self.send(update(job, attempt, job_update::What::Accepted(true)));
+            self.send(update_message(job, attempt, job_update::What::Accepted(true)));
         }
     }
 
@@ -368,7 +372,7 @@ impl Jobs {
             .get_or_create(&vec![("state", result.state.clone())])
             .inc();
         self.bytes_sent.inc_by(context.stats.progress().sent);
-        let message = update(context.job, context.attempt, job_update::What::Result(result));
+        let message = update_message(context.job, context.attempt, job_update::What::Result(result));
         // A result is sent again only after a reconnect, so wait for space in the outbox or for the end of the stream.
         if let Some(outbox) = self.keep_result(message.clone()) {
             let _ = outbox.send(message).await;
@@ -378,10 +382,10 @@ impl Jobs {
     /// Keeps a result for later control streams, and returns the outbox of the current one.
     fn keep_result(&self, message: AgentMessage) -> Option<mpsc::Sender<AgentMessage>> {
         let mut table = self.table.lock();
-        if table.results.len() == RESULTS_KEPT {
-            table.results.pop_front();
+        if table.recent_results.len() == RECENT_RESULTS_MAX {
+            table.recent_results.pop_front();
         }
-        table.results.push_back(message);
+        table.recent_results.push_back(message);
         table.outbox.clone()
     }
 
@@ -393,15 +397,14 @@ impl Jobs {
         let was_cancelled = table.cancelled.remove(&context.job);
         let is_interrupted = result.error_kind == ErrorKind::Interrupted.as_str();
         // The session of a cancelled job is closed, which can make its calls fail before it notices the cancellation.
-        let has_failed = result.has_failed();
-        match (is_interrupted, was_cancelled) {
-            (_, true) if has_failed => Some(JobResult {
+        if was_cancelled && result.has_failed() {
+            return Some(JobResult {
                 state: "cancelled".into(),
                 ..result
-            }),
-            (true, false) if table.stopping => None,
-            _ => Some(result),
+            });
         }
+        let is_abandoned = is_interrupted && !was_cancelled && table.stopping;
+        (!is_abandoned).then_some(result)
     }
 
     /// Reports progress until the future is dropped.
@@ -412,7 +415,7 @@ impl Jobs {
                 () = context.limits.changed() => {}
             }
             let progress = job_update::What::Progress(context.progress());
-            self.send(update(context.job, context.attempt, progress));
+            self.send(update_message(context.job, context.attempt, progress));
         }
     }
 
@@ -433,6 +436,7 @@ impl Jobs {
                     | job_offer::Work::SourceRestore(_)
             )
         );
+        // `begins_restore` records the attempt, and returns false if it must not run again.
         if is_restore && !self.state.begins_restore(context.job, context.attempt) {
             return failed(&AgentError::NotAllowed(
                 "this restore has already run and is not repeated, to protect data written since then. The \
@@ -481,7 +485,7 @@ impl Jobs {
     }
 }
 
-fn update(job: JobId, attempt: u32, content: job_update::What) -> AgentMessage {
+fn update_message(job: JobId, attempt: u32, content: job_update::What) -> AgentMessage {
     let update = JobUpdate {
         job: job.as_bytes().to_vec().into(),
         attempt,
@@ -498,61 +502,7 @@ pub(crate) async fn execute(
     offer: &JobOffer,
     source_lock: Arc<tokio::sync::Mutex<()>>,
 ) -> JobResult {
-    let outcome = match &offer.work {
-        Some(job_offer::Work::Backup(work)) => match (source_of(offer), backup_work(work)) {
-            (Ok(source), Ok(work)) => {
-                let _guard = source_lock.lock().await;
-                tracing::info!(%source, "backup started");
-                let outcome = backup::run(context, &source, work).await;
-                outcome
-                    .map_err(AgentError::or_interruption)
-                    .map(|outcome| JobResult {
-                        state: if outcome.partial { "partial" } else { "succeeded" }.into(),
-                        snapshot: outcome.snapshot.as_bytes().to_vec().into(),
-                        stats: Some(outcome.stats),
-                        findings: sources::findings("warning", outcome.warnings)
-                            .chain(sources::findings("note", outcome.notes))
-                            .collect(),
-                        ..JobResult::default()
-                    })
-            }
-            (Err(error), _) | (_, Err(error)) => Err(error),
-        },
-        Some(job_offer::Work::Restore(spec) | job_offer::Work::RestoreWithOptions(spec)) => {
-            match source_of(offer) {
-                Ok(source) => job::run(context, &source, spec).await,
-                Err(error) => Err(error),
-            }
-        }
-        Some(job_offer::Work::ClusterRestore(spec)) => match source_of(offer) {
-            Ok(source) => cluster::run(context, &source, spec).await,
-            Err(error) => Err(error),
-        },
-        Some(job_offer::Work::SourceRestore(spec)) => match source_of(offer) {
-            Ok(source) => by_kind::run(context, &source, spec).await,
-            Err(error) => Err(error),
-        },
-        Some(job_offer::Work::DrillRestore(work)) => match source_of(offer) {
-            Ok(source) => test_restore::drill::run(context, &source, work).await,
-            Err(error) => Err(error),
-        },
-        Some(job_offer::Work::DrillCleanup(plan)) => test_restore::drill::clean_up(context, plan).await,
-        Some(job_offer::Work::Action(work)) => actions::run(context, work).await,
-        Some(job_offer::Work::Check(work)) => match source_of(offer) {
-            Ok(source) => backup::check(context, &source, work).await,
-            Err(error) => Err(error),
-        },
-        Some(job_offer::Work::TestRestore(work) | job_offer::Work::SourceTestRestore(work)) => {
-            match source_of(offer) {
-                Ok(source) => test_restore::run(context, &source, work).await,
-                Err(error) => Err(error),
-            }
-        }
-        None => Err(AgentError::Invalid(
-            "this agent does not support that kind of job; upgrade it".into(),
-        )),
-    };
-    match outcome {
+    match dispatch(context, offer, &source_lock).await {
         Ok(result) => {
             let stats = result.stats.as_ref();
             tracing::info!(
@@ -573,6 +523,51 @@ pub(crate) async fn execute(
                 ..failed(&error)
             }
         }
+    }
+}
+
+/// Calls the implementation for the offer's kind of work.
+async fn dispatch(
+    context: &JobContext,
+    offer: &JobOffer,
+    source_lock: &tokio::sync::Mutex<()>,
+) -> Result<JobResult> {
+    use job_offer::Work as Kind;
+    match &offer.work {
+        Some(Kind::Backup(work)) => {
+            let (source, work) = (source_of(offer)?, backup_work(work)?);
+            let _guard = source_lock.lock().await;
+            tracing::info!(%source, "backup started");
+            let outcome = backup::run(context, &source, work).await;
+            outcome.map(backup_result).map_err(AgentError::or_interruption)
+        }
+        Some(Kind::Restore(spec) | Kind::RestoreWithOptions(spec)) => {
+            job::run(context, &source_of(offer)?, spec).await
+        }
+        Some(Kind::ClusterRestore(spec)) => cluster::run(context, &source_of(offer)?, spec).await,
+        Some(Kind::SourceRestore(spec)) => by_kind::run(context, &source_of(offer)?, spec).await,
+        Some(Kind::DrillRestore(work)) => test_restore::drill::run(context, &source_of(offer)?, work).await,
+        Some(Kind::DrillCleanup(plan)) => test_restore::drill::clean_up(context, plan).await,
+        Some(Kind::Action(work)) => actions::run(context, work).await,
+        Some(Kind::Check(work)) => backup::check(context, &source_of(offer)?, work).await,
+        Some(Kind::TestRestore(work) | Kind::SourceTestRestore(work)) => {
+            test_restore::run(context, &source_of(offer)?, work).await
+        }
+        None => Err(AgentError::Invalid(
+            "this agent does not support that kind of job; upgrade it".into(),
+        )),
+    }
+}
+
+fn backup_result(outcome: backup::BackupOutcome) -> JobResult {
+    JobResult {
+        state: if outcome.partial { "partial" } else { "succeeded" }.into(),
+        snapshot: outcome.snapshot.as_bytes().to_vec().into(),
+        stats: Some(outcome.stats),
+        findings: sources::findings("warning", outcome.warnings)
+            .chain(sources::findings("note", outcome.notes))
+            .collect(),
+        ..JobResult::default()
     }
 }
 

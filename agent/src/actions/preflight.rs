@@ -3,6 +3,9 @@
 //!
 //! A restore is checked by a dry run of the job that the step would start, so the rules of restores are not repeated
 //! here.
+//!
+//! A check has three kinds of result. An *error* means that the step cannot succeed. An *obstacle* makes it fail now,
+//! but an earlier step may remove it. A *warning* does not block the plan. Each is reported as a *finding* of the job.
 
 use super::{
     check, command,
@@ -56,7 +59,11 @@ pub(super) async fn run(context: &JobContext, steps: &[StepRequirement]) -> Resu
         if context.is_cancelled() {
             return Err(AgentError::Interrupted("the job was cancelled".into()));
         }
-        match preflight.examine(step).await.map_err(AgentError::or_interruption) {
+        match preflight
+            .check_step(step)
+            .await
+            .map_err(AgentError::or_interruption)
+        {
             Ok(()) => {}
             // An unreachable controller is not a problem of the step.
             Err(error) if error.kind() == ErrorKind::Interrupted => return Err(error),
@@ -88,6 +95,15 @@ pub(super) async fn run(context: &JobContext, steps: &[StepRequirement]) -> Resu
             fix: String::new(),
         }));
     }
+    Ok(JobResult {
+        state: "succeeded".into(),
+        findings: limit_findings(findings, warnings),
+        ..JobResult::default()
+    })
+}
+
+/// Joins both lists into at most [`FINDINGS_MAX`] findings. Warnings are dropped first.
+fn limit_findings(mut findings: Vec<CheckFinding>, mut warnings: Vec<CheckFinding>) -> Vec<CheckFinding> {
     warnings.truncate(FINDINGS_MAX.saturating_sub(findings.len()));
     findings.extend(warnings);
     if findings.len() > FINDINGS_MAX {
@@ -98,11 +114,7 @@ pub(super) async fn run(context: &JobContext, steps: &[StepRequirement]) -> Resu
             fix: "correct the listed ones and check again".into(),
         });
     }
-    Ok(JobResult {
-        state: "succeeded".into(),
-        findings,
-        ..JobResult::default()
-    })
+    findings
 }
 
 /// The state of a preflight check, carried from step to step.
@@ -110,6 +122,7 @@ struct Preflight<'c> {
     context: &'c JobContext,
     /// The names of the standbys that earlier steps build.
     built_standbys: BTreeSet<String>,
+    /// The directories and disk space that the earlier steps will occupy.
     projection: Projection,
     /// Why the current step would fail now, although an earlier step could change that.
     obstacles: Vec<String>,
@@ -118,7 +131,7 @@ struct Preflight<'c> {
 }
 
 impl Preflight<'_> {
-    async fn examine(&mut self, step: &StepRequirement) -> Result<()> {
+    async fn check_step(&mut self, step: &StepRequirement) -> Result<()> {
         match &step.work {
             Some(Work::Action(work)) => self.check_action(work, step.bytes).await,
             Some(Work::Restore(spec)) => self.check_file_restore(spec, step.bytes).await,
@@ -136,9 +149,9 @@ impl Preflight<'_> {
         match &work.action {
             Some(Action::Command(name)) => {
                 let section = actions::action(&context.config, name, drill)?;
-                drill
-                    .map(|plan| actions::drill_location(&context.config, plan))
-                    .transpose()?;
+                if let Some(plan) = drill {
+                    actions::drill_location(&context.config, plan)?;
+                }
                 Ok(command::invocation(context, name, section, None).check()?)
             }
             Some(Action::Check(name)) => check::preflight(context, name, drill),
@@ -200,7 +213,8 @@ impl Preflight<'_> {
         self.check_overlap(dir).await?;
         let mut outcome = by_kind::execute(context, source, &dry_spec).await;
         if self.record_if_obstacle(&outcome) {
-            (dry_spec.target, dry_spec.no_space_check) = (absent_target(dir), true);
+            dry_spec.target = absent_target(dir);
+            dry_spec.no_space_check = true;
             outcome = by_kind::execute(context, source, &dry_spec).await;
         }
         outcome?;
@@ -251,7 +265,7 @@ impl Preflight<'_> {
         let source = &opened.snapshot.root().clear.source;
         let request =
             cluster::build_request(self.context, source, spec, spec.target.clone().into(), &opened).await?;
-        self.check_data_directory((&opened, &backup), request, &spec.tablespaces, bytes)
+        self.check_data_directory(&opened, &backup, request, &spec.tablespaces, bytes)
             .await?;
         if spec.start {
             check_server_programs(&backup).await?;
@@ -278,15 +292,15 @@ impl Preflight<'_> {
         let section = actions::standby(&self.context.config, &build.name, drill)?;
         let (opened, backup) = standby::open(self.context, section, &build.snapshot).await?;
         check_server_programs(&backup).await?;
-        let exists = standby::is_already_running(section).await;
-        if matches!(exists, Ok(true)) {
+        let is_running = standby::is_already_running(section).await;
+        if matches!(is_running, Ok(true)) {
             return Ok(());
         }
         let mut request = standby::request(self.context, section, build.timeline, &opened).await?;
-        if self.record_if_obstacle(&exists) {
+        if self.record_if_obstacle(&is_running) {
             request.dir = absent_target(&section.data_dir).into();
         }
-        self.check_data_directory((&opened, &backup), request, &[], bytes)
+        self.check_data_directory(&opened, &backup, request, &[], bytes)
             .await?;
         let options = section.options.as_deref().unwrap_or_default();
         if OVERRIDING_OPTIONS.iter().any(|name| options.contains(name)) {
@@ -298,7 +312,8 @@ impl Preflight<'_> {
     /// Checks the restore of a PostgreSQL data directory and its tablespaces by a dry run, and reserves `bytes` for it.
     async fn check_data_directory(
         &mut self,
-        (opened, backup): (&OpenSnapshot, &Backup),
+        opened: &OpenSnapshot,
+        backup: &Backup,
         request: Request,
         tablespace_mappings: &[String],
         bytes: u64,
@@ -317,7 +332,7 @@ impl Preflight<'_> {
         }
         let mut outcome = cluster::dry_run(self.context, opened, backup, request.clone()).await;
         if self.record_if_obstacle(&outcome) {
-            let emptied = Request {
+            let with_empty_targets = Request {
                 dir: absent_target(&request.dir).into(),
                 tablespaces: (tablespaces.iter())
                     .map(|tablespace| format!("{}={}", tablespace.oid, absent_target(&tablespace.dir)).into())
@@ -325,7 +340,7 @@ impl Preflight<'_> {
                 checks_space: false,
                 ..request.clone()
             };
-            outcome = cluster::dry_run(self.context, opened, backup, emptied).await;
+            outcome = cluster::dry_run(self.context, opened, backup, with_empty_targets).await;
         }
         outcome?;
         for dir in dirs {

@@ -88,7 +88,9 @@ async fn promote(context: &JobContext, section: &StandbyConfig, force: bool) -> 
     }
     let before = Replica::query(section).await?;
     let obstacles = Obstacles::find(context, section, &before).await?;
-    if let Some(reason) = obstacles.describe().filter(|_| !force) {
+    if let Some(reason) = obstacles.describe()
+        && !force
+    {
         let message = format!("the standby was not promoted: {reason}. To promote it anyway, use --force");
         return Err(Fault::new(ErrorKind::Conflict, message).into());
     }

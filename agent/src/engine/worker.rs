@@ -1,5 +1,5 @@
 //! The worker loop, which runs tasks until none remain and stops the run at the first failure. Also reads batches of
-//! small files.
+//! small files into the *arena*, a buffer that each worker reuses and that holds the contents of a whole batch.
 
 use super::{
     Shared,
@@ -89,7 +89,7 @@ fn read_small(shared: &Shared, sink: &mut Sink, section: &Arc<Section>, indexes:
         Ok(dir) => {
             let path = section.directory.path();
             for index in indexes {
-                files.extend(read_one(shared, section, (&dir, &path), *index, &mut arena));
+                files.extend(read_one(shared, section, &dir, &path, *index, &mut arena));
             }
         }
         Err(error) => {
@@ -106,6 +106,7 @@ fn read_small(shared: &Shared, sink: &mut Sink, section: &Arc<Section>, indexes:
             }
         }
     }
+    // Store each non-empty file as a single chunk.
     let keys = &shared.settings.keys;
     let chunks: Vec<_> = files
         .iter()
@@ -117,11 +118,15 @@ fn read_small(shared: &Shared, sink: &mut Sink, section: &Arc<Section>, indexes:
         .collect();
     sink.store_chunks(shared, &chunks)?;
     // `chunks` has one element for each non-empty file, in order.
-    let mut ids = chunks.into_iter();
+    let mut stored_chunks = chunks.into_iter();
     for mut file in files {
         let size = file.bytes.len() as u64;
-        let chunk = if file.bytes.is_empty() { None } else { ids.next() };
-        let chunks = chunk.map(|(id, bytes)| ChunkRef {
+        let chunk = if file.bytes.is_empty() {
+            None
+        } else {
+            stored_chunks.next()
+        };
+        let chunk_ref = chunk.map(|(id, bytes)| ChunkRef {
             id,
             len: bytes.len() as u32,
         });
@@ -132,7 +137,7 @@ fn read_small(shared: &Shared, sink: &mut Sink, section: &Arc<Section>, indexes:
         } = &mut file.entry.kind
         {
             *entry_size = size;
-            *content = Content::Inline(chunks.into_iter().collect());
+            *content = Content::Inline(chunk_ref.into_iter().collect());
         }
         add(&shared.stats.files, 1);
         add(&shared.stats.bytes, size);
@@ -148,7 +153,8 @@ fn read_small(shared: &Shared, sink: &mut Sink, section: &Arc<Section>, indexes:
 fn read_one(
     shared: &Shared,
     section: &Arc<Section>,
-    (dir, dir_path): (&OwnedFd, &Path),
+    dir: &OwnedFd,
+    dir_path: &Path,
     index: u32,
     arena: &mut Vec<u8>,
 ) -> Option<SmallFile> {
@@ -168,7 +174,9 @@ fn read_one(
             if entry.changed_while_read {
                 add(&shared.stats.files_changing, 1);
             }
-            (shared.density).examine(Method::of_file(rules, &listed.name), &arena[bytes.clone()]);
+            shared
+                .density
+                .examine(Method::of_file(rules, &listed.name), &arena[bytes.clone()]);
             for problem in problems {
                 directory.report_problem(shared, &path, &problem);
             }
@@ -243,13 +251,15 @@ fn read_until_stable(
             || checksums.is_torn;
         if !changed || is_live || attempt == REREADS_MAX {
             let kind = listed.kind.clone();
+            let changed_unexpectedly = changed && !is_live;
+            let may_change_undetected = (changed && is_live) || shared.sync_point.may_hide_changes(&before);
             return Ok(Some(ReadAttempt {
                 entry: entry_after_read(
                     listed.name.clone(),
                     &before,
                     kind,
-                    changed && !is_live,
-                    (changed && is_live) || shared.sync_point.may_hide_changes(&before),
+                    changed_unexpectedly,
+                    may_change_undetected,
                 ),
                 bytes: start..arena.len(),
                 stat: before,

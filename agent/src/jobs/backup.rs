@@ -64,11 +64,12 @@ pub async fn run(context: &JobContext, source: &SourceRef, work: Work) -> Result
         return backup.await;
     };
     context.trace.phase("pre-hook");
-    let pre = hooks.run_pre(&context.cancel).await;
+    let pre_hook_result = hooks.run_pre(&context.cancel).await;
     let mut backup = Box::pin(async {
-        pre?;
+        pre_hook_result?;
         backup.await.map_err(AgentError::or_interruption)
     });
+    // Run the backup, but cancel it if it reaches a limit that the hooks impose. `limit_error` then gives the reason.
     // `finished` is `None` if the backup was cancelled but did not end within the grace period.
     let (finished, limit_error) = tokio::select! {
         biased;
@@ -78,28 +79,23 @@ pub async fn run(context: &JobContext, source: &SourceRef, work: Work) -> Result
             (tokio::time::timeout(CANCEL_GRACE, &mut backup).await.ok(), limit_error)
         }
     };
-    let error = finished.as_ref().and_then(|outcome| outcome.as_ref().err());
-    let kind = limit_error.as_ref().or(error).map(AgentError::kind);
-    let outcome = finished.as_ref().and_then(|outcome| outcome.as_ref().ok());
-    // The result that is passed to the post-hook.
-    let result = match (outcome, kind) {
-        (Some(outcome), _) if outcome.partial => "partial",
-        (Some(_), _) => "succeeded",
-        (None, Some(ErrorKind::Timeout)) => "failed",
-        (None, _) if context.is_cancelled() || kind == Some(ErrorKind::Interrupted) => "interrupted",
-        (None, _) => "failed",
-    };
-    let snapshot = outcome.map(|outcome| outcome.snapshot);
+    let committed = finished.as_ref().and_then(|outcome| outcome.as_ref().ok());
+    let backup_error = finished.as_ref().and_then(|outcome| outcome.as_ref().err());
+    let status = status_for_post_hook(context, committed, limit_error.as_ref().or(backup_error));
+    let snapshot = committed.map(|outcome| outcome.snapshot);
     context.trace.phase("post-hook");
     // A backup that hangs, for example on a network mount, must not delay the post-hook.
-    let outcome = async {
+    let completion = async {
         match finished {
             Some(outcome) => outcome,
             None => backup.await,
         }
     };
-    let (outcome, post) = tokio::join!(outcome, hooks.run_post(result, snapshot, &context.cancel));
-    match (outcome.map_err(|error| limit_error.unwrap_or(error)), post) {
+    let (outcome, post_hook_result) =
+        tokio::join!(completion, hooks.run_post(status, snapshot, &context.cancel));
+    // An exceeded limit explains the failure better than the cancellation that it caused.
+    let outcome = outcome.map_err(|error| limit_error.unwrap_or(error));
+    match (outcome, post_hook_result) {
         (outcome, Ok(())) => outcome,
         (Ok(mut outcome), Err(post)) => {
             outcome.warnings.push(post.to_string());
@@ -113,6 +109,22 @@ pub async fn run(context: &JobContext, source: &SourceRef, work: Work) -> Result
     }
 }
 
+/// The word that tells the post-hook how the backup ended.
+fn status_for_post_hook(
+    context: &JobContext,
+    committed: Option<&BackupOutcome>,
+    error: Option<&AgentError>,
+) -> &'static str {
+    match (committed, error.map(AgentError::kind)) {
+        (Some(outcome), _) if outcome.partial => "partial",
+        (Some(_), _) => "succeeded",
+        (None, Some(ErrorKind::Timeout)) => "failed",
+        (None, kind) if context.is_cancelled() || kind == Some(ErrorKind::Interrupted) => "interrupted",
+        (None, _) => "failed",
+    }
+}
+
+/// Prepares the source, backs it up in a session, and releases what the preparation acquired.
 async fn run_capture(
     context: &JobContext,
     source: &SourceRef,
@@ -127,6 +139,7 @@ async fn run_capture(
     outcome
 }
 
+/// Opens a session and runs the backup in it, renewing its lease meanwhile. The session is closed after a failure.
 async fn run_session(
     context: &JobContext,
     source: &SourceRef,
@@ -230,6 +243,19 @@ struct BackupRun<'a> {
     labels: SnapshotLabels,
 }
 
+/// The root object of the parent snapshot, and its hash.
+struct Parent {
+    root: Root,
+    hash: [u8; 32],
+}
+
+/// The controllers' response to a commit.
+enum CommitOutcome {
+    Committed(SnapshotId),
+    /// The controllers lack these chunks, which must be sent again.
+    MissingChunks(Vec<ChunkId>),
+}
+
 impl BackupRun<'_> {
     /// Captures and commits the source, and repeats both while the controllers report missing chunks.
     async fn execute(&self, capture: &mut dyn Capture) -> Result<BackupOutcome> {
@@ -246,7 +272,7 @@ impl BackupRun<'_> {
                 source: self.source,
                 connections: &self.connections,
                 session: &self.session,
-                parent: parent.as_ref().map(|(root, _)| root),
+                parent: parent.as_ref().map(|parent| &parent.root),
                 missing: &missing,
             };
             let outcome = &capture.read(&writer).await?;
@@ -263,7 +289,7 @@ impl BackupRun<'_> {
             let root = self.encode_root(parent.as_ref(), outcome, partial, started)?;
             let position = capture.position();
             match self.commit(root, outcome, partial, position).await? {
-                Ok(snapshot) => {
+                CommitOutcome::Committed(snapshot) => {
                     self.context
                         .state
                         .remember_head(self.source, self.session.sequence);
@@ -275,7 +301,7 @@ impl BackupRun<'_> {
                         warnings: capture.warnings(),
                     });
                 }
-                Err(missing_ids) => {
+                CommitOutcome::MissingChunks(missing_ids) => {
                     tracing::warn!(
                         count = missing_ids.len(),
                         "the controllers lack chunks; reading their files again"
@@ -302,7 +328,8 @@ impl BackupRun<'_> {
     ///
     /// The parent speeds up the backup, and is also the previous link in the snapshot chain. A root object that cannot
     /// be opened is therefore an error, because the chain would otherwise break unnoticed.
-    fn parent(&self) -> Result<Option<(Root, [u8; 32])>> {
+    fn parent(&self) -> Result<Option<Parent>> {
+        // The *head* is the sequence number of the source's newest snapshot.
         let known_head = self.context.state.head(self.source);
         if self.session.sequence <= known_head {
             tracing::error!(
@@ -321,13 +348,14 @@ impl BackupRun<'_> {
                 "the parent snapshot is of another source".into(),
             ));
         }
-        Ok(Some((root, Root::hash(&self.session.parent_root))))
+        let hash = Root::hash(&self.session.parent_root);
+        Ok(Some(Parent { root, hash }))
     }
 
     /// Builds, encrypts and signs the snapshot's root object.
     fn encode_root(
         &self,
-        parent: Option<&(Root, [u8; 32])>,
+        parent: Option<&Parent>,
         outcome: &Outcome,
         partial: bool,
         started: Instant,
@@ -341,7 +369,7 @@ impl BackupRun<'_> {
             snapshot,
             source: self.source.clone(),
             sequence: self.session.sequence,
-            previous: parent.map(|(_, hash)| *hash).unwrap_or_default(),
+            previous: parent.map(|parent| parent.hash).unwrap_or_default(),
             started_at: self.session.now,
             finished_at: self.session.now.saturating_add(elapsed),
             partial,
@@ -372,15 +400,14 @@ impl BackupRun<'_> {
         }
     }
 
-    /// Commits the snapshot. The inner result is the snapshot's ID, or the chunks that the controllers lack and that
-    /// must be sent again.
+    /// Commits the snapshot.
     async fn commit(
         &self,
         root: Vec<u8>,
         outcome: &Outcome,
         partial: bool,
         position: Option<StreamPosition>,
-    ) -> Result<std::result::Result<SnapshotId, Vec<ChunkId>>> {
+    ) -> Result<CommitOutcome> {
         let request = CommitRequest {
             session: self.session.session.clone(),
             root: root.into(),
@@ -409,11 +436,13 @@ impl BackupRun<'_> {
         };
         if response.snapshot.is_empty() {
             let (ids, _) = response.missing.as_chunks::<32>();
-            return Ok(Err(ids.iter().copied().map(ChunkId).collect()));
+            return Ok(CommitOutcome::MissingChunks(
+                ids.iter().copied().map(ChunkId).collect(),
+            ));
         }
         let id =
             SnapshotId::try_from(&response.snapshot[..]).map_err(|e| AgentError::Internal(e.to_string()))?;
-        Ok(Ok(id))
+        Ok(CommitOutcome::Committed(id))
     }
 
     /// Closes the session, so that the next backup need not wait for the lease to expire.

@@ -1,9 +1,10 @@
 //! Buffers a stream writer's records from `append` until they are stored in a page, and decides when to send and seal
 //! them. It does no I/O.
 //!
-//! Records pass through three stages: the open frame, closed frames that are not acknowledged yet, and *chunks*, which
-//! here are merged acknowledged frames. Only chunks go into pages, so a page never contains anything that a later
-//! writer could have missed in the stream tail.
+//! Records are sent in *frames* to the controllers, which hold them in the *stream tail* until the writer *seals* them
+//! into a journal page. In the buffer they pass through three stages: the open frame, closed frames that are not
+//! acknowledged yet, and *chunks*, which here are merged acknowledged frames. Only chunks go into pages, so a page
+//! never contains anything that a later writer could have missed in the stream tail.
 //!
 //! A *cursor* is opaque data with which the source's reader resumes after a record.
 
@@ -47,18 +48,20 @@ struct Chunk {
 
 pub(super) struct Buffer {
     is_wal: bool,
-    /// The page interval.
+    /// How long acknowledged records may wait before they are stored in a page.
     interval_ms: u64,
     end: Option<StreamPosition>,
     last_time: UnixMillis,
     /// The frame to which records are being appended.
-    open: Option<Batch>,
+    open_frame: Option<Batch>,
     unacknowledged: VecDeque<Arc<Batch>>,
     /// How many frames at the front of `unacknowledged` were sent in the current `AppendStream` call.
-    sent: usize,
+    in_flight: usize,
+    /// How many frames were acknowledged in total.
     acknowledged: u64,
-    /// The last acknowledged frame, and the cursor at its end.
+    /// The last acknowledged frame.
     durable: Option<StreamRange>,
+    /// The cursor at the end of `durable`.
     cursor: Vec<u8>,
     chunks: VecDeque<Chunk>,
     /// The size of the page that is being stored.
@@ -75,9 +78,9 @@ impl Buffer {
             interval_ms,
             end: None,
             last_time: 0,
-            open: None,
+            open_frame: None,
             unacknowledged: VecDeque::new(),
-            sent: 0,
+            in_flight: 0,
             acknowledged: 0,
             durable: None,
             cursor: Vec::new(),
@@ -180,16 +183,17 @@ impl Buffer {
         }
         // An empty frame ends at the same position as its predecessor. It needs a later time, or it would be discarded
         // as a duplicate.
-        let step = u64::from(bytes.is_empty() && self.open.is_none());
-        let time = time.max(self.last_time + step);
+        let is_empty_frame = bytes.is_empty() && self.open_frame.is_none();
+        let time = time.max(self.last_time + u64::from(is_empty_frame));
         let mut frame = self
-            .open
+            .open_frame
             .take()
             .unwrap_or_else(|| Batch::new(at.stream, at.offset));
         let pushed = frame.push(time, bytes);
         let pushed = pushed.and_then(|()| cursor.map_or(Ok(()), |cursor| frame.set_cursor(cursor)));
         let (end, len) = (frame.range().end_position(), frame.encoded_len());
-        self.open = (!frame.is_empty()).then_some(frame);
+        // Put the frame back before returning an error, so that its earlier records are not lost.
+        self.open_frame = (!frame.is_empty()).then_some(frame);
         pushed?;
         (self.end, self.last_time) = (Some(end), time);
         if len >= STREAM_FRAME_TARGET {
@@ -201,7 +205,7 @@ impl Buffer {
     /// Closes the open frame, and returns the total number of frames so far. Everything appended is durable once
     /// [`Self::acknowledged`] reaches that number.
     pub fn close_frame(&mut self) -> u64 {
-        self.unacknowledged.extend(self.open.take().map(Arc::new));
+        self.unacknowledged.extend(self.open_frame.take().map(Arc::new));
         self.acknowledged + self.unacknowledged.len() as u64
     }
 
@@ -211,52 +215,55 @@ impl Buffer {
     }
 
     pub fn has_unsent_frame(&self) -> bool {
-        self.sent < self.unacknowledged.len()
+        self.in_flight < self.unacknowledged.len()
     }
 
     pub fn is_awaiting_acknowledgement(&self) -> bool {
-        self.sent > 0
+        self.in_flight > 0
     }
 
     /// Returns the next frame to send, unless too many are in flight. With `flush`, the open frame is closed and sent
     /// once all others are acknowledged. The commits that arrive during one round trip therefore share a frame.
     pub fn next_frame(&mut self, flush: bool) -> Option<Arc<Batch>> {
-        if self.sent >= FRAMES_IN_FLIGHT {
+        if self.in_flight >= FRAMES_IN_FLIGHT {
             return None;
         }
         if flush && self.unacknowledged.is_empty() {
             self.close_frame();
         }
-        let frame = Arc::clone(self.unacknowledged.get(self.sent)?);
-        self.sent += 1;
+        let frame = Arc::clone(self.unacknowledged.get(self.in_flight)?);
+        self.in_flight += 1;
         Some(frame)
     }
 
     /// Records that the oldest `count` frames in flight have become durable.
     pub fn acknowledge(&mut self, count: u64, now: UnixMillis) -> Result<()> {
-        if count > self.sent as u64 {
+        if count > self.in_flight as u64 {
             return Err(AgentError::Internal(
                 "the controllers acknowledged frames that were not sent".into(),
             ));
         }
         for _ in 0..count {
             if let Some(frame) = self.unacknowledged.pop_front() {
-                (self.sent, self.acknowledged) = (self.sent - 1, self.acknowledged + 1);
+                self.in_flight -= 1;
+                self.acknowledged += 1;
                 self.add_acknowledged(Arc::unwrap_or_clone(frame), now)?;
             }
         }
         Ok(())
     }
 
-    /// Prepares to send the unacknowledged frames again after a reconnection. Returns false if the journal, which ends at
-    /// `journal_end`, has been continued by another writer or has lost acknowledged records.
+    /// Prepares to send the unacknowledged frames again after a reconnection. Returns false if the journal, which ends
+    /// at `journal_end`, has been continued by another writer or has lost acknowledged records.
     pub fn resend(&mut self, journal_end: Option<StreamPosition>) -> bool {
-        self.sent = 0;
+        self.in_flight = 0;
         // `journal_end` ignores archived WAL segments. It may therefore be behind the acknowledged position if those
         // segments cover all acknowledged records.
         let is_archived = self.is_wal && self.chunks.iter().all(|chunk| chunk.batch.range().is_empty());
         let durable = self.durable.map(|range| range.end_position());
-        journal_end <= self.end && (journal_end >= durable || is_archived)
+        let has_no_foreign_records = journal_end <= self.end;
+        let has_acknowledged_records = journal_end >= durable || is_archived;
+        has_no_foreign_records && has_acknowledged_records
     }
 
     /// Records an acknowledged frame and merges it into the chunks, unless an archived WAL segment covers it.
@@ -295,9 +302,10 @@ impl Buffer {
 
     /// Discards the records that an archived WAL segment covers, including those that are acknowledged later.
     pub fn cover(&mut self, segment: StreamRange) {
-        let before = self.archived.filter(|before| segment.follows(before));
+        // Extend the archived range if the segment is adjacent to it, and otherwise start a new range.
+        let adjacent = self.archived.filter(|range| segment.follows(range));
         let archived = Some(StreamRange {
-            start: before.map_or(segment.start, |before| before.start),
+            start: adjacent.map_or(segment.start, |range| range.start),
             ..segment
         });
         self.archived = archived;
@@ -330,15 +338,18 @@ impl Buffer {
         if !self.is_page_due(now) {
             return None;
         }
-        let (mut page, mut entries) = (Vec::<Batch>::new(), 0);
+        // Contiguous chunks become one range entry, that is, one file of the page.
+        let (mut page, mut entry_count) = (Vec::<Batch>::new(), 0);
         while self.page_bytes < STREAM_ENTRY_TARGET
-            && entries < JOURNAL_PAGE_FILES
+            && entry_count < JOURNAL_PAGE_FILES
             && let Some(Chunk { batch, .. }) = self.chunks.pop_front()
         {
             let continues = page
                 .last()
                 .is_some_and(|last| batch.range().follows(&last.range()));
-            entries += usize::from(!continues);
+            if !continues {
+                entry_count += 1;
+            }
             self.page_bytes += batch.encoded_len();
             page.push(batch);
         }
@@ -349,8 +360,12 @@ impl Buffer {
         self.page_bytes = 0;
     }
 
+    /// The frames that are not acknowledged yet, including the open one.
     fn pending(&self) -> impl Iterator<Item = &Batch> {
-        self.unacknowledged.iter().map(|frame| &**frame).chain(&self.open)
+        self.unacknowledged
+            .iter()
+            .map(|frame| &**frame)
+            .chain(&self.open_frame)
     }
 
     fn chunk_bytes(&self) -> usize {

@@ -1,4 +1,8 @@
 //! Finds where a journal's streams end, and takes over the stream tail that the previous writer left.
+//!
+//! A stream is sent as *frames*, which the controllers hold in the *stream tail*. Frames later move into a journal
+//! page, as a file that is called a *range entry*. A new writer *fences* the previous one, which can then append no
+//! more frames. A *cursor* is opaque data with which the source's reader resumes after a record.
 
 use super::{
     buffer::order,
@@ -41,15 +45,15 @@ pub struct Resume {
 
 /// Returns the range of the newest frame or range entry. No writer is fenced.
 pub(crate) async fn journal_end(journal: &Journal) -> Result<Option<StreamRange>> {
-    end_after(journal, &connection(journal).await?, None).await
+    end_after(journal, &connect_to_controllers(journal).await?, None).await
 }
 
 /// Returns the range of the newest frame in the stream tail. No writer is fenced.
 pub(crate) async fn tail_end(journal: &Journal) -> Result<Option<StreamRange>> {
-    last_frame(journal, &connection(journal).await?).await
+    last_frame(journal, &connect_to_controllers(journal).await?).await
 }
 
-/// As [`journal_end`], but entries before `known` are not listed.
+/// As [`journal_end`], but entries before `known_entry` are not listed.
 pub(super) async fn end_after(
     journal: &Journal,
     connection: &Connection,
@@ -70,6 +74,7 @@ pub(super) async fn adopt(shared: &Shared, connection: &Connection) -> Result<Op
     let journal = &*shared.journal;
     let entry = last_entry(journal, connection, None).await?;
     let known_entry = entry.as_ref().map(|(range, _)| *range);
+    // `kept_at` is the time at which the controllers stored the entry's page.
     let last_page_at = entry.as_ref().map_or(0, |(_, file)| file.kept_at);
     if let Some((range, file)) = entry {
         let cursor = match read_cursor(journal, connection, range, &file).await {
@@ -83,12 +88,13 @@ pub(super) async fn adopt(shared: &Shared, connection: &Connection) -> Result<Op
         shared.buffer.lock().start_after(range, cursor);
         *shared.last_entry.lock() = Some(range);
     }
+    // Load the stream tail. Whenever the buffer is full, wait until some of it has been stored in a page.
     let mut codec = shared.codec()?;
     let mut tail = read_tail(journal, connection).await?;
     while let Some(response) = tail.message().await.map_err(Fault::from)? {
         shared.check_generation(response.generation)?;
-        for frame in response.frames {
-            let frame = codec.open(&Frame::from_bytes(&frame)?)?;
+        for bytes in response.frames {
+            let frame = codec.open(&Frame::from_bytes(&bytes)?)?;
             let is_full = {
                 let mut buffer = shared.buffer.lock();
                 buffer.adopt(frame, last_page_at)?;
@@ -122,7 +128,7 @@ pub(super) fn stream_client(connection: Connection) -> StreamServiceClient<Conne
         .max_encoding_message_size(MESSAGE_MAX)
 }
 
-async fn connection(journal: &Journal) -> Result<Connection> {
+async fn connect_to_controllers(journal: &Journal) -> Result<Connection> {
     Ok(connect(&journal.state.addresses, &journal.tls, &ConnectOptions::default()).await?)
 }
 
@@ -147,7 +153,7 @@ async fn last_frame(journal: &Journal, connection: &Connection) -> Result<Option
     Ok(last)
 }
 
-/// The newest range entry among those that do not start before `known`.
+/// The newest range entry among those that do not start before `known_entry`.
 async fn last_entry(
     journal: &Journal,
     connection: &Connection,
@@ -163,22 +169,25 @@ async fn last_entry(
             name
         },
     );
-    let mut last = None;
+    let mut newest = None;
     loop {
         let request = BrowseJournalRequest {
             source: Some(wire(&journal.source)),
             after: after.clone(),
             generation: None,
         };
-        let page = data_client(connection.clone()).browse_journal(request).await;
-        let page = page.map_err(Fault::from)?.into_inner();
-        let next = page.files.last().map(|file| file.name.clone());
-        let entries = page.files.into_iter();
+        let response = data_client(connection.clone()).browse_journal(request).await;
+        let listing = response.map_err(Fault::from)?.into_inner();
+        let last_name = listing.files.last().map(|file| file.name.clone());
+        let entries = listing.files.into_iter();
         let entries = entries.filter_map(|file| Some((StreamRange::from_entry_name(&file.name)?, file)));
-        last = entries.chain(last).max_by_key(|(range, _)| order(range));
-        match next.filter(|_| page.more) {
-            None => return Ok(last),
-            Some(next) if next > after => after = next,
+        newest = entries.chain(newest).max_by_key(|(range, _)| order(range));
+        if !listing.more {
+            return Ok(newest);
+        }
+        match last_name {
+            None => return Ok(newest),
+            Some(name) if name > after => after = name,
             Some(_) => {
                 return Err(AgentError::Internal(
                     "the controllers returned the journal listing out of order".into(),
@@ -196,17 +205,17 @@ async fn read_cursor(
     file: &JournalFile,
 ) -> Result<Vec<u8>> {
     let to_fault = |error: RestoreError| Fault::new(error.kind(), error.to_string());
-    let _memory = journal.page_memory.lock().await;
-    let page =
+    let _memory_guard = journal.page_memory.lock().await;
+    let page_id =
         SnapshotId::try_from(&file.page[..]).map_err(|error| AgentError::Invalid(error.to_string()))?;
-    let (root, _) = GrpcSource::root(connection.clone(), page)
+    let (root, _) = GrpcSource::root(connection.clone(), page_id)
         .await
         .map_err(to_fault)?;
     let blobs =
         GrpcSource::new(vec![connection.clone()], journal.state.membership.vault).map_err(to_fault)?;
     let opened = Snapshot::open(&root, Arc::new(blobs), Arc::clone(&journal.state.keys)).map_err(to_fault)?;
-    let clear = &opened.root().clear;
-    if !clear.is_journal || clear.source != journal.source || clear.snapshot != page {
+    let header = &opened.root().clear;
+    if !header.is_journal || header.source != journal.source || header.snapshot != page_id {
         let text = format!("the controllers returned the wrong page for {}", file.name);
         return Err(Fault::new(ErrorKind::Corrupt, text).into());
     }

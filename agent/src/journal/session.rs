@@ -1,5 +1,8 @@
 //! Opens journal sessions and appends pages in them.
 //!
+//! A journal is a source's archived change log. It is a hash chain of *pages*, each of which lists some files. A
+//! *session* is this agent's permission to append to one journal.
+//!
 //! Opening a journal closes the agent's previous session for that source, so the WAL archive and the stream writer must
 //! share a session.
 
@@ -118,9 +121,10 @@ pub(crate) struct Journal {
     pub tls: ClientTls,
     /// The session for pages, locked while a page is uploaded and appended. Setting it to `None` abandons the session.
     pub page_session: AsyncMutex<Option<PageSession>>,
-    /// The current session. It is locked only while a session is opened, so that frames never wait for a page.
+    /// The current session. It is locked only while a session is opened, so that stream data never waits for a page.
     current: AsyncMutex<Option<Arc<Session>>>,
-    /// A lock that all journals share, so that only one range entry at a time needs working memory.
+    /// A lock that all journals share, so that only one range entry (a page's file of stream records) at a time needs
+    /// working memory.
     pub(super) page_memory: Arc<AsyncMutex<()>>,
     is_followed: AtomicBool,
     /// The stream writer that was opened last.
@@ -149,10 +153,26 @@ pub(crate) struct Session {
     pub generation: u64,
     pub(super) reference: SessionRef,
     system_id: u64,
-    /// The number of the next page, and the hash of the last one.
-    head: Mutex<(u64, [u8; 32])>,
+    next_page: Mutex<NextPage>,
     last_used: Mutex<Instant>,
     lease: Lease,
+}
+
+/// The place of the next page in the journal's hash chain.
+#[derive(Clone, Copy)]
+struct NextPage {
+    sequence: u64,
+    previous_hash: [u8; 32],
+}
+
+impl NextPage {
+    /// An empty `previous_hash` means that there is no previous page, and becomes all zeros.
+    fn new(sequence: u64, previous_hash: &[u8]) -> Self {
+        Self {
+            sequence,
+            previous_hash: previous_hash.try_into().unwrap_or([0; 32]),
+        }
+    }
 }
 
 impl Session {
@@ -233,8 +253,8 @@ impl Journal {
     /// The durable end of the stream, while this agent has a writer open.
     pub fn writer_position(&self) -> Option<StreamPosition> {
         let writer = self.writer.lock();
-        let open = writer.as_ref().filter(|writer| !writer.ended.is_cancelled());
-        open.and_then(|writer| *writer.durable.borrow())
+        let open_writer = writer.as_ref().filter(|writer| !writer.ended.is_cancelled());
+        open_writer.and_then(|writer| *writer.durable.borrow())
     }
 
     /// Returns the session in which the holder of [`Self::page_session`] appends pages, and opens one if needed.
@@ -243,11 +263,12 @@ impl Journal {
         page_session: &'a mut Option<PageSession>,
         system_id: u64,
     ) -> Result<&'a Session> {
-        let open = match page_session.take().filter(|open| open.0.is_usable_for(system_id)) {
-            Some(open) => open,
+        let usable = page_session.take().filter(|held| held.0.is_usable_for(system_id));
+        let session = match usable {
+            Some(session) => session,
             None => PageSession(self.session(system_id).await?),
         };
-        Ok(&page_session.insert(open).0)
+        Ok(&page_session.insert(session).0)
     }
 
     /// Returns the current session, or opens a new one if it has ended or is for another `system_id`.
@@ -278,7 +299,7 @@ impl Journal {
             session,
             postgres: _,
             next_page,
-            previous: last,
+            previous,
             lease_ttl_ms,
             now,
         } = data_client(connections[0].clone())
@@ -303,7 +324,7 @@ impl Journal {
             generation: Generation::of_page(next_page).0,
             reference,
             system_id,
-            head: Mutex::new((next_page, previous_page_hash(&last))),
+            next_page: Mutex::new(NextPage::new(next_page, &previous)),
             last_used: Mutex::new(Instant::now()),
             lease: Lease { ended, renewal },
         })
@@ -316,7 +337,7 @@ impl Journal {
         let session = current.as_ref()?;
         let is_page_session = page_session
             .as_ref()
-            .is_some_and(|open| Arc::ptr_eq(&open.0, session));
+            .is_some_and(|held| Arc::ptr_eq(&held.0, session));
         // Any reference besides `current` and the page session belongs to a stream writer.
         let has_stream = Arc::strong_count(session) > 1 + usize::from(is_page_session);
         if has_stream || session.last_used.lock().elapsed() < idle {
@@ -365,7 +386,7 @@ impl Journal {
         .with_max_pause(UPLOAD_PAUSE_MAX)
     }
 
-    /// Seals and uploads the files with the `chosen` indexes.
+    /// Seals (chunks, compresses and encrypts) and uploads the files with the `chosen` indexes.
     pub async fn upload<F: PageFile + Send + 'static>(
         &self,
         session: &Session,
@@ -399,32 +420,7 @@ impl Journal {
         sealed: &[SealedFile],
         is_from_follower: bool,
     ) -> Result<AppendJournalResponse> {
-        let keys = &self.state.keys;
-        let now = self.state.clock.now();
-        let (sequence, previous_hash) = *session.head.lock();
-        let clear = RootClear {
-            vault: keys.vault(),
-            snapshot: SnapshotId::generate(),
-            source: self.source.clone(),
-            sequence,
-            previous: previous_hash,
-            started_at: now,
-            finished_at: now,
-            partial: false,
-            is_journal: true,
-            // Placeholders: `encode` sets the signer, the epoch and the links.
-            signer: [0; 32],
-            epoch: 0,
-            links: Links::default(),
-        };
-        let page = RootSealed {
-            hostname: rustix::system::uname().nodename().to_bytes().to_vec(),
-            trees: sealed.iter().map(|file| file.tree.clone()).collect(),
-            ..RootSealed::default()
-        };
-        let root: Bytes = Root { clear, sealed: page }
-            .encode(keys, &self.state.signing)?
-            .into();
+        let root = self.encode_root(session, sealed)?;
         let entries = sealed.iter().map(|file| JournalEntry {
             // The path is `/NAME`.
             name: String::from_utf8_lossy(&file.tree.path[1..]).into_owned(),
@@ -461,10 +457,38 @@ impl Journal {
                 "the controllers are missing chunks of this page; it will be sent again",
             )));
         }
-        *session.head.lock() = (response.next_page, previous_page_hash(&response.previous));
+        *session.next_page.lock() = NextPage::new(response.next_page, &response.previous);
         *session.last_used.lock() = Instant::now();
         self.state.journal_grew(&self.source, response.next_page).await;
         Ok(response)
+    }
+
+    /// Builds and signs the root object of the session's next page.
+    fn encode_root(&self, session: &Session, files: &[SealedFile]) -> Result<Bytes> {
+        let keys = &self.state.keys;
+        let now = self.state.clock.now();
+        let next_page = *session.next_page.lock();
+        let clear = RootClear {
+            vault: keys.vault(),
+            snapshot: SnapshotId::generate(),
+            source: self.source.clone(),
+            sequence: next_page.sequence,
+            previous: next_page.previous_hash,
+            started_at: now,
+            finished_at: now,
+            partial: false,
+            is_journal: true,
+            // Placeholders: `encode` sets the signer, the epoch and the links.
+            signer: [0; 32],
+            epoch: 0,
+            links: Links::default(),
+        };
+        let sealed = RootSealed {
+            hostname: rustix::system::uname().nodename().to_bytes().to_vec(),
+            trees: files.iter().map(|file| file.tree.clone()).collect(),
+            ..RootSealed::default()
+        };
+        Ok(Root { clear, sealed }.encode(keys, &self.state.signing)?.into())
     }
 }
 
@@ -489,11 +513,6 @@ pub(crate) async fn within<T>(limit: Duration, call: impl Future<Output = Result
 
 pub(super) fn timed_out() -> AgentError {
     Fault::new(ErrorKind::Timeout, "the controllers did not respond in time").into()
-}
-
-/// Parses the hash of the previous page. An empty hash means that there is none, and becomes all zeros.
-fn previous_page_hash(hash: &[u8]) -> [u8; 32] {
-    hash.try_into().unwrap_or([0; 32])
 }
 
 #[cfg(test)]

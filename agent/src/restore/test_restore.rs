@@ -102,7 +102,7 @@ async fn run_test(context: &JobContext, source: &SourceRef, work: &TestRestoreWo
                     opened: &opened,
                     backup,
                     scratch: &scratch,
-                    checks_data: true,
+                    is_drill: false,
                 };
                 trial.run(recovery).await
             }

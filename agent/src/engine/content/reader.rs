@@ -1,4 +1,6 @@
-//! Reads large files window by window and splits them into pieces, which any idle worker stores.
+//! Reads large files and splits them into *pieces*: runs of chunks that any idle worker can store. A file is read
+//! through a *window*, a buffer of bounded size, and is identified by its index in a *section*, which is a range of a
+//! directory's entries.
 
 use super::{
     cutter::Cutter,
@@ -69,11 +71,12 @@ pub(crate) fn read_large(
     let Some(listed) = section.entry(index) else {
         return Err(AgentError::Internal("a file has no entry".into()));
     };
-    let (root, path) = section.locate(index, &listed.name);
-    let root = &shared.settings.selection.roots[root];
+    let (root_index, path_in_root) = section.locate(index, &listed.name);
+    let root = &shared.settings.selection.roots[root_index];
     let path = match &root.file {
+        // The backup root is itself a file, and `root.dir` is its parent directory.
         Some(name) if section.directory.is_top() => PathBuf::from(OsStr::from_bytes(name)),
-        _ => path,
+        _ => path_in_root,
     };
     let flags = OFlags::RDONLY | OFlags::NONBLOCK;
     let open = |flags| open_beneath(&root.dir, &path, flags);
@@ -124,7 +127,8 @@ pub(crate) fn read_large(
         method: Method::of_file(&root.rules, &listed.name),
         relation,
     };
-    match read_until_stable(shared, sink, (section, index, link), &listed, &fd, &options) {
+    let slot = FileSlot { section, index, link };
+    match read_until_stable(shared, sink, slot, &listed, &fd, &options) {
         Ok(()) => Ok(()),
         Err(AgentError::Io { source, .. }) => {
             if let Some(key) = link {
@@ -138,6 +142,15 @@ pub(crate) fn read_large(
         }
         Err(error) => Err(error),
     }
+}
+
+/// Where the finished entry of a file is stored.
+#[derive(Clone, Copy)]
+struct FileSlot<'s> {
+    section: &'s Arc<Section>,
+    index: u32,
+    /// Set if other hard links to the file reuse this entry.
+    link: Option<LinkKey>,
 }
 
 /// How a file is read.
@@ -154,15 +167,17 @@ struct ReadOptions<'r> {
 fn read_until_stable(
     shared: &Shared,
     sink: &mut Sink,
-    (section, index, link): (&Arc<Section>, u32, Option<LinkKey>),
+    slot: FileSlot<'_>,
     listed: &Entry,
     fd: &OwnedFd,
     options: &ReadOptions<'_>,
 ) -> Result<()> {
-    let empty = Content::Inline(Vec::new());
-    let old = match &listed.kind {
+    let FileSlot { section, index, link } = slot;
+    let no_content = Content::Inline(Vec::new());
+    // Until the file is read, its entry holds the content from the parent snapshot.
+    let previous_content = match &listed.kind {
         EntryKind::File { content, .. } => content,
-        _ => &empty,
+        _ => &no_content,
     };
     let mut attempt = 0;
     loop {
@@ -174,6 +189,7 @@ fn read_until_stable(
         } else {
             SettledStat::wait_for(fd)?
         };
+        let size = before.st_size as u64;
         let file = LargeFile::new(section, index, link);
         let mut window = std::mem::take(&mut sink.window);
         let mut pass = FilePass {
@@ -182,8 +198,8 @@ fn read_until_stable(
                 sink: &mut *sink,
                 file: &file,
                 strategy: options.strategy,
-                keeps_signatures: options.relation.is_some() || before.st_size as u64 >= SIGNATURES_MIN_SIZE,
-                old: OldFile::new(old),
+                keeps_signatures: options.relation.is_some() || size >= SIGNATURES_MIN_SIZE,
+                old: OldFile::new(previous_content),
                 probe: Probe::new(options.method),
                 next_piece: 0,
                 offset: 0,
@@ -192,11 +208,7 @@ fn read_until_stable(
             options,
             // Stop at a live file's initial size. PostgreSQL restores any data that is appended during the backup from
             // its WAL.
-            limit: if options.is_live {
-                before.st_size as u64
-            } else {
-                u64::MAX
-            },
+            limit: if options.is_live { size } else { u64::MAX },
             checksums: ChecksumResult::default(),
         };
         let outcome = pass.read_all(&before, &mut window);
@@ -206,34 +218,34 @@ fn read_until_stable(
         outcome?;
         let attributes = FileAttributes::read(shared, Handle::Open(fd.as_fd()), section.directory.is_top());
         let after = rustix::fs::fstat(fd)?;
-        let changed = !is_settled
-            || is_changed(&before, &after)
-            || bytes_read != before.st_size as u64
-            || checksums.is_torn;
-        if changed && !options.is_live && attempt < REREADS_MAX {
+        let changed = !is_settled || is_changed(&before, &after) || bytes_read != size || checksums.is_torn;
+        let changed_unexpectedly = changed && !options.is_live;
+        if changed_unexpectedly && attempt < REREADS_MAX {
             // Pieces of this attempt may still be in flight. They never complete the file, because this attempt's
             // reader is never marked as finished.
             attempt += 1;
             continue;
         }
+        // This attempt is final, so build the entry from it.
         shared.density.add(&probe, bytes_read);
         let kind = EntryKind::File {
             size: bytes_read,
             strategy: options.strategy,
-            content: empty,
+            content: no_content,
         };
-        let may_change = (changed && options.is_live) || shared.sync_point.may_hide_changes(&before);
+        let may_change_undetected =
+            (changed && options.is_live) || shared.sync_point.may_hide_changes(&before);
         let entry = entry_after_read(
             listed.name.clone(),
             &before,
             kind,
-            changed && !options.is_live,
-            may_change,
+            changed_unexpectedly,
+            may_change_undetected,
         );
         if entry.changed_while_read {
             add(&shared.stats.files_changing, 1);
         }
-        let path = section.locate(index, &listed.name).1;
+        let (_, path) = section.locate(index, &listed.name);
         for problem in checksums.problems {
             section.directory.report_problem(shared, &path, &problem);
         }
@@ -261,7 +273,7 @@ impl FilePass<'_> {
         let is_sparse = is_sparse(stat) && !self.options.is_live && holes::are_reliable(self.fd, stat);
         loop {
             let end = if is_sparse {
-                let Some((start, end)) = self.next_data() else {
+                let Some((start, end)) = self.next_data_range() else {
                     let size = rustix::fs::fstat(self.fd)?.st_size as u64;
                     return self.cutter.skip_hole(size.min(self.limit));
                 };
@@ -276,7 +288,7 @@ impl FilePass<'_> {
                     let (shared, fd) = (self.cutter.shared, self.fd);
                     self.cutter
                         .read_content_defined(end, window, |offset, bytes, wanted| {
-                            fill(shared, fd, offset, bytes, wanted)
+                            read_into(shared, fd, offset, bytes, wanted)
                         })?
                 }
             };
@@ -287,7 +299,7 @@ impl FilePass<'_> {
     }
 
     /// Returns the next range that is not a hole. With fixed-size segments, it is extended to segment boundaries.
-    fn next_data(&self) -> Option<(u64, u64)> {
+    fn next_data_range(&self) -> Option<(u64, u64)> {
         let start = match rustix::fs::seek(self.fd, SeekFrom::Data(self.cutter.offset)) {
             Ok(start) => start,
             Err(Errno::NXIO) => return None,
@@ -314,7 +326,7 @@ impl FilePass<'_> {
             self.cutter.shared.check_cancelled()?;
             let mut bytes = self.cutter.shared.buffers.take(SEGMENT_LEN);
             let wanted = usize::try_from(self.limit - self.cutter.offset).unwrap_or(SEGMENT_LEN);
-            let is_eof = fill(
+            let is_eof = read_into(
                 self.cutter.shared,
                 self.fd,
                 self.cutter.offset,
@@ -337,12 +349,13 @@ impl FilePass<'_> {
 }
 
 /// Extends `bytes`, which starts at `offset`, to `wanted` bytes. Returns whether the file ended.
-fn fill(shared: &Shared, fd: &OwnedFd, offset: u64, bytes: &mut Vec<u8>, wanted: usize) -> Result<bool> {
+fn read_into(shared: &Shared, fd: &OwnedFd, offset: u64, bytes: &mut Vec<u8>, wanted: usize) -> Result<bool> {
     while bytes.len() < wanted {
         let remaining = wanted - bytes.len();
         bytes.reserve_exact(remaining);
         let read_offset = offset + bytes.len() as u64;
         let start = bytes.len();
+        // A rate limit may require shorter reads.
         let read_len = shared.settings.limits.read.piece(remaining);
         let read = if read_len < remaining {
             shared.check_cancelled()?;

@@ -243,8 +243,8 @@ fn record_acl_owners(shared: &Shared, xattrs: &Xattrs) {
         let mut owners = shared.owners.lock();
         for owner in acl::names(acl_bytes) {
             match owner {
-                AclPrincipal::User(id) => owners.0.insert(id),
-                AclPrincipal::Group(id) => owners.1.insert(id),
+                AclPrincipal::User(id) => owners.uids.insert(id),
+                AclPrincipal::Group(id) => owners.gids.insert(id),
             };
         }
     }

@@ -1,5 +1,8 @@
 //! Decides for each name in a section whether to reuse its entry from the parent snapshot, to read it immediately, or
 //! to queue a task for it.
+//!
+//! A *section* is a range of one directory's names. The *parent snapshot* is the earlier snapshot that this backup is
+//! compared with; `previous` always denotes a file's entry in it.
 
 use super::{
     directory::{Directory, Slot},
@@ -16,7 +19,7 @@ use crate::{
         stats::add,
     },
     error::{AgentError, Result},
-    selection::{EntryAction, open_beneath},
+    selection::{EntryAction, Rules, open_beneath},
 };
 use holdfast_core::{ChunkId, Names, count_of, limits};
 use holdfast_repo::{Content, Entry, EntryKind, Timestamp};
@@ -68,8 +71,9 @@ impl<'c> Classifier<'c> {
         let shared = self.shared;
         let mut parent_entries = ParentEntries::new(self.directory.previous);
         let mut slots = Vec::with_capacity(range.len());
-        for (name, tag) in range.filter_map(|index| names.get(index)) {
-            let is_dir = (tag != KIND_UNKNOWN).then_some(tag == IS_DIR);
+        for (name, listed_kind) in range.filter_map(|index| names.get(index)) {
+            // `None` if the directory listing did not report the file type.
+            let is_dir = (listed_kind != KIND_UNKNOWN).then_some(listed_kind == IS_DIR);
             // Apply excludes before `stat`, which can fail or hang on a network mount.
             let name_action = is_dir.and_then(|is_dir| self.action_by_name(name, is_dir));
             if name_action == Some(EntryAction::Leave) {
@@ -102,13 +106,20 @@ impl<'c> Classifier<'c> {
             let previous = parent_entries.take(shared, sink, name)?;
             let kind = FileType::from_raw_mode(stat.st_mode);
             // Decide again if the listing reported a different file type than `stat`.
-            let name_action = name_action.filter(|_| is_dir == Some(kind.is_dir()));
-            let action = name_action.unwrap_or_else(|| self.action(name, kind));
+            let action = match name_action {
+                Some(action) if is_dir == Some(kind.is_dir()) => action,
+                _ => self.action(name, kind),
+            };
             if let Some(entry) = self.build_entry(name, &stat, action, previous, slots.len() as u32) {
                 slots.push(Some(entry));
             }
         }
         Ok((slots, self.tasks))
+    }
+
+    /// The rules of the backup root that contains this directory.
+    fn rules(&self) -> &Rules {
+        &self.shared.settings.selection.roots[self.directory.root].rules
     }
 
     fn path_of(&self, name: &[u8]) -> PathBuf {
@@ -117,7 +128,7 @@ impl<'c> Classifier<'c> {
 
     /// The action for an entry, if the rules can decide from its name alone.
     fn action_by_name(&self, name: &[u8], is_dir: bool) -> Option<EntryAction> {
-        let rules = &self.shared.settings.selection.roots[self.directory.root].rules;
+        let rules = self.rules();
         if rules.is_empty() {
             return Some(EntryAction::Take);
         }
@@ -140,7 +151,7 @@ impl<'c> Classifier<'c> {
     }
 
     fn action(&self, name: &[u8], kind: FileType) -> EntryAction {
-        let rules = &self.shared.settings.selection.roots[self.directory.root].rules;
+        let rules = self.rules();
         if rules.is_empty() {
             return EntryAction::Take;
         }
@@ -176,7 +187,7 @@ impl<'c> Classifier<'c> {
                 let target = Vec::new();
                 let entry = entry_from_stat(name.to_vec(), stat, EntryKind::Symlink { target });
                 let entry = self.special_file_entry(entry, stat, previous.as_ref())?;
-                self.check_link(&entry, previous.as_ref());
+                self.report_link_to_data(&entry, previous.as_ref());
                 add(&self.shared.stats.symlinks, 1);
                 entry
             }
@@ -225,13 +236,13 @@ impl<'c> Classifier<'c> {
         let is_reused = previous
             .as_ref()
             .is_some_and(|previous| is_unchanged(shared, previous, stat));
-        let rules = &shared.settings.selection.roots[self.directory.root].rules;
-        (shared.density).count(Method::of_file(rules, name), stat.st_size as u64, is_reused);
-        let (name, kind, recorded) = match previous {
+        let method = Method::of_file(self.rules(), name);
+        shared.density.count(method, stat.st_size as u64, is_reused);
+        let (name, previous_kind, previous_attributes) = match previous {
             Some(previous) => (previous.name, Some(previous.kind), previous.attributes),
             None => (name.to_vec(), None, None),
         };
-        let entry = entry_from_stat(name, stat, file_kind(stat, kind));
+        let entry = entry_from_stat(name, stat, file_kind(stat, previous_kind));
         if !is_reused {
             self.tasks.files.push((index, entry.size()));
             return entry;
@@ -239,7 +250,7 @@ impl<'c> Classifier<'c> {
         add(&shared.stats.files, 1);
         add(&shared.stats.files_unchanged, 1);
         add(&shared.stats.bytes, entry.size());
-        reuse_attributes(shared, recorded.as_deref(), entry, stat)
+        reuse_attributes(shared, previous_attributes.as_deref(), entry, stat)
     }
 
     /// Builds the entry of a subdirectory, and queues it for listing unless its content is skipped.
@@ -277,8 +288,8 @@ impl<'c> Classifier<'c> {
         }
         // An automounter or an NFS 4 client may have mounted a file system when the directory was opened. The open
         // directory then differs from the one that `stat` described, and is skipped like any other mount.
-        let mounted = rustix::fs::fstat(&dir).ok();
-        let mounted = mounted.filter(|mounted| mounted.st_dev != stat.st_dev);
+        let opened_stat = rustix::fs::fstat(&dir).ok();
+        let mounted = opened_stat.filter(|opened| opened.st_dev != stat.st_dev);
         if let Some(mounted) = &mounted
             && let Some(reason) = selection.left_out(self.dir, directory.dev, name, mounted)
         {
@@ -289,7 +300,8 @@ impl<'c> Classifier<'c> {
         }
         let stat = mounted.as_ref().unwrap_or(stat);
         self.tasks.dirs.push((index, stat.st_dev));
-        // In an unfinished entry, `files` carries the value for `Directory::unmounted_files`.
+        // Until the directory is finished, its `files` field is unused. It passes `Directory::unmounted_files` to the
+        // listing task. That count is meaningful only if the parent snapshot was taken on this host.
         let mut kind = pending_dir(previous.map(|previous| &previous.kind));
         if let (Some(previous), EntryKind::Dir { files, .. }) = (previous, &mut kind)
             && shared.settings.is_parent_of_here
@@ -370,7 +382,7 @@ impl<'c> Classifier<'c> {
     /// Reports a symbolic link whose target holds data that belongs in the backup, because the snapshot contains only
     /// the link. This applies if the link replaces a directory that had files, or a part of a PostgreSQL data
     /// directory.
-    fn check_link(&self, entry: &Entry, previous: Option<&Entry>) {
+    fn report_link_to_data(&self, entry: &Entry, previous: Option<&Entry>) {
         let path = self.path_of(&entry.name);
         if let (EntryKind::Symlink { target }, Some(EntryKind::Dir { files: had @ 1.., .. })) =
             (&entry.kind, previous.map(|previous| &previous.kind))
@@ -384,7 +396,7 @@ impl<'c> Classifier<'c> {
             self.directory.report_lost(self.shared, &path, *had, &reason);
             return;
         }
-        let rules = &self.shared.settings.selection.roots[self.directory.root].rules;
+        let rules = self.rules();
         if let EntryKind::Symlink { target } = &entry.kind
             && rules.is_moved_part(&path)
         {
@@ -401,8 +413,8 @@ impl<'c> Classifier<'c> {
         let owner = (entry.uid, entry.gid);
         if self.last_owner.replace(owner) != Some(owner) {
             let mut owners = self.shared.owners.lock();
-            owners.0.insert(entry.uid);
-            owners.1.insert(entry.gid);
+            owners.uids.insert(entry.uid);
+            owners.gids.insert(entry.gid);
         }
     }
 }
@@ -414,15 +426,16 @@ fn is_unchanged(shared: &Shared, previous: &Entry, stat: &Stat) -> bool {
         return false;
     };
     let missing = &shared.settings.missing;
+    let may_have_lost_chunks = || match content {
+        _ if missing.is_empty() => false,
+        Content::Inline(chunks) => chunks.iter().any(|chunk| missing.contains(&chunk.id)),
+        // The chunk IDs are in nodes that are not loaded here, so any of them may be missing.
+        Content::Node(_) => true,
+    };
     *size == stat.st_size as u64
         && is_inode_unchanged(shared, previous, stat)
         && !previous.changed_while_read
-        && (missing.is_empty()
-            || match content {
-                Content::Inline(chunks) => !chunks.iter().any(|chunk| missing.contains(&chunk.id)),
-                // The chunk IDs are in nodes that are not loaded here, so any of them may be missing.
-                Content::Node(_) => false,
-            })
+        && !may_have_lost_chunks()
 }
 
 /// Whether a file of any kind has the same inode number, mtime and ctime as in the parent snapshot.

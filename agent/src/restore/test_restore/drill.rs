@@ -28,11 +28,11 @@ use holdfast_net::{Fault, drill_report::CANNOT_START};
 use holdfast_postgres::TargetAction;
 use holdfast_proto::v1::{DrillRestoreWork, JobResult, RunStats};
 use holdfast_restore::{
-    AllowedTargets, Layout, Owners, Progress, RestoreOptions,
+    AllowedTargets, Layout, Owners, Progress, RestoreOptions, Snapshot,
     postgres::{self, Backup, MissingFile, Tablespace},
     restore, restorer,
 };
-use std::sync::Arc;
+use std::{path::Path, sync::Arc};
 
 /// Restores a snapshot into its own subdirectory of the drill's directory, and removes that subdirectory if the restore
 /// does not succeed. Its name is `STEP`, or `STEP+AGENT+SOURCE` for a member of a group.
@@ -64,10 +64,10 @@ pub(crate) async fn run(
     let mut result = super::headroom::supervise(&scratch, &context.cancel, restoring).await;
     // `supervise` also sets the cancel flag when the host runs low on space or memory. That error must not be reported
     // as a cancellation.
-    let is_exhausted = result
+    let is_out_of_resources = result
         .as_ref()
         .is_err_and(|error| error.kind() == ErrorKind::NoSpace);
-    let is_cancelled = context.is_cancelled() && !is_exhausted;
+    let is_cancelled = context.is_cancelled() && !is_out_of_resources;
     if is_cancelled {
         result = Err(cancelled_error());
     }
@@ -77,7 +77,9 @@ pub(crate) async fn run(
             scratch.remove()?;
             // The drill's cleanup does not wait for a cancelled job, so this job may have recreated the drill's
             // directory after the cleanup removed it. `remove_dir` succeeds only if the directory is empty.
-            if let Some(drill_dir) = drill_dir.filter(|_| is_cancelled) {
+            if let Some(drill_dir) = drill_dir
+                && is_cancelled
+            {
                 let _ = std::fs::remove_dir(drill_dir);
             }
             Ok(())
@@ -128,39 +130,55 @@ async fn restore_into(
         () = context.cancelled() => return Err(cancelled_error()),
     };
     opened.check_source(source)?;
-    let Some(backup) = Backup::find(&opened.snapshot).await.map_err(error_with_hint)? else {
-        return restore_files(context, &opened, work, scratch).await;
-    };
+    let backup = Backup::find(&opened.snapshot).await.map_err(error_with_hint)?;
+    match backup {
+        Some(backup) => restore_postgres(context, source, &opened, &backup, work, scratch).await,
+        None => restore_files(context, &opened, work, scratch).await,
+    }
+}
+
+/// Restores a physical PostgreSQL backup, starts its server and waits for recovery to finish.
+async fn restore_postgres(
+    context: &JobContext,
+    source: &SourceRef,
+    opened: &job::OpenSnapshot,
+    backup: &Backup,
+    work: &DrillRestoreWork,
+    scratch: &Scratch,
+) -> Result<JobResult> {
     let recovery = work.recovery.as_ref();
     let recovery = recovery.map(|spec| recovery_target::recovery(spec, TargetAction::Promote, true));
     let trial = Trial {
         context,
         source,
-        opened: &opened,
-        backup: &backup,
+        opened,
+        backup,
         scratch,
-        checks_data: false,
+        is_drill: true,
     };
     let mut result = trial.run(recovery.transpose()?).await?;
     // The server started, but a finding (damaged pages, or a gap in the WAL) fails the drill's restore.
-    if let Some(finding) = result.findings.first().filter(|_| result.has_succeeded()) {
+    if let Some(finding) = result.findings.first()
+        && result.has_succeeded()
+    {
         let text = format!("{}: {}", finding.what, finding.why);
         return Err(Fault::new(ErrorKind::Corrupt, text).into());
     }
-    let reached = result.test.as_ref().and_then(|test| test.recovered.as_ref());
-    let summary = reached.map(|reached| format!("PostgreSQL recovered to {}", reached.lsn));
+    let recovered = result.test.as_ref().and_then(|test| test.recovered.as_ref());
+    let summary = recovered.map(|recovered| format!("PostgreSQL recovered to {}", recovered.lsn));
     result
         .findings
         .extend(sources::findings("result", Vec::from_iter(summary)));
     if result.has_succeeded() {
-        let missing = postgres::missing_files(&opened.snapshot, &backup).await;
+        // The drill uses its own settings, so report separately whether the backed-up ones would have worked.
+        let missing = postgres::missing_files(&opened.snapshot, backup).await;
         let missing_files_note = describe_missing(&missing.map_err(error_with_hint)?);
         let mut notes = result
             .test
             .as_ref()
             .map(|test| test.notes.clone())
             .unwrap_or_default();
-        notes.extend(override_notes(&backup));
+        notes.extend(override_notes(backup));
         result.findings.extend(sources::findings(
             CANNOT_START,
             Vec::from_iter(missing_files_note),
@@ -238,27 +256,7 @@ async fn restore_files(
             recovery_point = replay::recovery_point(&report);
             return Ok::<_, AgentError>((stats, report.summary));
         }
-        let options = RestoreOptions {
-            paths: work.paths.iter().map(|path| path.as_bytes().to_vec()).collect(),
-            owners: Owners::ByName,
-            unprivileged: !(job::is_own_snapshot(context, snapshot)
-                || context.config.restore_foreign_privileges),
-            layout: match work.strip_prefix.as_str() {
-                "" => Layout::Paths,
-                prefix => Layout::Below(prefix.as_bytes().to_vec()),
-            },
-            ..options
-        };
-        let report = restore(snapshot, &target, options)
-            .await
-            .map_err(error::to_agent_error)?;
-        if report.problems.count > 0 {
-            return Err(Fault::new(ErrorKind::Corrupt, describe_problems(&report)).into());
-        }
-        Ok((
-            restore_stats(&report),
-            format!("restored {}", count_of(report.files, "file")),
-        ))
+        restore_plain_files(context, snapshot, work, &target, options).await
     };
     let (stats, mut summary) = tokio::select! {
         restored = restoring => restored?,
@@ -277,4 +275,34 @@ async fn restore_files(
         findings,
         ..JobResult::default()
     })
+}
+
+/// Restores the requested paths as plain files. Returns the statistics and a summary.
+async fn restore_plain_files(
+    context: &JobContext,
+    snapshot: &Snapshot,
+    work: &DrillRestoreWork,
+    target: &Path,
+    options: RestoreOptions,
+) -> Result<(RunStats, String)> {
+    let options = RestoreOptions {
+        paths: work.paths.iter().map(|path| path.as_bytes().to_vec()).collect(),
+        owners: Owners::ByName,
+        unprivileged: !(job::is_own_snapshot(context, snapshot) || context.config.restore_foreign_privileges),
+        layout: match work.strip_prefix.as_str() {
+            "" => Layout::Paths,
+            prefix => Layout::Below(prefix.as_bytes().to_vec()),
+        },
+        ..options
+    };
+    let report = restore(snapshot, target, options)
+        .await
+        .map_err(error::to_agent_error)?;
+    if report.problems.count > 0 {
+        return Err(Fault::new(ErrorKind::Corrupt, describe_problems(&report)).into());
+    }
+    Ok((
+        restore_stats(&report),
+        format!("restored {}", count_of(report.files, "file")),
+    ))
 }

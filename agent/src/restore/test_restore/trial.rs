@@ -1,5 +1,8 @@
 //! One trial restore of a PostgreSQL cluster: restores the files, starts the server and runs the checks. The caller
 //! cleans up afterwards.
+//!
+//! Both test restores and recovery drills run a trial. A *finding* is a defect that a check has found in the snapshot,
+//! and the *verdict* is the job result that follows from the findings.
 
 use super::{
     amcheck, cancelled_error,
@@ -56,9 +59,8 @@ pub struct Trial<'a> {
     pub backup: &'a Backup,
     /// The directory that only this trial uses.
     pub scratch: &'a Scratch,
-    /// Whether to check indexes and tables. It is false for a drill, because those checks are not part of the time to
-    /// recover.
-    pub checks_data: bool,
+    /// A drill does not check indexes and tables, because those checks are not part of the time to recover.
+    pub is_drill: bool,
 }
 
 impl Trial<'_> {
@@ -92,8 +94,8 @@ impl Trial<'_> {
         };
         Ok(JobResult {
             stats: Some(restore_stats(&restored.report)),
-            // A drill measures its RPO from the report of the replayed WAL.
-            cluster: (!self.checks_data).then(|| ClusterReport {
+            // A drill measures its RPO from the replayed WAL. `told` converts the restore's report to its wire form.
+            cluster: self.is_drill.then(|| ClusterReport {
                 replayed: restored.told(self.backup).replayed,
                 ..ClusterReport::default()
             }),
@@ -161,9 +163,9 @@ impl Trial<'_> {
             dir: self.data_dir(),
             tablespaces: tablespaces
                 .map(|tablespace| {
-                    let mut text = OsString::from(format!("{}=", tablespace.oid));
-                    text.push(self.path(TABLESPACES_DIR).join(tablespace.oid.to_string()));
-                    text
+                    let mut mapping = OsString::from(format!("{}=", tablespace.oid));
+                    mapping.push(self.path(TABLESPACES_DIR).join(tablespace.oid.to_string()));
+                    mapping
                 })
                 .collect(),
             in_place: false,
@@ -179,15 +181,13 @@ impl Trial<'_> {
         scratch::make_dir(&self.scratch.fd_path().join(TABLESPACES_DIR))?;
         let preview = self.restore_files(&request, true).await?;
         // `way` is the WAL that leads to the recovery target.
-        let need = space_needed(
-            preview.report.bytes,
-            preview
-                .way
-                .as_ref()
-                .map_or(0, |recovery_path| recovery_path.bytes),
-            u64::from(self.backup.manifest.wal_segment_size.bytes()),
-        );
-        super::headroom::check_space(need, self.scratch)?;
+        let wal_bytes = preview
+            .way
+            .as_ref()
+            .map_or(0, |recovery_path| recovery_path.bytes);
+        let segment_bytes = u64::from(self.backup.manifest.wal_segment_size.bytes());
+        let needed = space_needed(preview.report.bytes, wal_bytes, segment_bytes);
+        super::headroom::check_space(needed, self.scratch)?;
         tracing::debug!(target: "holdfast::phase", phase = "test-restore");
         self.restore_files(&request, false).await
     }
@@ -207,6 +207,7 @@ impl Trial<'_> {
         result.map_err(Failure::classify)
     }
 
+    /// Starts the restored server, waits for its recovery, runs the checks and returns the verdict.
     async fn start_and_check(
         &self,
         restored: &PostgresReport,
@@ -214,7 +215,7 @@ impl Trial<'_> {
         findings: &mut Findings,
     ) -> Result<JobResult> {
         self.context.set_phase(Phase::Recover);
-        let started_at = Instant::now();
+        let recovery_start = Instant::now();
         let data = DataDir::open(&self.scratch.fd_path().join(DATA_DIR)).map_err(error::to_agent_error)?;
         let data = data.shown_as(self.data_dir());
         let run_as = data.owner();
@@ -222,67 +223,45 @@ impl Trial<'_> {
         self.write_settings(&data, &extensions.map_err(error::to_agent_error)?)?;
         // `made_elsewhere` lists the tablespaces that WAL replay would create outside the data directory.
         wal_tablespaces::reject_any(&restored.made_elsewhere)?;
-        // A drill goes on to run its own commands against the server, so it gets the stricter isolation.
-        let network = match run_as.try_without_network() {
-            Ok(()) if self.checks_data => Network::None,
-            Ok(()) => Network::Isolated,
-            Err(why) => {
-                report.notes.push(format!(
-                    "the server ran without network isolation (it did not listen on any address): {why}"
-                ));
-                Network::Shared
-            }
-        };
+        let network = self.choose_network(run_as, &mut report);
         tracing::debug!(target: "holdfast::phase", phase = "test-recover");
         let started = match self.start(network).await {
             Ok(started) => started,
             Err(error) if verdict::is_snapshot_fault(&error) => {
-                report.recover_ms = millis(started_at.elapsed());
+                report.recover_ms = millis(recovery_start.elapsed());
                 findings.not_run("recovery", "the server exited before recovery finished");
                 return Ok(verdict::failed(report, std::mem::take(findings), &error));
             }
             Err(RestoreError::Interrupted) => return Err(cancelled_error()),
             Err(error) => return Err(verdict::not_tested(error)),
         };
-        report.recover_ms = millis(started_at.elapsed());
-        let reason = started.reason.clone().unwrap_or_default();
-        // `run_checks` fills in `last_commit_at`.
-        let recovered = Recovered {
-            lsn: started.lsn.to_string(),
-            timeline: started.timeline.get(),
-            last_commit_at: 0,
-            reason,
-        };
-        findings.checked(
-            "recovery",
-            findings.count,
-            format!(
-                "consistent, and recovered to {} on timeline {}",
-                recovered.lsn, recovered.timeline
-            ),
-        );
-        report.recovered = Some(recovered);
-        if let Some(missing) = restored
-            .way
-            .as_ref()
-            .and_then(|recovery_path| recovery_path.missing.as_ref())
-        {
-            findings.add(
-                "WAL",
-                format!("the archive is incomplete from this point: {missing}"),
-                "check `holdfastctl describe journal`, and take a backup",
-            );
-        }
+        report.recover_ms = millis(recovery_start.elapsed());
+        report.recovered = Some(record_recovery(&started, restored, findings));
         self.context.set_phase(Phase::Check);
         tracing::debug!(target: "holdfast::phase", phase = "test-check");
-        let started_at = Instant::now();
+        let checks_start = Instant::now();
         self.run_checks(run_as, &mut report, findings).await?;
-        if !self.checks_data {
+        if self.is_drill {
             report.notes.extend(self.check_isolation(network).await?);
         }
-        report.check_ms = millis(started_at.elapsed());
+        report.check_ms = millis(checks_start.elapsed());
         verdict::check_conclusive(&report, findings)?;
         Ok(verdict::completed(report, std::mem::take(findings)))
+    }
+
+    /// Chooses the server's network isolation, and adds a note to the report if this host supports none.
+    fn choose_network(&self, run_as: RunAs, report: &mut TestReport) -> Network {
+        match run_as.try_without_network() {
+            // A drill goes on to run its own commands against the server, so it gets the stricter isolation.
+            Ok(()) if self.is_drill => Network::Isolated,
+            Ok(()) => Network::None,
+            Err(why) => {
+                report.notes.push(format!(
+                    "the server ran without network isolation (it did not listen on any address): {why}"
+                ));
+                Network::Shared
+            }
+        }
     }
 
     async fn check_isolation(&self, network: Network) -> Result<Option<String>> {
@@ -291,7 +270,7 @@ impl Trial<'_> {
             port: scratch_settings::PORT,
             cancel: &self.context.cancel,
         };
-        isolation::examine(&server, &self.roles(), network).await
+        isolation::examine(&server, &self.login_roles(), network).await
     }
 
     /// Writes the trial's own configuration files, and creates a socket directory that only the server's user and root
@@ -371,7 +350,7 @@ impl Trial<'_> {
             role,
             version,
             last_commit_at,
-        } = match server.info(&self.roles()).await {
+        } = match server.info(&self.login_roles()).await {
             Ok(info) => info,
             Err(error) if error.kind() == ErrorKind::Interrupted => return Err(error),
             Err(error) => {
@@ -385,7 +364,7 @@ impl Trial<'_> {
         if let Some(recovered) = &mut report.recovered {
             recovered.last_commit_at = last_commit_at.map_or(0, i64::unsigned_abs);
         }
-        if !self.checks_data {
+        if self.is_drill {
             return Ok(());
         }
         let mismatches = CollationMismatches::query(&server, &role, self.backup.manifest.version).await?;
@@ -449,7 +428,7 @@ impl Trial<'_> {
     }
 
     /// Returns the roles to try when logging in: the role with which this agent backs up the cluster, if there is one.
-    fn roles(&self) -> Vec<String> {
+    fn login_roles(&self) -> Vec<String> {
         let configured = crate::config::postgres::archiving_section(
             &self.context.config,
             &self.context.state,
@@ -473,6 +452,36 @@ impl Trial<'_> {
     fn socket_dir(&self) -> PathBuf {
         self.path(SOCKET_DIR)
     }
+}
+
+/// Records the completed PostgreSQL recovery in `findings`, including any gap in the WAL. Returns the position reached.
+fn record_recovery(started: &Started, restored: &PostgresReport, findings: &mut Findings) -> Recovered {
+    let reason = started.reason.clone().unwrap_or_default();
+    // `run_checks` fills in `last_commit_at`.
+    let recovered = Recovered {
+        lsn: started.lsn.to_string(),
+        timeline: started.timeline.get(),
+        last_commit_at: 0,
+        reason,
+    };
+    findings.checked(
+        "recovery",
+        findings.count,
+        format!(
+            "consistent, and recovered to {} on timeline {}",
+            recovered.lsn, recovered.timeline
+        ),
+    );
+    if let Some(recovery_path) = &restored.way
+        && let Some(missing) = &recovery_path.missing
+    {
+        findings.add(
+            "WAL",
+            format!("the archive is incomplete from this point: {missing}"),
+            "check `holdfastctl describe journal`, and take a backup",
+        );
+    }
+    recovered
 }
 
 /// Why a restore failed.

@@ -1,4 +1,5 @@
-//! Finds the repositories below the roots, and the reasons why any of them cannot be backed up.
+//! Finds the Git repositories below a source's *roots* (its configured directories), and the reasons why any of them
+//! cannot be backed up. A *problem* makes the snapshot partial; a *warning* is only reported.
 
 use super::alternates;
 use crate::{
@@ -33,7 +34,7 @@ const ENTRIES_MAX: usize = 500_000;
 /// Maximum search depth. The search keeps one directory open per level.
 const DEPTH_MAX: usize = 100;
 /// Maximum number of warnings that a backup reports.
-const NOTES_MAX: usize = 10;
+const WARNINGS_MAX: usize = 10;
 /// The entries that make a directory a repository.
 const REQUIRED_ENTRIES: [&str; 3] = ["HEAD", "objects", "refs"];
 /// The entries that hold a repository's data. If one of them is a symbolic link, the backup would lack its content.
@@ -119,24 +120,22 @@ impl Inventory {
                 repository.problem.get_or_insert_with(|| reason.into());
             }
         }
-        match inventory
-            .problems
-            .first()
-            .filter(|_| inventory.manifest.repositories.is_empty())
+        if inventory.manifest.repositories.is_empty()
+            && let Some((path, reason)) = inventory.problems.first()
         {
-            Some((path, reason)) => Err(AgentError::Invalid(format!(
+            return Err(AgentError::Invalid(format!(
                 "no repository was found; {}: {reason}",
                 escape(path)
-            ))),
-            None => Ok(inventory),
+            )));
         }
+        Ok(inventory)
     }
 
     /// Adds the repositories below an open root, which is located at `real_path`.
     pub fn search(&mut self, scope: &Scope<'_>, name: String, dir: OwnedFd, real_path: &Path) -> Result<()> {
         let mut search = Search {
             scope,
-            name: name.as_ref(),
+            root_name: name.as_ref(),
             real_path,
             rules: GitRules::default(),
             inventory: self,
@@ -161,8 +160,9 @@ impl Inventory {
         self.problems.iter().cloned().chain(failed)
     }
 
+    /// The warnings, formatted as notes for the job's result.
     pub fn notes(&self) -> Vec<String> {
-        let warnings = self.warnings.iter().take(NOTES_MAX);
+        let warnings = self.warnings.iter().take(WARNINGS_MAX);
         warnings
             .map(|(path, reason)| format!("{}: {reason}", escape(path)))
             .chain(partial_clones_note(&self.manifest.repositories))
@@ -172,18 +172,21 @@ impl Inventory {
 
 type Entries = BTreeMap<PathBuf, FileType>;
 
+/// The search of one root.
 struct Search<'s> {
     scope: &'s Scope<'s>,
-    name: &'s Path,
+    /// The root's path in the snapshot.
+    root_name: &'s Path,
+    /// The root's path with symbolic links resolved.
     real_path: &'s Path,
     rules: GitRules,
     inventory: &'s mut Inventory,
 }
 
 impl Search<'_> {
-    /// Searches the directory at `path`, which is relative to the root. `is_inside` is true within a working tree or a
-    /// repository.
-    fn visit(&mut self, dir: &OwnedFd, path: &Path, is_inside: bool) -> Result<()> {
+    /// Searches the directory at `path`, which is relative to the root. `is_in_repository` is also true within a
+    /// working tree.
+    fn visit(&mut self, dir: &OwnedFd, path: &Path, is_in_repository: bool) -> Result<()> {
         self.check_limits()?;
         let entries = match list(dir) {
             Ok(entries) => entries,
@@ -192,31 +195,15 @@ impl Search<'_> {
                 return Ok(());
             }
         };
-        let has = |name: &str| entries.contains_key(Path::new(name));
-        let present = REQUIRED_ENTRIES.iter().filter(|name| has(name)).count();
-        let is_named_git = self
-            .name
-            .join(path)
-            .components()
-            .as_path()
-            .as_os_str()
-            .as_bytes()
-            .ends_with(b".git");
-        // A directory that lacks some of the three required entries still counts if it otherwise looks like a
-        // repository. It is then reported as damaged instead of being skipped silently.
-        let is_repository = match present {
-            3 => true,
-            2 => is_named_git || has("config"),
-            _ => is_named_git && (present == 1 || has("config") || entries.is_empty()),
-        };
+        let is_repository = self.is_repository(path, &entries);
         if is_repository {
             self.add_repository(dir, path, &entries);
-        } else if entries.is_empty() && !is_inside {
+        } else if entries.is_empty() && !is_in_repository {
             // This may be the mount point of a missing disk. Include it, so that the engine can report it if a disk was
             // mounted there in the previous backup.
             self.include(path);
         }
-        let is_inside = is_inside || is_repository || has(".git");
+        let is_in_repository = is_in_repository || is_repository || entries.contains_key(Path::new(".git"));
         for (name, kind) in &entries {
             let child = path.join(name);
             let is_internal = is_repository
@@ -229,8 +216,8 @@ impl Search<'_> {
             }
             let is_dot_git = name == Path::new(".git");
             match kind {
-                FileType::Directory => self.enter(dir, &child, is_inside)?,
-                FileType::Symlink if is_dot_git || !is_inside => self.check_link(&child),
+                FileType::Directory => self.enter(dir, &child, is_in_repository)?,
+                FileType::Symlink if is_dot_git || !is_in_repository => self.check_link(&child),
                 FileType::RegularFile if is_dot_git => self.check_git_file(dir, path),
                 _ => {}
             }
@@ -238,14 +225,30 @@ impl Search<'_> {
         Ok(())
     }
 
-    fn enter(&mut self, parent: &OwnedFd, path: &Path, is_inside: bool) -> Result<()> {
+    /// Whether the directory at `path` is a repository. One that lacks some of the three required entries still counts
+    /// if it otherwise looks like a repository. It is then reported as damaged instead of being skipped silently.
+    fn is_repository(&self, path: &Path, entries: &Entries) -> bool {
+        let has = |name: &str| entries.contains_key(Path::new(name));
+        let required_count = REQUIRED_ENTRIES.iter().filter(|name| has(name)).count();
+        let full_path = snapshot_path(self.root_name, path);
+        let is_named_git = full_path.as_os_str().as_bytes().ends_with(b".git");
+        match required_count {
+            3 => true,
+            2 => is_named_git || has("config"),
+            1 => is_named_git,
+            _ => is_named_git && (has("config") || entries.is_empty()),
+        }
+    }
+
+    /// Opens and searches the subdirectory at `path`.
+    fn enter(&mut self, parent: &OwnedFd, path: &Path, is_in_repository: bool) -> Result<()> {
         let name = path.file_name().unwrap_or_default().as_bytes();
         match open_dir(parent, name) {
             Ok(_) if path.components().count() > DEPTH_MAX => {
                 self.report_problem(path, "it is nested too deeply to search".into())
             }
             Ok(dir) if is_pseudo(&dir) => {}
-            Ok(dir) => return self.visit(&dir, path, is_inside),
+            Ok(dir) => return self.visit(&dir, path, is_in_repository),
             Err(Errno::NOENT) => {}
             Err(error) => self.report_problem(path, format!("cannot open it: {error}")),
         }
@@ -253,7 +256,7 @@ impl Search<'_> {
     }
 
     fn add_repository(&mut self, dir: &OwnedFd, path: &Path, entries: &Entries) {
-        let Some(name) = snapshot_path(self.name, path).to_str().map(String::from) else {
+        let Some(name) = snapshot_path(self.root_name, path).to_str().map(String::from) else {
             return self.report_problem(path, "its path is not valid UTF-8; rename it".into());
         };
         let mut repository = Repository {
@@ -322,7 +325,7 @@ impl Search<'_> {
     }
 
     fn is_excluded(&self, path: &Path) -> bool {
-        let named = self.name.join(path);
+        let named = self.root_name.join(path);
         self.scope
             .exclude
             .iter()
@@ -330,7 +333,8 @@ impl Search<'_> {
             || self.scope.state_dir.as_ref() == Some(&self.real_path.join(path))
     }
 
-    /// Includes `path` and its ancestors in the backup.
+    /// Includes `path` and its ancestors in the backup. `rules.outside` holds the paths that are not inside a
+    /// Git directory.
     fn include(&mut self, path: &Path) {
         for path in path.ancestors() {
             self.rules.outside.insert(path.as_os_str().as_bytes().into());
@@ -338,7 +342,7 @@ impl Search<'_> {
     }
 
     fn report_problem(&mut self, path: &Path, reason: String) {
-        let path = snapshot_path(self.name, path).display().to_string();
+        let path = snapshot_path(self.root_name, path).display().to_string();
         self.inventory.problems.push((path, reason));
     }
 
@@ -349,13 +353,12 @@ impl Search<'_> {
         let Inventory {
             manifest, problems, ..
         } = &*self.inventory;
-        if manifest
-            .repositories
-            .len()
-            .max(problems.len())
-            .max(self.rules.outside.len())
-            > PATHS_MAX
-        {
+        let counts = [
+            manifest.repositories.len(),
+            problems.len(),
+            self.rules.outside.len(),
+        ];
+        if counts.iter().any(|count| *count > PATHS_MAX) {
             return Err(AgentError::Invalid(format!(
                 "the roots contain more than {PATHS_MAX} repositories, links or empty directories; use several sources"
             )));

@@ -1,4 +1,7 @@
 //! Finds the files of a log source, and opens them within the limits of `agent.toml`.
+//!
+//! A *log* is identified by the path of its current file, and also includes that file's rotated copies. A scan lists
+//! these files for the *tracker* (in `holdfast_logs`), which decides what to read from them.
 
 use crate::{
     config::Config,
@@ -65,8 +68,14 @@ impl Scan {
     }
 }
 
-/// The names in a directory, with their inode numbers and types.
-type Entries = BTreeMap<Vec<u8>, (u64, FileType)>;
+/// The entries of a directory, by name.
+type Entries = BTreeMap<Vec<u8>, EntryInfo>;
+
+#[derive(PartialEq)]
+struct EntryInfo {
+    inode: u64,
+    kind: FileType,
+}
 
 /// A directory's path as the patterns spell it, and its real path.
 type Directory = (Vec<u8>, PathBuf);
@@ -79,13 +88,21 @@ struct LogFile {
     metadata: Metadata,
 }
 
+/// One pattern of the setting `files`, kept separately to warn if it matches nothing.
+struct PatternFilter {
+    text: String,
+    /// The directory before the pattern's first wildcard.
+    root: Vec<u8>,
+    filter: PathFilter,
+}
+
 pub(super) struct Scanner {
     /// The directories at which the search starts: for each pattern, the part before its first wildcard.
     roots: BTreeSet<Vec<u8>>,
     patterns: Vec<Pattern>,
-    /// Each pattern's original text, its root directory, and a filter for that pattern alone.
-    pattern_filters: Vec<(String, Vec<u8>, PathFilter)>,
-    has_journal: bool,
+    pattern_filters: Vec<PatternFilter>,
+    /// Whether the source also reads systemd's journal.
+    has_journald: bool,
     files: PathFilter,
     exclude: PathFilter,
     /// The directory to which rotation moves old files, as in logrotate. It may be relative to the log's directory.
@@ -104,17 +121,15 @@ impl Scanner {
             let fixed = parts.iter().take_while(|part| !is_pattern(part));
             fixed.fold(b"/".to_vec(), |path, part| join_path(&path, part))
         };
-        let pattern_filters = settings.files.iter().map(|text| {
-            (
-                text.clone(),
-                root_of(text.as_bytes()),
-                PathFilter::new([text.as_bytes()]),
-            )
+        let pattern_filters = settings.files.iter().map(|text| PatternFilter {
+            text: text.clone(),
+            root: root_of(text.as_bytes()),
+            filter: PathFilter::new([text.as_bytes()]),
         });
         Self {
             roots: files().map(root_of).collect(),
             pattern_filters: pattern_filters.collect(),
-            has_journal: settings.journald.is_some(),
+            has_journald: settings.journald.is_some(),
             patterns: files().map(Pattern::new).collect(),
             files: PathFilter::new(files()),
             exclude: PathFilter::new(settings.exclude.iter().map(String::as_bytes)),
@@ -158,7 +173,13 @@ impl Scanner {
                 }
             }
         }
-        for (text, root, filter) in &self.pattern_filters {
+        self.report_unmatched_patterns(&mut scan);
+        scan
+    }
+
+    /// Warns of each pattern that matches no file, and reports a problem if the source has nothing to read at all.
+    fn report_unmatched_patterns(&self, scan: &mut Scan) {
+        for PatternFilter { text, root, filter } in &self.pattern_filters {
             let root = join_path(root, b"");
             let is_skipped = scan
                 .listing
@@ -171,11 +192,10 @@ impl Scanner {
         }
         // Every directory that exists was listed.
         let is_fully_listed = scan.listing.skipped.len() == scan.listing.missing.len();
-        if is_fully_listed && scan.paths.is_empty() && !self.has_journal {
+        if is_fully_listed && scan.paths.is_empty() && !self.has_journald {
             scan.problems
                 .push("nothing is being stored, because `files` matches no regular file".into());
         }
-        scan
     }
 
     /// Opens a listed file. Its directory is checked again, because it may have been replaced since the listing.
@@ -206,29 +226,33 @@ impl Scanner {
         is_followed: &dyn Fn(&[u8]) -> bool,
     ) -> Result<Option<Vec<Directory>>> {
         let parts = names(dir);
+        let state_after_dir = |pattern: &Pattern| {
+            parts
+                .iter()
+                .fold(pattern.start(), |state, part| pattern.next(&state, part))
+        };
         // The patterns that can still match below this directory, each with its state after matching `dir`.
         let live_patterns: Vec<(&Pattern, MatchState)> = self
             .patterns
             .iter()
-            .map(|pattern| {
-                (
-                    pattern,
-                    parts
-                        .iter()
-                        .fold(pattern.start(), |state, part| pattern.next(&state, part)),
-                )
-            })
+            .map(|pattern| (pattern, state_after_dir(pattern)))
             .filter(|(_, state)| state.is_alive())
             .collect();
-        let is_wanted = |name: &[u8]| {
+        let is_match = |name: &[u8]| {
             live_patterns
                 .iter()
                 .any(|(pattern, state)| pattern.next(state, name).is_match())
         };
-        let exists =
+        let may_match_below = |name: &[u8]| {
+            live_patterns
+                .iter()
+                .any(|(pattern, state)| pattern.next(state, name).is_alive())
+        };
+        let is_known_log =
             |entries: &Entries, log: &[u8]| entries.contains_key(log) || is_followed(&join_path(dir, log));
+        // Returns the name of the log to which a file belongs, unless the file or the log is excluded.
         let log_of = |entries: &Entries, name: &[u8]| {
-            let log = log_name(name, is_wanted, |log| exists(entries, log))?;
+            let log = log_name(name, is_match, |log| is_known_log(entries, log))?;
             let is_excluded = [name, &log]
                 .iter()
                 .any(|name| self.exclude.matches(&join_path(dir, name)));
@@ -240,15 +264,16 @@ impl Scanner {
         add_log_files(scan, dir, real_dir, log_files, true);
         // List `olddir` last. Rotation moves files into it, so a file that moves between the two listings is not
         // missed.
-        let olddir = self
+        let opened_olddir = self
             .olddir
             .as_ref()
             .map(|olddir| self.open_dir(&real_dir.join(olddir)));
-        match olddir {
+        match opened_olddir {
             Some(Ok((_, olddir))) => {
-                let rotated =
-                    |_: &Entries, name: &[u8]| log_of(&entries, name).filter(|log| exists(&entries, log));
-                let Some((_, log_files)) = list_until_stable(scan, &olddir, rotated)? else {
+                let log_of_rotated = |_: &Entries, name: &[u8]| {
+                    log_of(&entries, name).filter(|log| is_known_log(&entries, log))
+                };
+                let Some((_, log_files)) = list_until_stable(scan, &olddir, log_of_rotated)? else {
                     return Ok(None);
                 };
                 add_log_files(scan, dir, &olddir, log_files, false);
@@ -257,18 +282,14 @@ impl Scanner {
             _ => {}
         }
         let mut subdirs = Vec::new();
-        for (name, (_, kind)) in entries.iter().filter(|(_, (_, kind))| !kind.is_file()) {
-            let (path, real_dir) = (join_path(dir, name), real_dir.join(OsStr::from_bytes(name)));
-            if !live_patterns
-                .iter()
-                .any(|(pattern, state)| pattern.next(state, name).is_alive())
-                || self.exclude.matches(&path)
-            {
+        for (name, entry) in entries.iter().filter(|(_, entry)| !entry.kind.is_file()) {
+            let (path, real_path) = (join_path(dir, name), real_dir.join(OsStr::from_bytes(name)));
+            if !may_match_below(name) || self.exclude.matches(&path) {
                 continue;
             }
-            if kind.is_dir() {
-                subdirs.push((path, real_dir));
-            } else if kind.is_symlink() && real_dir.is_dir() {
+            if entry.kind.is_dir() {
+                subdirs.push((path, real_path));
+            } else if entry.kind.is_symlink() && real_path.is_dir() {
                 scan.warn(format!("the symbolic link {} is not followed", shown(&path)));
             }
         }
@@ -288,8 +309,8 @@ fn list_until_stable(
     let mut entries = read()?;
     scan.entries_read += entries.len();
     for _ in 0..ATTEMPTS_MAX {
-        let (mut log_files, mut has_changed) = (Vec::new(), false);
-        for (name, _) in entries.iter().filter(|(_, (_, kind))| !kind.is_dir()) {
+        let (mut log_files, mut has_file_vanished) = (Vec::new(), false);
+        for (name, _) in entries.iter().filter(|(_, entry)| !entry.kind.is_dir()) {
             let Some(log) = log_of(&entries, name) else {
                 continue;
             };
@@ -300,14 +321,14 @@ fn list_until_stable(
                     log,
                     metadata,
                 }),
-                Err(error) if error.kind() == io::ErrorKind::NotFound => has_changed = true,
+                Err(error) if error.kind() == io::ErrorKind::NotFound => has_file_vanished = true,
                 Err(error) => return Err(AgentError::io("inspect", &path)(error)),
             }
         }
         let second_listing = read()?;
         let differs = |name: &&Vec<u8>| entries.get(*name) != second_listing.get(*name);
-        let mut changed = entries.keys().chain(second_listing.keys()).filter(differs);
-        if !has_changed && changed.all(|name| log_of(&second_listing, name).is_none()) {
+        let mut changed_names = entries.keys().chain(second_listing.keys()).filter(differs);
+        if !has_file_vanished && changed_names.all(|name| log_of(&second_listing, name).is_none()) {
             return Ok(Some((entries, log_files)));
         }
         entries = second_listing;
@@ -326,7 +347,13 @@ fn read_entries(dir: &Path, max_entries: usize) -> io::Result<Entries> {
         }
         match entry.file_type() {
             Ok(kind) => {
-                entries.insert(entry.file_name().into_vec(), (entry.ino(), kind));
+                entries.insert(
+                    entry.file_name().into_vec(),
+                    EntryInfo {
+                        inode: entry.ino(),
+                        kind,
+                    },
+                );
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),

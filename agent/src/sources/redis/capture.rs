@@ -1,4 +1,7 @@
 //! Copies every shard of a Redis instance into a snapshot.
+//!
+//! For a continuous source, a follower task stores the replication stream. A snapshot is a *base* of that stream if the
+//! stream can be replayed on top of it.
 
 use super::{
     bases::{Bases, wait_for},
@@ -63,22 +66,25 @@ impl Backup {
                 connection.address().clone(),
                 connection.config()?.unwrap_or_default(),
             );
-            let save = DiskSave::of(self.settings.method, |name| config.get(name).map(String::as_str));
+            let disk_save = DiskSave::of(self.settings.method, |name| config.get(name).map(String::as_str));
             let mut output = ShardOutput {
                 streams,
                 dir: manifest.shard_path(index),
             };
             let written = self.write_shard(connection, shard, &mut output);
-            manifest.shards.push(written.map_err(|error| match &save {
+            manifest.shards.push(written.map_err(|error| match &disk_save {
                 Some(save) => save.explain(error, self.client.connect(&address).ok()),
                 None => error,
             })?);
-            notes.extend(save.and_then(|save| save.note()).map(str::to_owned));
+            notes.extend(disk_save.and_then(|save| save.note()).map(str::to_owned));
         }
         notes.dedup();
         topology.verify_unchanged(&self.client)?;
+        // Record the stream of which the snapshot is a base. A replication position is useless without a stream.
         for shard in &mut manifest.shards {
-            shard.replication = shard.replication.take().filter(|_| is_followed);
+            if !is_followed {
+                shard.replication = None;
+            }
             if let (Some(position), Some(bases)) = (&mut shard.replication, self.bases()) {
                 position.stream = bases.locate(position, shard.server, &self.cancel)?;
             }
@@ -93,6 +99,7 @@ impl Backup {
         self.state.followers.get::<Bases>(&self.source)
     }
 
+    /// Stores one shard's data, users and configuration, and returns its part of the manifest.
     fn write_shard(
         &self,
         mut connection: Connection,
@@ -124,18 +131,18 @@ impl Backup {
             Method::Replication => {
                 let (rdb, position) = replication::fetch_with_position(connection, manifest.server)?;
                 manifest.replication = position;
-                output.file(RDB_FILE, rdb)?;
+                output.write_file(RDB_FILE, rdb)?;
             }
-            Method::Bgsave => output.file(RDB_FILE, DataDir::open(connection, &self.allow)?.save()?)?,
+            Method::Bgsave => output.write_file(RDB_FILE, DataDir::open(connection, &self.allow)?.save()?)?,
             Method::Aof => {
                 let (parts, has_field_expiry) = DataDir::open(connection, &self.allow)?.aof_parts()?;
                 manifest.aof_has_field_expiry = Some(has_field_expiry);
-                manifest.aof_parts = output.aof(parts)?;
+                manifest.aof_parts = output.write_aof(parts)?;
             }
             Method::Scan => {
                 let reader = ScanReader::new(connection)?;
                 manifest.has_functions = reader.has_functions;
-                manifest.aof_parts = output.aof(vec![reader])?;
+                manifest.aof_parts = output.write_aof(vec![reader])?;
             }
         }
         let info_after = self.client.connect(&address).and_then(|mut server| server.info());
@@ -145,31 +152,32 @@ impl Backup {
             // deleted, overwrote or changed it, and a replay of the stream notices that command.
             position.has_field_expiry = info_after.has_field_expiry();
         }
+        // Record how many databases a restore needs: the configured number, and at least all that hold keys.
         let is_cluster = !shard.slots.is_empty();
-        let setting = if is_cluster {
+        let count_setting = if is_cluster {
             "cluster-databases"
         } else {
             "databases"
         };
-        let configured = config
+        let configured_count = config
             .as_ref()
-            .and_then(|config| config.get(setting)?.parse().ok());
+            .and_then(|config| config.get(count_setting)?.parse().ok());
         // A database may have received its first key during the copy.
-        let used = info
+        let used_numbers = info
             .keyspace()
             .into_keys()
             .chain(info_after.keyspace().into_keys());
-        let databases = used
+        let databases = used_numbers
             .map(|database| database.saturating_add(1))
-            .chain(configured)
+            .chain(configured_count)
             .fold(1, u32::max);
         manifest.databases = databases.max(DEFAULT_DATABASES);
         manifest.cluster_databases = (is_cluster && databases > 1).then_some(databases);
         if let Some(users) = users {
-            output.file(USERS_FILE, users.join(&b'\n').as_slice().chain(&b"\n"[..]))?;
+            output.write_file(USERS_FILE, users.join(&b'\n').as_slice().chain(&b"\n"[..]))?;
         }
         if let Some(config) = config {
-            output.file(CONFIG_FILE, &json(&config)?[..])?;
+            output.write_file(CONFIG_FILE, &json(&config)?[..])?;
         }
         Ok(manifest)
     }
@@ -182,7 +190,7 @@ struct ShardOutput<'o, 'w> {
 }
 
 impl ShardOutput<'_, '_> {
-    fn file(&mut self, name: &str, input: impl Read) -> Result<()> {
+    fn write_file(&mut self, name: &str, input: impl Read) -> Result<()> {
         self.streams
             .stream(&format!("{}/{name}", self.dir), input)
             .map_err(|error| match error {
@@ -195,13 +203,13 @@ impl ShardOutput<'_, '_> {
             })
     }
 
-    /// Stores the parts and a manifest for them. Returns their number.
-    fn aof(&mut self, parts: Vec<impl Read>) -> Result<usize> {
+    /// Stores the parts of an append-only file (AOF) and a manifest for them. Returns their number.
+    fn write_aof(&mut self, parts: Vec<impl Read>) -> Result<usize> {
         let count = parts.len();
         for (index, part) in parts.into_iter().enumerate() {
-            self.file(&format!("{}/{}", aof::DIR, aof::part_name(index)), part)?;
+            self.write_file(&format!("{}/{}", aof::DIR, aof::part_name(index)), part)?;
         }
-        self.file(
+        self.write_file(
             &format!("{}/{}", aof::DIR, aof::MANIFEST),
             aof::manifest(count).as_bytes(),
         )?;

@@ -25,7 +25,8 @@ use std::{
 /// Bytes read to exercise the commands of the method `scan`.
 const SCAN_SAMPLE_LEN: u64 = 64 << 10;
 
-/// Runs the checks. `programs` and `modules` describe the temporary server, if restores on this host need one.
+/// Runs the checks. Some restores load the backup into a temporary Redis server. If those on this host do, `programs`
+/// and `modules` describe that server.
 pub(super) fn run(
     backup: &Backup,
     programs: Option<&[PathBuf]>,
@@ -33,20 +34,10 @@ pub(super) fn run(
 ) -> Result<Vec<CheckFinding>> {
     let topology = Topology::discover(&backup.client)?;
     let (mut findings, mut versions) = (Vec::new(), Vec::new());
-    let mut report = |what: &str, why: String, fix: &str| {
-        findings.push(CheckFinding {
-            what: what.into(),
-            why,
-            fix: fix.into(),
-        })
-    };
     let (method, mut module_sets) = (backup.settings.method, BTreeSet::new());
     if let Some(rule) = topology.missing_migration_rule() {
-        report(
-            "permissions",
-            UNKNOWN_MIGRATION.into(),
-            &format!("ACL SETUSER NAME {rule}"),
-        );
+        let fix = format!("ACL SETUSER NAME {rule}");
+        findings.push(finding("permissions", UNKNOWN_MIGRATION.into(), &fix));
     }
     for shard in &topology.shards {
         let mut connection = topology.connect(&backup.client, shard, backup.settings.read_from)?;
@@ -57,56 +48,64 @@ pub(super) fn run(
                 "{} writes RDB files without a checksum, which backups reject",
                 connection.address()
             );
-            report("rdbchecksum", why, "set `rdbchecksum yes` and restart the server");
+            let fix = "set `rdbchecksum yes` and restart the server";
+            findings.push(finding("rdbchecksum", why, fix));
         }
         if method == Method::Aof && info.has_field_expiry() {
-            report(
-                "method",
-                AOF_FIELD_EXPIRY_WARNING.into(),
-                "set `method: replication` in the source",
-            );
+            let fix = "set `method: replication` in the source";
+            findings.push(finding("method", AOF_FIELD_EXPIRY_WARNING.into(), fix));
         }
         // Check each distinct set of modules only once.
         if module_sets.insert(info.modules())
             && let Some(problem) = modules.and_then(|modules| modules.problem(&info, &backup.cancel))
         {
-            report("modules", problem, MODULES_REMEDY);
+            findings.push(finding("modules", problem, MODULES_REMEDY));
         }
         if let Err(error) = probe(backup, connection, &info) {
-            report("method", error.to_string(), requirements(method));
+            findings.push(finding("method", error.to_string(), requirements(method)));
         }
     }
     if backup.settings.continuous {
-        match followed_server(backup) {
-            Ok(mut server) => {
-                let config = server.connection.config()?.unwrap_or_default();
-                if config
-                    .get("client-output-buffer-limit")
-                    .is_some_and(|limits| is_unlimited_for_replicas(limits))
-                {
-                    let why = format!(
-                        "{} buffers the stream without a limit if the agent is slower than the writes",
-                        server.connection.address()
-                    );
-                    report(
-                        "client-output-buffer-limit",
-                        why,
-                        "set a hard limit for the class replica",
-                    );
-                }
-                for warning in upstream::warnings(server.connection.address(), &server.info) {
-                    report(warning.subject, warning.problem, warning.remedy);
-                }
-            }
-            Err(error) => report("continuous", error.to_string(), ""),
-        }
+        findings.extend(check_continuous(backup)?);
     }
-    if let Some(Err(error)) = programs.map(|programs| Program::select(programs, &versions, &[])) {
-        report(
-            "server_program",
-            error.to_string(),
-            "install a compatible server, or set server_program in agent.toml",
+    if let Some(programs) = programs
+        && let Err(error) = Program::select(programs, &versions, &[])
+    {
+        let fix = "install a compatible server, or set server_program in agent.toml";
+        findings.push(finding("server_program", error.to_string(), fix));
+    }
+    Ok(findings)
+}
+
+fn finding(what: &str, why: String, fix: &str) -> CheckFinding {
+    CheckFinding {
+        what: what.into(),
+        why,
+        fix: fix.into(),
+    }
+}
+
+/// Checks the server whose replication stream a continuous source would read.
+fn check_continuous(backup: &Backup) -> Result<Vec<CheckFinding>> {
+    let mut server = match followed_server(backup) {
+        Ok(server) => server,
+        Err(error) => return Ok(vec![finding("continuous", error.to_string(), "")]),
+    };
+    let mut findings = Vec::new();
+    let config = server.connection.config()?.unwrap_or_default();
+    if config
+        .get("client-output-buffer-limit")
+        .is_some_and(|limits| is_unlimited_for_replicas(limits))
+    {
+        let why = format!(
+            "{} buffers the stream without a limit if the agent is slower than the writes",
+            server.connection.address()
         );
+        let fix = "set a hard limit for the class replica";
+        findings.push(finding("client-output-buffer-limit", why, fix));
+    }
+    for warning in upstream::warnings(server.connection.address(), &server.info) {
+        findings.push(finding(warning.subject, warning.problem, warning.remedy));
     }
     Ok(findings)
 }

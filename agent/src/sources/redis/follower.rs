@@ -4,6 +4,9 @@
 //! stream is complete up to a time. It is written only when the stream has reached an offset that was sampled from the
 //! primary.
 //!
+//! An *attachment* is one period of reading the stream from one server. The *history* records the replication IDs that
+//! the stream has had; it is stored in the journal, so that the next run can continue the stream.
+//!
 //! If a restore could not replay a command, the stream is ended before it. The controllers then see a gap and start a
 //! backup.
 
@@ -42,13 +45,13 @@ const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// The pause grows with the number of failed attempts, up to this multiple.
 const RETRY_FACTOR_MAX: u32 = 8;
 /// After this long without a heartbeat, a problem is reported.
-const UNCONFIRMED_MAX: Duration = Duration::from_secs(10);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a link may deliver nothing although the server is ahead.
-const STALL_MAX: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of samples that wait for the stream to reach their offset. Earlier ones are too old for a heartbeat.
 const PENDING_MAX: usize = 4;
 /// Milliseconds added to arrival times, because the estimate of the controllers' clock is slightly late.
-const CLOCK_MARGIN: u64 = 5;
+const CLOCK_MARGIN_MS: u64 = 5;
 
 pub(super) struct RedisFollower {
     pub settings: Settings,
@@ -87,7 +90,7 @@ async fn follow(context: &FollowerContext, instance: &InstanceConfig, read_from:
         history,
         splitter: History::decode_splitter(resume.as_ref().map_or(&[][..], |resume| &resume.cursor[..])),
         replayable_commands: CommandNames::default(),
-        is_interrupted: false,
+        has_unreplayable_command: false,
         offset: resume.as_ref().map_or(0, |resume| resume.position.offset),
         last_record_time: resume.map_or(0, |resume| resume.time),
         uncertain_until: 0,
@@ -112,7 +115,7 @@ struct FollowerRun<'r> {
     /// Nonstandard commands that were found to be replayable, because the server knows them under their original names.
     replayable_commands: CommandNames,
     /// The next command cannot be replayed, so another stream must begin after it.
-    is_interrupted: bool,
+    has_unreplayable_command: bool,
     /// The offset at which the stream currently ends.
     offset: u64,
     last_record_time: UnixMillis,
@@ -123,7 +126,7 @@ struct FollowerRun<'r> {
 /// A server that is ready to deliver the stream.
 struct Attached {
     client: Client,
-    /// The replication link. It is `None` while a primary is at offset 0; see `attach`.
+    /// The replication link. It is `None` while a primary is at offset 0; see `attach_blocking`.
     link: Option<Link>,
     monitor: Monitor,
     address: Address,
@@ -134,8 +137,16 @@ struct Attached {
     version: ServerVersion,
     /// The server's replication offset when it was selected.
     server_offset: u64,
-    /// Set if the stream cannot continue: the offset at which a new one begins, and the reason.
-    restart: Option<(u64, String)>,
+    /// Set if the journal has no stream that this server can continue.
+    new_stream: Option<NewStream>,
+}
+
+/// The start of a new stream.
+#[derive(Default)]
+struct NewStream {
+    offset: u64,
+    /// Why the previous stream could not be continued; empty if there is none.
+    reason: String,
 }
 
 /// The end of the journal's stream.
@@ -143,14 +154,14 @@ struct StreamEnd {
     replication_id: String,
     offset: u64,
     server: Option<ServerVersion>,
-    is_interrupted: bool,
+    has_unreplayable_command: bool,
 }
 
 impl StreamEnd {
     /// Returns the reason why `upstream` cannot continue the stream, if there is one.
     fn reason_not_to_continue(&self, upstream: &Upstream) -> Option<String> {
         let address = upstream.connection.address();
-        if self.is_interrupted {
+        if self.has_unreplayable_command {
             Some(format!(
                 "{address} executed a renamed or unknown command, which a restore cannot replay"
             ))
@@ -197,22 +208,19 @@ impl FollowerRun<'_> {
         }
     }
 
+    /// Runs [`attach_blocking`] for the current end of the stream.
     async fn attach(&self, attachment: &Attachment) -> Result<Attached> {
-        let (instance, cancel, from) = (self.instance.clone(), attachment.cancel_flag(), self.read_from);
+        let (instance, cancel, read_from) = (self.instance.clone(), attachment.cancel_flag(), self.read_from);
         let end = self.history.as_ref().map(|history| StreamEnd {
             replication_id: history.id.clone(),
             offset: self.offset,
             server: history.server,
-            is_interrupted: self.is_interrupted,
+            has_unreplayable_command: self.has_unreplayable_command,
         });
         let backoff = (self.history.as_ref()).map_or(0, |history| history.backoff(self.writer.now()));
         blocking(move || {
-            Ok(attach(
-                Client::new(&instance, cancel)?,
-                from,
-                end.as_ref(),
-                backoff > 0,
-            )?)
+            let client = Client::new(&instance, cancel)?;
+            Ok(attach_blocking(client, read_from, end.as_ref(), backoff > 0)?)
         })
         .await
     }
@@ -222,18 +230,20 @@ impl FollowerRun<'_> {
         &mut self,
         id: &str,
         version: ServerVersion,
-        restart: Option<(u64, String)>,
+        new_stream: Option<NewStream>,
     ) -> Result<History> {
-        let history = match (self.history.take(), restart) {
+        let history = match (self.history.take(), new_stream) {
             (Some(mut history), None) => {
                 history.continue_as(id, self.offset);
                 history
             }
-            (previous, restart) => {
-                let (now, (offset, reason)) = (self.writer.now(), restart.unwrap_or_default());
+            (previous, new_stream) => {
+                let now = self.writer.now();
+                let NewStream { offset, reason } = new_stream.unwrap_or_default();
                 let mut history = History::begin(previous.as_ref(), now, id, offset);
                 history.server = Some(version);
-                (self.splitter, self.is_interrupted) = (Splitter::default(), false);
+                self.splitter = Splitter::default();
+                self.has_unreplayable_command = false;
                 let start = StreamPosition {
                     stream: history.stream,
                     offset,
@@ -248,7 +258,8 @@ impl FollowerRun<'_> {
                     });
                 }
                 self.writer.switch(start, Some(&history.encode())).await?;
-                (self.offset, self.last_record_time) = (offset, self.last_record_time.max(self.writer.now()));
+                self.offset = offset;
+                self.last_record_time = self.last_record_time.max(self.writer.now());
                 history
             }
         };
@@ -259,7 +270,7 @@ impl FollowerRun<'_> {
 
     /// Stores the stream until the attachment ends, and returns the reason.
     async fn stream(&mut self, attachment: &mut Attachment, attached: Attached) -> Result<RedisError> {
-        let updating = self.update_history(&attached.replication_id, attached.version, attached.restart);
+        let updating = self.update_history(&attached.replication_id, attached.version, attached.new_stream);
         let history = updating.await?;
         // Commands that come from the backlog are stamped with their arrival time, which is later than their execution.
         // A restore recognises such a period only by a long interval between two heartbeats. If the interruption was
@@ -284,9 +295,10 @@ impl FollowerRun<'_> {
             has_link: attached.link.is_some(),
             module_warning: None,
             pending: VecDeque::new(),
-            confirmed_at: Instant::now(),
+            last_heartbeat: Instant::now(),
             progressed_at: Instant::now(),
         };
+        // Start the attachment's background threads, which all send to `attachment.events`.
         if let Some(link) = attached.link {
             attachment.read(link)?;
         } else {
@@ -314,24 +326,20 @@ impl FollowerRun<'_> {
                         Err(AgentError::Redis(reason)) => return Ok(reason),
                         result => result?,
                     }
-                    let cursor = history.encode_with(&self.splitter);
-                    self.last_record_time = self.last_record_time.max(self.writer.now() + CLOCK_MARGIN);
-                    let end = self
-                        .writer
-                        .append_at(self.last_record_time, &bytes, Some(&cursor))
-                        .await?;
-                    (self.offset, watch.progressed_at) = (end.offset, Instant::now());
+                    self.append(&history, &bytes).await?;
+                    watch.progressed_at = Instant::now();
                 }
                 Some(Event::Sampled(sample, time, instant)) => {
-                    if let Some(reason) = watch.reason_to_leave(&sample, self.offset) {
+                    if let Some(reason) = watch.reason_to_detach(&sample, self.offset) {
                         return Ok(RedisError::new(ErrorKind::Unavailable, reason));
                     }
                     self.report(&watch, &sample);
                     if let Ok(offset) = sample.current {
-                        if watch.pending.len() == PENDING_MAX {
-                            watch.pending.pop_front();
-                        }
-                        watch.pending.push_back((offset, time, instant));
+                        watch.add_pending(PendingSample {
+                            offset,
+                            time,
+                            instant,
+                        });
                     }
                 }
                 Some(Event::Modules(problem)) => {
@@ -344,6 +352,18 @@ impl FollowerRun<'_> {
         }
     }
 
+    /// Appends received bytes to the journal, stamped with their arrival time.
+    async fn append(&mut self, history: &History, bytes: &[u8]) -> Result<()> {
+        let cursor = history.encode_with(&self.splitter);
+        self.last_record_time = self.last_record_time.max(self.writer.now() + CLOCK_MARGIN_MS);
+        let end = self
+            .writer
+            .append_at(self.last_record_time, bytes, Some(&cursor))
+            .await?;
+        self.offset = end.offset;
+        Ok(())
+    }
+
     /// Checks that a restore can replay the commands in `bytes`. If this fails, they must not be stored.
     async fn check_replayable_commands(
         &mut self,
@@ -353,7 +373,7 @@ impl FollowerRun<'_> {
     ) -> Result<()> {
         let mut splitter = self.splitter.clone();
         if let Err(error) = splitter.feed(bytes, &mut Vec::new()) {
-            self.is_interrupted = true;
+            self.has_unreplayable_command = true;
             return Err(error.into());
         }
         if let Some(names) = splitter.take_names().unchecked(&self.replayable_commands) {
@@ -366,7 +386,7 @@ impl FollowerRun<'_> {
                 }
             });
             let Some(names) = checked.await? else {
-                self.is_interrupted = true;
+                self.has_unreplayable_command = true;
                 let reason = "the stream contains a renamed or unknown command";
                 return Err(RedisError::new(ErrorKind::Unsupported, reason).into());
             };
@@ -378,16 +398,15 @@ impl FollowerRun<'_> {
 
     /// Writes a heartbeat if the stream has reached the offset of a recent sample.
     fn write_due_heartbeats(&mut self, watch: &mut ServerWatch) {
-        while let Some((_, time, instant)) = watch.pending.pop_front_if(|(offset, ..)| *offset <= self.offset)
-        {
-            if time > self.uncertain_until
-                && instant.elapsed() < Duration::from_millis(HEARTBEAT_DELAY_MAX - 2 * CLOCK_MARGIN)
-            {
+        while let Some(sample) = watch.pending.pop_front_if(|sample| sample.offset <= self.offset) {
+            let is_recent =
+                sample.instant.elapsed() < Duration::from_millis(HEARTBEAT_DELAY_MAX - 2 * CLOCK_MARGIN_MS);
+            if sample.time > self.uncertain_until && is_recent {
                 // Advance the time by at least 1 ms, because readers skip a heartbeat that has the time of the record
                 // before it.
-                self.last_record_time = time.max(self.last_record_time + 1);
+                self.last_record_time = sample.time.max(self.last_record_time + 1);
                 self.writer.heartbeat_at(self.last_record_time);
-                watch.confirmed_at = Instant::now();
+                watch.last_heartbeat = Instant::now();
                 if self.bases.take_backup_request() {
                     self.context.request_backup();
                 }
@@ -398,7 +417,7 @@ impl FollowerRun<'_> {
     fn report(&self, watch: &ServerWatch, sample: &Sample) {
         let warnings = upstream::warnings(&watch.address, &sample.info).into_iter();
         let warnings = warnings.map(|warning| format!("{}; {}", warning.problem, warning.remedy));
-        let problem = (watch.confirmed_at.elapsed() > UNCONFIRMED_MAX).then(|| match &sample.current {
+        let problem = (watch.last_heartbeat.elapsed() > HEARTBEAT_TIMEOUT).then(|| match &sample.current {
             Ok(_) => format!(
                 "the stream from {} lags, so recent times are uncertain",
                 watch.address
@@ -420,17 +439,30 @@ struct ServerWatch {
     replication_id: String,
     has_link: bool,
     module_warning: Option<String>,
-    /// Samples whose offset the stream has not reached yet, each with its offset, wall-clock time and monotonic time.
-    pending: VecDeque<(u64, UnixMillis, Instant)>,
-    /// When the last heartbeat was written.
-    confirmed_at: Instant,
+    /// Samples whose offset the stream has not reached yet.
+    pending: VecDeque<PendingSample>,
+    last_heartbeat: Instant,
     /// When the link last delivered bytes or had none to deliver.
     progressed_at: Instant,
 }
 
+/// A replication offset of the primary, and the wall-clock and monotonic time at which it was sampled.
+struct PendingSample {
+    offset: u64,
+    time: UnixMillis,
+    instant: Instant,
+}
+
 impl ServerWatch {
+    fn add_pending(&mut self, sample: PendingSample) {
+        if self.pending.len() == PENDING_MAX {
+            self.pending.pop_front();
+        }
+        self.pending.push_back(sample);
+    }
+
     /// Returns the reason to end the attachment, if there is one. `offset` is the end of the stored stream.
-    fn reason_to_leave(&mut self, sample: &Sample, offset: u64) -> Option<&'static str> {
+    fn reason_to_detach(&mut self, sample: &Sample, offset: u64) -> Option<&'static str> {
         let is_behind = offset < sample.info.number("master_repl_offset");
         if !is_behind {
             self.progressed_at = Instant::now();
@@ -443,33 +475,47 @@ impl ServerWatch {
         } else if !self.has_link {
             Some("the server has started its replication stream")
         } else {
-            (self.progressed_at.elapsed() > STALL_MAX).then_some("the link has stalled")
+            (self.progressed_at.elapsed() > STALL_TIMEOUT).then_some("the link has stalled")
         }
     }
 }
 
+/// Selects the server to read from. If the preferred replica cannot continue the stream at `end`, the primary is tried,
+/// because its backlog may reach further back.
+fn select_server(
+    client: &Client,
+    read_from: ReadFrom,
+    end: Option<&StreamEnd>,
+) -> Result<Upstream, RedisError> {
+    let continues =
+        |upstream: &Upstream| end.is_some_and(|end| end.reason_not_to_continue(upstream).is_none());
+    let upstream = Upstream::select(client, read_from)?;
+    if read_from == ReadFrom::PreferReplica {
+        upstream.check_fallback()?;
+        if end.is_some()
+            && !continues(&upstream)
+            && upstream.primary.is_some()
+            && upstream.info.is_replica()
+            && let Ok(primary) = Upstream::select(client, ReadFrom::Primary)
+            && continues(&primary)
+            && primary.check_fallback().is_ok()
+        {
+            return Ok(primary);
+        }
+    }
+    Ok(upstream)
+}
+
 /// Selects a server and continues the stream at `end`. If that is impossible, begins a new stream at the server's
 /// current offset, or fails if `is_backing_off`.
-fn attach(
+fn attach_blocking(
     client: Client,
-    from: ReadFrom,
+    read_from: ReadFrom,
     end: Option<&StreamEnd>,
     is_backing_off: bool,
 ) -> Result<Attached, RedisError> {
     let unavailable = |message: String| RedisError::new(ErrorKind::Unavailable, message);
-    let continues =
-        |upstream: &Upstream| end.is_some_and(|end| end.reason_not_to_continue(upstream).is_none());
-    let mut upstream = Upstream::select(&client, from)?;
-    if from == ReadFrom::PreferReplica {
-        upstream.check_fallback()?;
-        if end.is_some() && !continues(&upstream) && upstream.primary.is_some() && upstream.info.is_replica()
-        {
-            // The replica cannot continue the stream, but the primary's backlog may reach further back.
-            let primary = Upstream::select(&client, ReadFrom::Primary).ok();
-            let primary = primary.filter(|primary| continues(primary) && primary.check_fallback().is_ok());
-            upstream = primary.unwrap_or(upstream);
-        }
-    }
+    let mut upstream = select_server(&client, read_from, end)?;
     let address = upstream.connection.address().clone();
     let obstacle = end.and_then(|end| end.reason_not_to_continue(&upstream));
     let (id, offset, is_new) = match (end, &obstacle) {
@@ -480,7 +526,7 @@ fn attach(
             )));
         }
         (Some(end), Some(obstacle)) if is_backing_off => {
-            let remedy = if end.is_interrupted {
+            let remedy = if end.has_unreplayable_command {
                 "restrict commands with ACLs instead of rename-command"
             } else {
                 "if this recurs, raise repl-backlog-size and client-output-buffer-limit for replicas"
@@ -489,6 +535,7 @@ fn attach(
                 "{obstacle}; a new stream is delayed, because the last one began recently; {remedy}"
             )));
         }
+        // Begin a new stream. The server needs a backlog for that.
         _ => {
             upstream.info = match upstream.info.number("repl_backlog_active") {
                 0 => link::create_backlog(&client, &mut upstream.connection)?,
@@ -524,6 +571,9 @@ fn attach(
         primary: upstream.primary,
         version: info.version()?,
         server_offset: info.number("master_repl_offset"),
-        restart: is_new.then(|| (offset, obstacle.unwrap_or_default())),
+        new_stream: is_new.then(|| NewStream {
+            offset,
+            reason: obstacle.unwrap_or_default(),
+        }),
     })
 }

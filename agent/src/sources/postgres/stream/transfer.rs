@@ -1,5 +1,8 @@
 //! Decides which WAL to request from the server. Streaming starts at the journal's end, follows the server's timeline
 //! history, and skips WAL that the server has removed.
+//!
+//! WAL is requested in *legs*, one for each timeline on the way to the server's current position. The ID of the
+//! journal's stream is the timeline's number, and an offset in the stream is an LSN.
 
 use super::{
     connection::{ReplicationConnection, failure, unavailable},
@@ -29,8 +32,8 @@ use tokio::time::Instant;
 use tokio_postgres::Config;
 
 /// Number of attempts to use a busy slot, and the pause between them.
-const BUSY_TRIES: usize = 20;
-const BUSY_PAUSE: Duration = Duration::from_millis(250);
+const SLOT_BUSY_ATTEMPTS: usize = 20;
+const SLOT_BUSY_PAUSE: Duration = Duration::from_millis(250);
 /// Timeout for the controllers to list files.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -84,13 +87,13 @@ impl Transfer<'_> {
             };
             match receiver.run().await? {
                 EndReason::ResumeAt(next) => (from, busy_attempts) = (next, 0),
-                EndReason::Removed(at) => {
-                    from = self.skip_removed(self.segment_at(at)).await?;
+                EndReason::Removed(segment_start) => {
+                    from = self.skip_removed(self.segment_at(segment_start)).await?;
                     progress.overlap = None;
                 }
-                EndReason::SlotBusy if busy_attempts < BUSY_TRIES => {
+                EndReason::SlotBusy if busy_attempts < SLOT_BUSY_ATTEMPTS => {
                     busy_attempts += 1;
-                    tokio::time::sleep(BUSY_PAUSE).await;
+                    tokio::time::sleep(SLOT_BUSY_PAUSE).await;
                 }
                 EndReason::SlotBusy => {
                     let message = format!(
@@ -143,7 +146,7 @@ impl Transfer<'_> {
         let end = Lsn(resume.position.offset);
         let is_boundary = self.segment_size.offset_at(end) == 0;
         match StreamStart::find((timeline, end), &self.history, server.position, self.segment_size) {
-            // The journal ends at a segment boundary, and the slot stands at the same position. That shows that this
+            // The journal ends at a segment boundary, and the slot is at the same position. That shows that this
             // server sent the last segment, so it is not requested again; the server may have removed it since.
             StreamStart::Continues(_) if is_boundary && self.slot_start == end => Ok((end, None)),
             StreamStart::Continues(from) => {
@@ -183,17 +186,22 @@ impl Transfer<'_> {
     /// Returns the position at which to continue after the server has removed a segment. Reports a gap if the archive
     /// lacks the segment too.
     async fn skip_removed(&self, removed: Segment) -> Result<Lsn> {
-        let at = removed.start();
+        let removed_start = removed.start();
         // Continue at the slot's first segment. If the slot is not past the removed segment, continue at the end of its
         // timeline: a restored server may have no segments of earlier timelines, regardless of the slot's position.
-        let retained = Some(self.segment_at(self.slot_start).start()).filter(|start| *start > at);
-        let Some(retained) = retained.or(streamed_leg(&self.history, at, self.segment_size).to) else {
+        let slot_segment_start = self.segment_at(self.slot_start).start();
+        let next_available = if slot_segment_start > removed_start {
+            Some(slot_segment_start)
+        } else {
+            streamed_leg(&self.history, removed_start, self.segment_size).to
+        };
+        let Some(next_available) = next_available else {
             return Err(unavailable(format!(
                 "the server has no segment {removed}, although the slot retains it"
             )));
         };
         let Some(resume) = &self.resume else {
-            return Ok(retained);
+            return Ok(next_available);
         };
         // The journal ends with this segment, which was requested only for comparison. Nothing is missing.
         if removed.end() == Some(Lsn(resume.position.offset))
@@ -207,9 +215,11 @@ impl Transfer<'_> {
             &self.context.source,
             WalFile::Segment(removed),
         );
-        let first_unarchived = self.first_unarchived_segment(at, retained).await?;
+        let first_unarchived = self
+            .first_unarchived_segment(removed_start, next_available)
+            .await?;
         // The archive has the removed segment, so continue at the first segment that it lacks.
-        if first_unarchived > at {
+        if first_unarchived > removed_start {
             return Ok(first_unarchived);
         }
         if is_spooled {
@@ -221,10 +231,10 @@ impl Transfer<'_> {
             to: self.context.now(),
             reason: format!(
                 "the server removed WAL segment {removed} before it was stored; streaming resumed at {}",
-                self.segment_at(retained)
+                self.segment_at(next_available)
             ),
         });
-        Ok(retained)
+        Ok(next_available)
     }
 
     /// The start of the first segment in `from..to` that is not archived, or `to`.
@@ -260,6 +270,7 @@ impl Transfer<'_> {
         let names: Vec<WalFile> = timelines.iter().copied().map(WalFile::History).collect();
         let found = find_archived(self.context, &names).await?;
         timelines.retain(|ancestor| !found.contains(&WalFile::History(*ancestor).to_string()));
+        // The list is newest first and is processed from its end, so ancestors are archived before their descendants.
         timelines.insert(0, timeline);
         let path = self.context.dir.join("history");
         while let Some(timeline) = timelines.pop() {
@@ -291,11 +302,12 @@ impl Transfer<'_> {
         Ok(connection)
     }
 
-    /// The server's segment that contains `at`.
-    fn segment_at(&self, at: Lsn) -> Segment {
-        let start = self.segment_size.segment_at(TimelineId::FIRST, at).start();
+    /// The server's segment that contains `lsn`.
+    fn segment_at(&self, lsn: Lsn) -> Segment {
+        // Segment boundaries are the same on every timeline, so any timeline serves to find the start.
+        let start = self.segment_size.segment_at(TimelineId::FIRST, lsn).start();
         let timeline = streamed_leg(&self.history, start, self.segment_size).timeline;
-        self.segment_size.segment_at(timeline, at)
+        self.segment_size.segment_at(timeline, lsn)
     }
 }
 

@@ -1,4 +1,8 @@
 //! The WAL archive of one source. It stores pushed files in the source's journal, one page at a time.
+//!
+//! A PostgreSQL server *pushes* one file at a time through its `archive_command`. Other files that it has marked as
+//! ready are *archived ahead* in the same journal page, so that their own pushes return at once. A *candidate* is an
+//! opened file that is to be archived, and its *stamp* is the metadata that shows whether it has changed since.
 
 mod backfill;
 mod drain;
@@ -78,10 +82,16 @@ pub(super) struct Archive {
     /// Whether the last push failed because the controllers were unavailable.
     is_unreachable: AtomicBool,
     spooling: Option<Spooling>,
-    /// When the controllers last reported whether the journal has streamed WAL, and their answer.
-    was_streamed: Mutex<Option<(Instant, bool)>>,
+    last_stream_lookup: Mutex<Option<StreamLookup>>,
     /// When a segment was last refused for differing from the streamed WAL, and the message.
     last_refusal: Mutex<Option<(Instant, String)>>,
+}
+
+/// The controllers' answer to whether the journal has streamed WAL.
+#[derive(Clone, Copy)]
+struct StreamLookup {
+    asked_at: Instant,
+    has_streamed_wal: bool,
 }
 
 impl Archive {
@@ -104,7 +114,7 @@ impl Archive {
             generation: AtomicU64::new(0),
             is_unreachable: AtomicBool::new(false),
             spooling,
-            was_streamed: Mutex::default(),
+            last_stream_lookup: Mutex::default(),
             last_refusal: Mutex::default(),
         }
     }
@@ -130,7 +140,7 @@ impl Archive {
             // tries six times, then keeps the file for its next start.
             find_source(&self.state, &self.tls, &self.source).await?;
         }
-        let result = async {
+        let archiving = async {
             if self.is_unfinished_and_streamed(&files, name).await? {
                 return Ok(());
             }
@@ -138,7 +148,7 @@ impl Archive {
             self.check_wal_level(&files, name).await?;
             self.archive_one(Arc::clone(&files), name).await
         };
-        let result = result.await;
+        let result = archiving.await;
         let error = result.as_ref().err();
         self.is_unreachable.store(
             error.is_some_and(|error| error.kind().is_transient()),
@@ -195,19 +205,15 @@ impl Archive {
         if self.take_archived_ahead(&pushed) {
             return Ok(());
         }
-        let batch = self.build_batch(&files, pushed).await?;
-        let mut batch = Arc::new(batch);
+        let mut batch = Arc::new(self.build_batch(&files, pushed).await?);
         let (deadline, mut retries_left) = (Instant::now() + RETRY_TIMEOUT, REOPEN_RETRIES_MAX);
         loop {
             let result = if batch.len() > 1 {
                 // The extra files must not prevent archiving the pushed file. If one is unreadable or the page takes
                 // too long, retry with the pushed file alone.
-                let result = tokio::time::timeout(
-                    BATCH_TIMEOUT,
-                    self.archive_batch(&mut session_slot, &files, &batch),
-                )
-                .await;
-                match result {
+                let attempt = self.archive_batch(&mut session_slot, &files, &batch);
+                let timed = tokio::time::timeout(BATCH_TIMEOUT, attempt).await;
+                match timed {
                     Ok(Err(error)) if !is_session_ended(&error) && !error.kind().is_transient() => {
                         tracing::info!(%error, source = %self.source, "archiving WAL files individually");
                         batch = Arc::new(vec![open_candidate(&files, name).await?]);
@@ -259,7 +265,7 @@ impl Archive {
     async fn build_batch(&self, files: &Arc<ClusterFiles>, pushed: Candidate) -> Result<Vec<Candidate>> {
         let (cluster_files, name) = (Arc::clone(files), pushed.name);
         let ready = blocking(move || Ok(cluster_files.ready_files(name, EXTRA_FILES_MAX))).await?;
-        let ready = {
+        let extra_files = {
             let mut ahead = self.archived_ahead.lock();
             if ahead.len() >= ARCHIVED_AHEAD_MAX {
                 // The server has stopped pushing these files, so forget them. If it pushes one after all, the file is
@@ -272,7 +278,7 @@ impl Archive {
         };
         let mut bytes_left = self.page_budget.bytes().saturating_sub(pushed.len);
         let mut batch = vec![pushed];
-        for candidate in open_candidates(Arc::clone(files), ready)
+        for candidate in open_candidates(Arc::clone(files), extra_files)
             .await?
             .into_iter()
             .flatten()
@@ -362,22 +368,22 @@ impl Archive {
             ));
         }
         let mut ahead = self.archived_ahead.lock();
-        let mut first_result = Ok(());
+        let mut pushed_result = Ok(());
         for (index, outcome) in upload_indexes.iter().zip(&response.outcomes) {
-            let file = &batch[*index];
+            let (file, is_pushed) = (&batch[*index], *index == 0);
             // "kept" means stored now, and "there" already archived with the same content. Otherwise the content
             // diverges.
             match outcome.state.as_str() {
-                "kept" | "there" if *index == 0 => {}
+                "kept" | "there" if is_pushed => {}
                 "kept" | "there" => {
                     ahead.insert(file.name, file.stamp());
                 }
-                _ if *index == 0 => first_result = Err(divergent_error(&self.source, file.name)),
+                _ if is_pushed => pushed_result = Err(divergent_error(&self.source, file.name)),
                 // The failure is reported when the server pushes this file.
                 _ => {}
             }
         }
-        first_result
+        pushed_result
     }
 }
 

@@ -1,5 +1,8 @@
 //! The agent's end of the WAL socket. Each connection carries one request, and the caller is identified by its peer
 //! credentials.
+//!
+//! PostgreSQL's `archive_command` *pushes* WAL files, and its `restore_command` *fetches* them. A *section* is a
+//! `[postgres.NAME]` table of `agent.toml`, which specifies the user who may do so.
 
 use super::{
     archives::Archives,
@@ -92,7 +95,14 @@ pub(crate) struct Socket {
     stop: CancellationToken,
     /// Kept when the socket is moved or reopened, so that requests in progress keep their files.
     service: Option<Arc<Service>>,
-    listening: Option<(PathBuf, CancellationToken, JoinHandle<()>)>,
+    listening: Option<Listening>,
+}
+
+/// The task that accepts connections at `path`.
+struct Listening {
+    path: PathBuf,
+    stop: CancellationToken,
+    task: JoinHandle<()>,
 }
 
 impl Socket {
@@ -110,7 +120,7 @@ impl Socket {
 
     /// The path on which it is listening, if any.
     pub fn path(&self) -> Option<PathBuf> {
-        self.listening.as_ref().map(|(path, ..)| path.clone())
+        self.listening.as_ref().map(|listening| listening.path.clone())
     }
 
     /// Moves the socket to `path`, or closes it if `path` is `None`. If the new path cannot be opened, the previous one
@@ -131,7 +141,7 @@ impl Socket {
 
     /// Stops listening, and removes the socket.
     pub async fn close(&mut self) {
-        if let Some((_, stop, task)) = self.listening.take() {
+        if let Some(Listening { stop, task, .. }) = self.listening.take() {
             stop.cancel();
             let _ = tokio::time::timeout(CLOSE_TIMEOUT, task).await;
         }
@@ -145,7 +155,11 @@ impl Socket {
         };
         self.service = Some(Arc::clone(&service));
         let stop = self.stop.child_token();
-        self.listening = Some((path.to_owned(), stop.clone(), service.spawn(listener, path, stop)));
+        self.listening = Some(Listening {
+            path: path.to_owned(),
+            stop: stop.clone(),
+            task: service.spawn(listener, path, stop),
+        });
         Ok(())
     }
 }
@@ -197,11 +211,11 @@ impl Service {
     async fn run(self: Arc<Self>, listener: UnixListener, stop: CancellationToken) {
         let slots = RequestSlots::new(REQUESTS_MAX);
         let refusal_slots = Arc::new(Semaphore::new(REFUSED_MAX));
-        let mut idle = tokio::time::interval(IDLE_CHECK_INTERVAL);
+        let mut idle_ticks = tokio::time::interval(IDLE_CHECK_INTERVAL);
         loop {
             let connection = tokio::select! {
                 () = stop.cancelled() => break,
-                _ = idle.tick() => {
+                _ = idle_ticks.tick() => {
                     self.fetcher.expire_prefetches();
                     self.archives.journals().close_idle();
                     continue;
@@ -216,7 +230,7 @@ impl Service {
                 },
             };
             let caller = match connection.peer_cred() {
-                Ok(caller) => caller.uid(),
+                Ok(credentials) => credentials.uid(),
                 Err(error) => {
                     tracing::warn!(%error, "cannot identify the client on the agent's socket");
                     continue;
@@ -248,6 +262,7 @@ impl Service {
     }
 
     async fn handle_connection(&self, connection: UnixStream, caller: u32) -> Result<()> {
+        // A request may come with descriptors of temporary files, into which fetched WAL can be written.
         let mut handles = Vec::new();
         let received = tokio::time::timeout(REQUEST_TIMEOUT, receive(&connection, &mut handles)).await;
         let tmpfiles = if handles.is_empty() {
@@ -322,13 +337,13 @@ impl Service {
         }
     }
 
-    async fn push(&self, caller: u32, source: &str, data: PathBuf, path: PathBuf) -> Result<()> {
+    async fn push(&self, caller: u32, source: &str, data_dir: PathBuf, path: PathBuf) -> Result<()> {
         let source = self.resolve_source(source)?;
-        let own_agent = &self.state.membership.name;
+        let this_agent = &self.state.membership.name;
         self.archives.learn_section(&source).await;
         let config = self.archives.config();
-        let section = archiving_section(&config, &self.state, &source).ok_or_else(|| {
-            if source.agent != *own_agent {
+        let (section_name, section) = archiving_section(&config, &self.state, &source).ok_or_else(|| {
+            if source.agent != *this_agent {
                 return not_a_member(&source);
             }
             AgentError::NotAllowed(format!(
@@ -337,35 +352,34 @@ impl Service {
                 source.source
             ))
         })?;
-        let (name, section) = section;
-        caller::check(caller, section, name.as_str())?;
+        caller::check(caller, section, section_name.as_str())?;
         let allow = config.allow.clone();
-        let (files, name) = blocking(move || {
-            let files = ClusterFiles::open(&data, caller, &allow)?;
-            let name = files.name_of(&data, &path)?;
-            Ok((Arc::new(files), name))
+        let (files, wal_file) = blocking(move || {
+            let files = ClusterFiles::open(&data_dir, caller, &allow)?;
+            let wal_file = files.name_of(&data_dir, &path)?;
+            Ok((Arc::new(files), wal_file))
         })
         .await?;
         let archive = self.archives.archive(&source)?;
         archive.admit(section, &files).await?;
-        archive.archive_file(files, name).await?;
+        archive.archive_file(files, wal_file).await?;
         // An empty update creates the PostgreSQL server's record, so that it is monitored from now on.
         self.state.servers.update(&source, |_| {});
-        tracing::debug!(%source, file = %name, "WAL archived");
+        tracing::debug!(%source, file = %wal_file, "WAL archived");
         Ok(())
     }
 
     async fn fetch(&self, source: &str, request: WalFetchRequest<'_>) -> Result<FetchOutcome> {
         let source = self.resolve_source(source)?;
         let (name, caller) = (request.name, request.caller);
-        let own_agent = &self.state.membership.name;
+        let this_agent = &self.state.membership.name;
         let config = self.archives.config();
         // A section that `agent.toml` assigns to the source takes precedence over the one that the controllers name.
-        match archiving_section(&config, &self.state, &source)
-            .filter(|_| section_of(&config, own_agent, &source).is_none())
-        {
-            Some((name, section)) => caller::check(caller, section, name.as_str())?,
-            None => caller::check_fetch(caller, &config, own_agent, &source)?,
+        match archiving_section(&config, &self.state, &source) {
+            Some((section_name, section)) if section_of(&config, this_agent, &source).is_none() => {
+                caller::check(caller, section, section_name.as_str())?
+            }
+            _ => caller::check_fetch(caller, &config, this_agent, &source)?,
         }
         // Check the spool first, because a file leaves it only once the controllers have it.
         let spooled = match self.archives.existing(&source) {

@@ -116,7 +116,7 @@ impl Spool {
         holdfast_net::durable::create_private_dir(dir)?;
         holdfast_net::durable::create_private_dir(&dir.join(ASIDE_DIR))?;
         let mut index = Index::default();
-        for (name, path, len) in list_files(dir)? {
+        for ListedFile { name, path, len } in list_files(dir)? {
             if name.ends_with(UNFINISHED_SUFFIX) {
                 fs::remove_file(&path).map_err(AgentError::io("remove", &path))?;
             } else if is_wal_name(&name) {
@@ -126,7 +126,7 @@ impl Spool {
                 index.files.insert(name, entry);
             }
         }
-        for (_, _, len) in list_files(&dir.join(ASIDE_DIR))? {
+        for ListedFile { len, .. } in list_files(&dir.join(ASIDE_DIR))? {
             index.aside_files += 1;
             index.aside_bytes += len;
         }
@@ -251,15 +251,15 @@ impl Spool {
         })
     }
 
-    /// Returns the next files to upload, in name order: at most `files` of them, and at most `max_bytes` unless the
-    /// first alone is larger.
+    /// Returns the next files to upload, in name order: at most `max_files` of them, and at most `max_bytes` unless
+    /// the first alone is larger.
     ///
     /// WAL names sort by timeline and segment, with each history file before the segments of its timeline.
-    pub fn next_batch(&self, files: usize, max_bytes: u64) -> Vec<(String, SpoolEntry)> {
+    pub fn next_batch(&self, max_files: usize, max_bytes: u64) -> Vec<(String, SpoolEntry)> {
         let index = self.index.lock();
         let mut bytes_left = max_bytes;
         let mut batch = Vec::new();
-        for (name, entry) in index.files.iter().take(files) {
+        for (name, entry) in index.files.iter().take(max_files) {
             if !batch.is_empty() && entry.len > bytes_left {
                 break;
             }
@@ -292,9 +292,9 @@ impl Spool {
     /// `Corrupt` if it is damaged; `NotFound` if it has been uploaded meanwhile.
     pub fn copy_out(&self, name: &str, number: u64) -> Result<File> {
         let spooled = self.read(name)?;
-        let (mut file, read) = create_unlinked(&self.dir.join(format!("{number}{UNFINISHED_SUFFIX}")))?;
-        spooled.copy_to(&mut file)?;
-        Ok(read)
+        let (mut writer, reader) = create_unlinked(&self.dir.join(format!("{number}{UNFINISHED_SUFFIX}")))?;
+        spooled.copy_to(&mut writer)?;
+        Ok(reader)
     }
 
     /// Marks a file as damaged.
@@ -350,12 +350,12 @@ impl Spool {
     /// If it cannot be moved.
     pub fn set_aside(&self, name: &str, generation: u64) -> Result<()> {
         let aside = self.dir.join(ASIDE_DIR);
-        let to = aside.join(format!("{name}.{}", now_millis()));
+        let target = aside.join(format!("{name}.{}", now_millis()));
         let moved = self.remove_entry(name, generation, true, |path| {
-            match rustix::fs::rename(path, &to) {
+            match rustix::fs::rename(path, &target) {
                 // The file was deleted externally. Leave an empty placeholder, so that the loss is noticed.
                 Err(Errno::NOENT) => {
-                    File::create_new(&to).map_err(AgentError::io("create", &to))?;
+                    File::create_new(&target).map_err(AgentError::io("create", &target))?;
                 }
                 renamed => renamed.map_err(AgentError::io("rename", path))?,
             }
@@ -377,12 +377,9 @@ impl Spool {
     ) -> Result<()> {
         {
             let mut index = self.index.lock();
-            let entry = index
-                .files
-                .get(name)
-                .map(|entry| (entry.generation, entry.disk_len));
-            let Some((_, disk_len)) = entry.filter(|(entry, _)| *entry == generation) else {
-                return Ok(());
+            let disk_len = match index.files.get(name) {
+                Some(entry) if entry.generation == generation => entry.disk_len,
+                _ => return Ok(()),
             };
             match remove_file(&self.dir.join(name)) {
                 Err(AgentError::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {}
@@ -413,10 +410,10 @@ impl Spool {
         };
         match list_files(&self.dir.join(ASIDE_DIR))?
             .iter()
-            .find(|(aside, ..)| is_match(aside))
+            .find(|file| is_match(&file.name))
         {
             None => Ok(()),
-            Some((_, path, _)) => Err(AgentError::Server {
+            Some(ListedFile { path, .. }) => Err(AgentError::Server {
                 action: "fetch WAL",
                 message: format!(
                     "{name} was spooled on this host and set aside as damaged or rejected: {}",
@@ -436,7 +433,7 @@ impl Spool {
         let mut index = self.index.lock();
         let files = list_files(&self.dir.join(ASIDE_DIR))?;
         let before = std::mem::replace(&mut index.aside_files, files.len() as u64);
-        index.aside_bytes = files.iter().map(|(_, _, len)| len).sum();
+        index.aside_bytes = files.iter().map(|file| file.len).sum();
         let has_changed = index.aside_files != before;
         drop(index);
         if has_changed {
@@ -457,10 +454,10 @@ pub(super) fn create_unlinked(path: &Path) -> Result<(File, File)> {
         .truncate(true)
         .mode(0o600)
         .open(path);
-    let file = created.map_err(AgentError::io("create", path))?;
-    let read = File::open(path).map_err(AgentError::io("open", path));
+    let writer = created.map_err(AgentError::io("create", path))?;
+    let reader = File::open(path).map_err(AgentError::io("open", path));
     fs::remove_file(path).map_err(AgentError::io("remove", path))?;
-    Ok((file, read?))
+    Ok((writer, reader?))
 }
 
 /// The maximum spooled size of a file: incompressible content, 1/256 of it for chunk framing, and the fixed overhead.
@@ -501,8 +498,14 @@ fn load_entry(path: &Path, keys: &Arc<VaultKeys>, disk_len: u64, generation: u64
     }
 }
 
-/// Lists the name, path and length of each file in a directory.
-fn list_files(dir: &Path) -> Result<Vec<(String, PathBuf, u64)>> {
+struct ListedFile {
+    name: String,
+    path: PathBuf,
+    len: u64,
+}
+
+/// Lists the regular files in a directory.
+fn list_files(dir: &Path) -> Result<Vec<ListedFile>> {
     let list_error = || AgentError::io("list", dir);
     let mut files = Vec::new();
     for entry in fs::read_dir(dir).map_err(list_error())? {
@@ -510,7 +513,11 @@ fn list_files(dir: &Path) -> Result<Vec<(String, PathBuf, u64)>> {
         let metadata = entry.metadata().map_err(list_error())?;
         if metadata.is_file() {
             let name = entry.file_name().to_string_lossy().into_owned();
-            files.push((name, entry.path(), metadata.len()));
+            files.push(ListedFile {
+                name,
+                path: entry.path(),
+                len: metadata.len(),
+            });
         }
     }
     Ok(files)

@@ -92,7 +92,7 @@ impl SpoolRecord {
     }
 
     /// The ID of the record. It remains available until the controllers confirm that the record is closed.
-    pub fn mark(&self) -> Option<[u8; 16]> {
+    pub fn id(&self) -> Option<[u8; 16]> {
         self.marker.lock().as_ref().map(|marker| marker.mark)
     }
 
@@ -102,16 +102,15 @@ impl SpoolRecord {
     }
 
     /// Opens the record: notifies the controllers that the spool may contain WAL of the PostgreSQL cluster `system_id`.
-    /// `place` is the server's data directory and its owner's UID.
     ///
     /// # Errors
     /// If the controllers are unreachable; `Conflict` if the journal belongs to another PostgreSQL cluster.
-    pub async fn register(&self, system_id: SystemId, place: (PathBuf, u32)) -> Result<()> {
+    pub async fn register(&self, system_id: SystemId, data_dir_and_uid: (PathBuf, u32)) -> Result<()> {
         let marker = SpoolMarker {
             // `SnapshotId` only serves as a generator of unique IDs here.
             mark: *SnapshotId::generate().as_bytes(),
             system_id: system_id.0,
-            place,
+            place: data_dir_and_uid,
             is_open: true,
         };
         let _guard = self.request_lock.lock().await;

@@ -1,7 +1,9 @@
 //! The format of a spooled file: the packs as they will be uploaded, followed by encrypted metadata.
 //!
 //! ```text
-//! pack … pack, metadata (a sealed blob), ID of the metadata (32 bytes), length of that blob (4, little endian), magic (8)
+//! pack … pack
+//! metadata (an encrypted blob)
+//! trailer: ID of the metadata (32 bytes), length of that blob (4 bytes, little endian), magic number (8 bytes)
 //! ```
 //! The trailer is written last and read first, so a partly written file has none. Everything is encrypted
 //! with the vault's keys. The metadata lists the packs' IDs, which are their hashes, so any change on disk
@@ -54,6 +56,7 @@ pub(super) struct SpoolMetadata {
     pub spooled_at: u64,
     /// The IDs of the file's chunks, in order.
     ids: Vec<ChunkId>,
+    /// The original file's attributes, for its entry in the journal page.
     about: FileMetadata,
     /// The ID and length of each pack, in the order in which they are stored.
     packs: Vec<(PackId, u64)>,
@@ -91,7 +94,10 @@ fn write_file(
         .map_err(AgentError::io("create", path))?;
     let sink = PackFileSink {
         path: path.to_owned(),
-        written: Mutex::new((DirectWriter::new(file), Vec::new())),
+        output: Mutex::new(PackOutput {
+            file: DirectWriter::new(file),
+            packs: Vec::new(),
+        }),
     };
     let sealed = sealing.send(&[candidate], &sink)?.pop();
     let SealedFile {
@@ -101,7 +107,7 @@ fn write_file(
         ids,
         metadata: about,
     } = sealed.ok_or_else(|| AgentError::Internal("a file is missing from the batch".into()))?;
-    let (mut file, packs) = sink.written.into_inner();
+    let PackOutput { mut file, packs } = sink.output.into_inner();
     let metadata = SpoolMetadata {
         name: candidate.name.to_string(),
         system_id,
@@ -141,8 +147,13 @@ pub(super) fn now_millis() -> u64 {
 /// A `Remote` that appends packs to a file instead of uploading them.
 struct PackFileSink {
     path: PathBuf,
-    /// The output file, and the ID and length of each pack written to it.
-    written: Mutex<(DirectWriter, Vec<(PackId, u64)>)>,
+    output: Mutex<PackOutput>,
+}
+
+struct PackOutput {
+    file: DirectWriter,
+    /// The ID and length of each pack that was written to the file.
+    packs: Vec<(PackId, u64)>,
 }
 
 impl Remote for PackFileSink {
@@ -156,12 +167,12 @@ impl Remote for PackFileSink {
 
     fn upload(&self, pack: PackId, bytes: Bytes) -> Result<()> {
         tracing::debug!(target: "holdfast::phase", phase = "spool-write");
-        let mut written = self.written.lock();
-        written
-            .0
+        let mut output = self.output.lock();
+        output
+            .file
             .write_all(&bytes)
             .map_err(AgentError::io("write", &self.path))?;
-        written.1.push((pack, bytes.len() as u64));
+        output.packs.push((pack, bytes.len() as u64));
         Ok(())
     }
 }
@@ -262,7 +273,7 @@ impl SpooledFile {
         let locations = self.blob_locations()?;
         let mut opener = Opener::new(Arc::clone(&self.keys))?;
         let (mut blob, mut raw) = (Vec::new(), Vec::new());
-        for (id, expected) in self.metadata.ids.iter().zip(piece_lengths(self.metadata.len)) {
+        for (id, expected_len) in self.metadata.ids.iter().zip(piece_lengths(self.metadata.len)) {
             let (offset, len) = locations
                 .get(id)
                 .ok_or_else(|| self.damaged("a piece is missing from its packs"))?;
@@ -271,7 +282,7 @@ impl SpooledFile {
             opener
                 .open(*id, &blob, &mut raw)
                 .map_err(|error| self.damaged(&error.to_string()))?;
-            if raw.len() != expected {
+            if raw.len() != expected_len {
                 return Err(self.damaged("a piece has the wrong length"));
             }
             out.write_all(&raw).map_err(AgentError::io("write", &self.path))?;
@@ -285,16 +296,16 @@ impl SpooledFile {
         let mut locations = HashMap::new();
         for index in 0..self.pack_count() {
             let (_, start, len) = self.pack_location(index)?;
-            let end = len
+            let trailer_offset = len
                 .checked_sub(PACK_TRAILER_LEN)
                 .ok_or_else(|| self.damaged("a pack is too short"))?;
-            let mut trailer = [0; PACK_TRAILER_LEN];
-            self.read(&mut trailer, start + end as u64)?;
-            let trailer = Trailer::decode(&trailer, len as u64).map_err(to_damaged)?;
-            let mut directory = vec![0; usize::try_from(trailer.directory_len).unwrap_or(0)];
-            self.read(&mut directory, start + trailer.directory_offset)?;
+            let mut trailer_bytes = [0; PACK_TRAILER_LEN];
+            self.read(&mut trailer_bytes, start + trailer_offset as u64)?;
+            let trailer = Trailer::decode(&trailer_bytes, len as u64).map_err(to_damaged)?;
+            let mut directory_bytes = vec![0; usize::try_from(trailer.directory_len).unwrap_or(0)];
+            self.read(&mut directory_bytes, start + trailer.directory_offset)?;
             let directory =
-                PackDirectory::decode(&directory, trailer.directory_offset).map_err(to_damaged)?;
+                PackDirectory::decode(&directory_bytes, trailer.directory_offset).map_err(to_damaged)?;
             for entry in directory.entries {
                 locations.insert(entry.id, (start + u64::from(entry.offset), entry.len as usize));
             }
@@ -325,32 +336,32 @@ impl SpooledFile {
 fn read_metadata(path: &Path, file: &File, len: u64, keys: &Arc<VaultKeys>) -> Result<SpoolMetadata> {
     let to_damaged = |reason: &str| damaged(path, reason);
     let truncated = || to_damaged("it is truncated");
-    let end = len.checked_sub(TRAILER_LEN as u64).ok_or_else(truncated)?;
+    let trailer_offset = len.checked_sub(TRAILER_LEN as u64).ok_or_else(truncated)?;
     let mut trailer = [0; TRAILER_LEN];
-    read(path, file, &mut trailer, end)?;
+    read(path, file, &mut trailer, trailer_offset)?;
     let (id, rest) = trailer.split_first_chunk::<32>().ok_or_else(truncated)?;
     let (blob_len, magic) = rest.split_first_chunk::<4>().ok_or_else(truncated)?;
     if *magic != MAGIC {
         return Err(to_damaged("its trailer is invalid"));
     }
     let blob_len = u32::from_le_bytes(*blob_len);
-    let start = end.checked_sub(u64::from(blob_len));
-    let (Some(start), true) = (start, blob_len as usize <= METADATA_LEN_MAX) else {
-        return Err(to_damaged("its metadata is too long"));
+    let blob_offset = match trailer_offset.checked_sub(u64::from(blob_len)) {
+        Some(offset) if blob_len as usize <= METADATA_LEN_MAX => offset,
+        _ => return Err(to_damaged("its metadata is too long")),
     };
     let mut blob = vec![0; blob_len as usize];
-    read(path, file, &mut blob, start)?;
+    read(path, file, &mut blob, blob_offset)?;
     let mut raw = Vec::new();
     Opener::new(Arc::clone(keys))?
         .open(ChunkId(*id), &blob, &mut raw)
         .map_err(|error| to_damaged(&error.to_string()))?;
     let metadata: SpoolMetadata =
         serde_json::from_slice(&raw).map_err(|error| to_damaged(&error.to_string()))?;
-    let packed = metadata
+    let packs_len = metadata
         .packs
         .iter()
         .try_fold(0_u64, |sum, (_, len)| sum.checked_add(*len));
-    if packed == Some(start) {
+    if packs_len == Some(blob_offset) {
         Ok(metadata)
     } else {
         Err(to_damaged("the length of its packs does not match its metadata"))

@@ -1,5 +1,8 @@
 //! Finds and assembles a WAL segment that was streamed but is not finished. Nothing is cached, because the segment may
 //! grow at any time.
+//!
+//! The newest streamed WAL is in the *stream tail*, which the controllers hold. Older streamed WAL is in *range
+//! entries*: journal files that each hold a range of the stream.
 
 use crate::{
     error::{AgentError, Result},
@@ -16,8 +19,7 @@ use holdfast_restore::{
 };
 use std::{collections::BTreeMap, sync::Arc};
 
-/// Maximum number of range entries listed for one timeline; more than a year's worth. A range entry is a journal file
-/// that holds a range of the stream.
+/// Maximum number of range entries listed for one timeline; more than a year's worth.
 const ENTRIES_MAX: usize = 300_000;
 
 /// The result of looking up a segment that was not archived a moment ago.
@@ -49,11 +51,12 @@ impl Streams<'_> {
         };
         let journal = self.journal(timeline).await?;
         let (wal, streams) = (journal.streamed_wal(), journal.streams());
-        let tail_damage = streams
-            .tail_warning()
-            .filter(|_| matches!(streams.tail_state(), TailState::Damaged(_)));
+        let tail_damage = match streams.tail_state() {
+            TailState::Damaged(_) => streams.tail_warning(),
+            _ => None,
+        };
         // List after reading the stream tail, so that a finished segment whose frames were trimmed is not missed.
-        let later_files = self.browse(&previous_name(name)).await?.files;
+        let later_files = self.browse(&name_just_before(name)).await?.files;
         if let Some(finished) = later_files.iter().find(|file| file.name == name) {
             return Ok(Lookup::Finished(finished.clone()));
         }
@@ -86,13 +89,15 @@ impl Streams<'_> {
             }
             (Some(segment), None)
                 if stream_continues_past(&wal, timeline, segment.start())
-                    && self.has_previous(&wal, segment).await? =>
+                    && self.has_previous_segment(&wal, segment).await? =>
             {
                 Some(missing_wal_message(name, segment.start()))
             }
             _ => tail_damage,
         };
-        if let Some(problem) = problem.filter(|_| !accept_loss) {
+        if let Some(problem) = problem
+            && !accept_loss
+        {
             return Err(AgentError::Server {
                 action: "fetch WAL",
                 message: format!(
@@ -105,9 +110,11 @@ impl Streams<'_> {
         // A new timeline's stream repeats its parent's bytes. Until it has passed the fork, the parent's segment holds
         // more WAL.
         let fork = journal.timeline_start(timeline).await.map_err(to_agent_error)?;
-        Ok(match streamed.filter(|streamed| Some(streamed.end) >= fork) {
-            Some(streamed) => Lookup::Streamed(Box::new(journal), streamed),
-            None => Lookup::Absent,
+        Ok(match streamed {
+            Some(streamed) if fork.is_none_or(|fork| streamed.end >= fork) => {
+                Lookup::Streamed(Box::new(journal), streamed)
+            }
+            _ => Lookup::Absent,
         })
     }
 
@@ -124,27 +131,7 @@ impl Streams<'_> {
         let tail = read_tail(self.connection()?, self.source, None)
             .await
             .map_err(to_agent_error)?;
-        let prefix = entry_prefix(StreamId(u64::from(timeline.get())));
-        let (mut listed, mut after) = (Vec::new(), prefix.clone());
-        loop {
-            let page = self.browse(&after).await?;
-            let last = page.files.last().map(|file| file.name.clone());
-            listed.extend(
-                page.files
-                    .into_iter()
-                    .filter(|file| file.name.starts_with(&prefix)),
-            );
-            match last.filter(|last| page.more && last.starts_with(&prefix)) {
-                Some(last) if listed.len() <= ENTRIES_MAX => after = last,
-                Some(_) => {
-                    return Err(AgentError::Invalid(format!(
-                        "timeline {timeline} of {} has more than {ENTRIES_MAX} range entries; set `keep` in its policy",
-                        self.source
-                    )));
-                }
-                None => break,
-            }
-        }
+        let mut listed = self.range_entries(timeline).await?;
         if timeline != TimelineId::FIRST {
             listed.extend(self.find_file(WalFile::History(timeline)).await?);
         }
@@ -167,9 +154,35 @@ impl Streams<'_> {
         Ok(Journal::new(self.source.clone(), files, Arc::new(roots), reader).with_tail(Arc::new(tail), None))
     }
 
+    /// Lists the range entries of a timeline.
+    async fn range_entries(&self, timeline: TimelineId) -> Result<Vec<v1::JournalFile>> {
+        let prefix = entry_prefix(StreamId(u64::from(timeline.get())));
+        let (mut listed, mut after) = (Vec::new(), prefix.clone());
+        loop {
+            let listing = self.browse(&after).await?;
+            let last = listing.files.last().map(|file| file.name.clone());
+            listed.extend(
+                listing
+                    .files
+                    .into_iter()
+                    .filter(|file| file.name.starts_with(&prefix)),
+            );
+            match last.filter(|last| listing.more && last.starts_with(&prefix)) {
+                Some(last) if listed.len() <= ENTRIES_MAX => after = last,
+                Some(_) => {
+                    return Err(AgentError::Invalid(format!(
+                        "timeline {timeline} of {} has more than {ENTRIES_MAX} range entries; set `keep` in its policy",
+                        self.source
+                    )));
+                }
+                None => return Ok(listed),
+            }
+        }
+    }
+
     /// Whether the journal has the segment before `segment`. If it has not, `segment` is older than the journal and is
     /// part of a backup, so its absence is not a gap.
-    async fn has_previous(&self, wal: &StreamedWal, segment: Segment) -> Result<bool> {
+    async fn has_previous_segment(&self, wal: &StreamedWal, segment: Segment) -> Result<bool> {
         let Some(previous) = segment.size().segment_before(segment.timeline(), segment.start()) else {
             return Ok(false);
         };
@@ -182,8 +195,8 @@ impl Streams<'_> {
             names: vec![name.to_string()],
             with_tails: false,
         };
-        let answer = data_client(self.connection()?).find_journal(request).await;
-        Ok(answer.map_err(Fault::from)?.into_inner().files.pop())
+        let response = data_client(self.connection()?).find_journal(request).await;
+        Ok(response.map_err(Fault::from)?.into_inner().files.pop())
     }
 
     async fn browse(&self, after: &str) -> Result<v1::BrowseJournalResponse> {
@@ -192,8 +205,8 @@ impl Streams<'_> {
             after: after.to_owned(),
             generation: None,
         };
-        let answer = data_client(self.connection()?).browse_journal(request).await;
-        Ok(answer.map_err(Fault::from)?.into_inner())
+        let response = data_client(self.connection()?).browse_journal(request).await;
+        Ok(response.map_err(Fault::from)?.into_inner())
     }
 
     fn connection(&self) -> Result<Connection> {
@@ -213,7 +226,7 @@ fn missing_wal_message(name: &str, from: Lsn) -> String {
 
 /// Returns a name that sorts just before the segment `name`, so that a listing after it begins with that segment. The
 /// last character is decremented, and `~` sorts after any suffix such as `.partial`.
-fn previous_name(name: &str) -> String {
+fn name_just_before(name: &str) -> String {
     let mut before = name.to_owned();
     let last = before
         .pop()
@@ -246,7 +259,7 @@ mod tests {
             ("000000010000000000000009.partial", "00000001000000000000000A"),
             ("00000001000000000000000F.partial", "000000010000000000000010"),
         ] {
-            let after = previous_name(name);
+            let after = name_just_before(name);
             assert!(before < after.as_str() && after.as_str() < name, "{after}");
         }
         let range = holdfast_core::StreamRange {

@@ -1,4 +1,5 @@
-//! Drains the spool: uploads its files into journal pages, ordered by timeline and segment.
+//! Drains the spool, the queue on the agent's disk for WAL that is acknowledged to PostgreSQL but not uploaded yet. Its
+//! files are uploaded into journal pages, ordered by timeline and segment.
 //!
 //! A file leaves the spool when the controllers confirm that they have it. A file is *set aside* if the journal has
 //! different content under its name, or if it is damaged and the server no longer has it. Such a file blocks no other
@@ -86,6 +87,8 @@ enum DrainError {
     StillStreaming,
     Failed(AgentError),
 }
+
+type DrainResult<T> = std::result::Result<T, DrainError>;
 
 impl Archive {
     /// Uploads spooled files until the agent stops. A disabled spool is deregistered once it is empty.
@@ -212,58 +215,20 @@ impl Archive {
         spooling: &Spooling,
         system_id: SystemId,
         batch: &Arc<Vec<PendingFile>>,
-    ) -> std::result::Result<(), DrainError> {
+    ) -> DrainResult<()> {
         let session = self
             .open_session(session_slot, system_id)
             .await
             .map_err(DrainError::Failed)?;
         *spooling.cancel_upload.lock() = Some(session.ended_flag());
-        let names = batch.iter().map(|file| file.name.clone()).collect();
-        let archived = self
-            .journal
-            .find_files(&session.connections[0], names)
-            .await
-            .map_err(DrainError::Failed)?;
-        let mut upload_indexes = Vec::new();
-        for (index, file) in batch.iter().enumerate() {
-            let entry = spooling.spool.entry(&file.name);
-            if entry.is_none_or(|entry| entry.generation != file.entry.generation) {
-                // An earlier attempt has already removed this file. A different `generation` means a newer file of the
-                // same name.
-                continue;
-            }
-            let Some(archived_file) = archived.get(&file.name) else {
-                match self.check_spooled(session, spooling, (index, file)).await? {
-                    Verdict::Store => upload_indexes.push(index),
-                    Verdict::Redundant => self.remove_archived(spooling, file)?,
-                    Verdict::Differs => self.set_aside_conflicting(spooling, file)?,
-                    Verdict::Wait if upload_indexes.is_empty() => return Err(DrainError::StillStreaming),
-                    Verdict::Wait => break,
-                }
-                continue;
-            };
-            let metadata = &file.spooled.metadata;
-            let is_same = archived_file.len == metadata.len && archived_file.content[..] == metadata.content;
-            if is_same
-                || self
-                    .is_archived_to_timeline_end(session, spooling, archived_file, (index, file))
-                    .await?
-            {
-                self.remove_archived(spooling, file)?;
-            } else if is_divergent_copy_listed(archived_file, &metadata.content) {
-                self.set_aside_conflicting(spooling, file)?;
-            } else {
-                // Upload it anyway. The controllers store it as a divergent copy, and then reject it.
-                upload_indexes.push(index);
-            }
-        }
+        let upload_indexes = self.select_spooled_uploads(session, spooling, batch).await?;
         if upload_indexes.is_empty() {
             return Ok(());
         }
         tracing::debug!(target: "holdfast::phase", phase = "drain-send");
         let remote = Arc::new(self.journal.remote(session));
-        let (files, chosen) = (Arc::clone(batch), upload_indexes.clone());
-        let uploaded = tokio::task::spawn_blocking(move || upload(&files, &chosen, &remote)).await;
+        let (files, indexes) = (Arc::clone(batch), upload_indexes.clone());
+        let uploaded = tokio::task::spawn_blocking(move || upload(&files, &indexes, &remote)).await;
         uploaded.map_err(|error| DrainError::Failed(AgentError::Internal(error.to_string())))??;
         let mut sealed = Vec::with_capacity(upload_indexes.len());
         for index in &upload_indexes {
@@ -292,13 +257,64 @@ impl Archive {
         Ok(())
     }
 
-    /// Compares a file whose name is not in the journal with the streamed WAL.
-    async fn check_spooled(
+    /// Returns the indexes of the files in `batch` that must be uploaded. Files that the journal already has are
+    /// removed from the spool, and files that conflict with it are set aside.
+    async fn select_spooled_uploads(
         &self,
         session: &Session,
         spooling: &Spooling,
-        (index, file): (usize, &PendingFile),
-    ) -> std::result::Result<Verdict, DrainError> {
+        batch: &[PendingFile],
+    ) -> DrainResult<Vec<usize>> {
+        let names = batch.iter().map(|file| file.name.clone()).collect();
+        let archived = self
+            .journal
+            .find_files(&session.connections[0], names)
+            .await
+            .map_err(DrainError::Failed)?;
+        let mut upload_indexes = Vec::new();
+        for (index, file) in batch.iter().enumerate() {
+            let entry = spooling.spool.entry(&file.name);
+            if entry.is_none_or(|entry| entry.generation != file.entry.generation) {
+                // An earlier attempt has already removed this file. A different `generation` means a newer file of the
+                // same name.
+                continue;
+            }
+            let Some(archived_file) = archived.get(&file.name) else {
+                match self.compare_with_stream(session, spooling, index, file).await? {
+                    Verdict::Store => upload_indexes.push(index),
+                    Verdict::Redundant => self.remove_archived(spooling, file)?,
+                    Verdict::Differs => self.set_aside_conflicting(spooling, file)?,
+                    Verdict::Wait if upload_indexes.is_empty() => return Err(DrainError::StillStreaming),
+                    Verdict::Wait => break,
+                }
+                continue;
+            };
+            let metadata = &file.spooled.metadata;
+            let is_same = archived_file.len == metadata.len && archived_file.content[..] == metadata.content;
+            if is_same
+                || self
+                    .is_archived_to_timeline_end(session, spooling, archived_file, index, file)
+                    .await?
+            {
+                self.remove_archived(spooling, file)?;
+            } else if is_divergent_copy_listed(archived_file, &metadata.content) {
+                self.set_aside_conflicting(spooling, file)?;
+            } else {
+                // Upload it anyway. The controllers store it as a divergent copy, and then reject it.
+                upload_indexes.push(index);
+            }
+        }
+        Ok(upload_indexes)
+    }
+
+    /// Compares a file whose name is not in the journal with the streamed WAL. `index` is its place in the batch.
+    async fn compare_with_stream(
+        &self,
+        session: &Session,
+        spooling: &Spooling,
+        index: usize,
+        file: &PendingFile,
+    ) -> DrainResult<Verdict> {
         let size = SegmentSize::new(file.spooled.metadata.len);
         let Ok(segment) = size.and_then(|size| Segment::parse(&file.name, size)) else {
             return Ok(Verdict::Store);
@@ -309,22 +325,16 @@ impl Archive {
         if self.is_being_streamed(segment) {
             return Ok(Verdict::Wait);
         }
-        let local_file = self.fetch_spooled(&file.name).await;
-        let local_file = local_file.and_then(|local_file| {
-            local_file.ok_or_else(|| {
-                Fault::new(
-                    ErrorKind::NotFound,
-                    format!("{} is missing from the spool", file.name),
-                )
-                .into()
-            })
-        });
-        let local_file = local_file.map_err(|error| DrainError::Unreadable(index, error))?;
-        let files = match self.server_files(spooling).await {
-            Err(error) if error.kind() == ErrorKind::Io => return Err(DrainError::Failed(error)),
-            files => files.ok(),
+        let unreadable = |error| DrainError::Unreadable(index, error);
+        let Some(local_file) = self.fetch_spooled(&file.name).await.map_err(unreadable)? else {
+            let message = format!("{} is missing from the spool", file.name);
+            return Err(unreadable(Fault::new(ErrorKind::NotFound, message).into()));
         };
-        self.check_stream(session, files, segment, local_file)
+        let server_files = match self.server_files(spooling).await {
+            Err(error) if error.kind() == ErrorKind::Io => return Err(DrainError::Failed(error)),
+            opened => opened.ok(),
+        };
+        self.check_stream(session, server_files, segment, local_file)
             .await
             .map_err(DrainError::Failed)
     }
@@ -336,31 +346,28 @@ impl Archive {
         session: &Session,
         spooling: &Spooling,
         archived_file: &JournalFile,
-        (index, file): (usize, &PendingFile),
-    ) -> std::result::Result<bool, DrainError> {
-        let files = match self.server_files(spooling).await {
-            Ok(files) => files,
+        index: usize,
+        file: &PendingFile,
+    ) -> DrainResult<bool> {
+        let server_files = match self.server_files(spooling).await {
+            Ok(server_files) => server_files,
             Err(error) if error.kind() == ErrorKind::Io => return Err(DrainError::Failed(error)),
             // Without the server's files, the point at which the timeline ended is unknown.
             Err(_) => return Ok(false),
         };
-        let Ok(name @ WalFile::Segment(_)) = WalFile::parse(&file.name, files.segment_size) else {
+        let Ok(name @ WalFile::Segment(_)) = WalFile::parse(&file.name, server_files.segment_size) else {
             return Ok(false);
         };
         let local_file = self.fetch_spooled(&file.name).await;
         let Some(local_file) = local_file.map_err(|error| DrainError::Unreadable(index, error))? else {
             return Ok(false);
         };
-        self.matches_to_timeline_end(session, &files, archived_file, name, local_file)
+        self.matches_to_timeline_end(session, &server_files, archived_file, name, local_file)
             .await
             .map_err(DrainError::Failed)
     }
 
-    fn remove_archived(
-        &self,
-        spooling: &Spooling,
-        file: &PendingFile,
-    ) -> std::result::Result<(), DrainError> {
+    fn remove_archived(&self, spooling: &Spooling, file: &PendingFile) -> DrainResult<()> {
         tracing::debug!(source = %self.source, file = %file.name, "archived spooled WAL");
         spooling
             .spool
@@ -368,11 +375,7 @@ impl Archive {
             .map_err(DrainError::Failed)
     }
 
-    fn set_aside_conflicting(
-        &self,
-        spooling: &Spooling,
-        file: &PendingFile,
-    ) -> std::result::Result<(), DrainError> {
+    fn set_aside_conflicting(&self, spooling: &Spooling, file: &PendingFile) -> DrainResult<()> {
         tracing::error!(
             source = %self.source, file = %file.name, dir = %spooling.spool.dir().display(),
             "spooled WAL conflicts with an archived file of the same name; the archived file is retained and the \
@@ -441,13 +444,13 @@ impl Archive {
     /// restart.
     async fn server_files(&self, spooling: &Spooling) -> Result<Arc<ClusterFiles>> {
         let last_seen = self.data_dir_and_uid.lock().clone();
-        let (data, uid) = last_seen
+        let (data_dir, uid) = last_seen
             .or_else(|| spooling.record.data_dir_and_owner())
             .ok_or_else(|| {
                 AgentError::Invalid("the location of the server's files is no longer known".into())
             })?;
         let allow = self.allow();
-        blocking(move || ClusterFiles::open(&data, uid, &allow).map(Arc::new)).await
+        blocking(move || ClusterFiles::open(&data_dir, uid, &allow).map(Arc::new)).await
     }
 }
 
@@ -491,13 +494,10 @@ fn record_read_error(spool: &Spool, name: &str, entry: &SpoolEntry, error: Agent
     Err(error)
 }
 
-/// Uploads the packs of the chosen files, verifying each just before it is sent. Blocks.
-fn upload(
-    batch: &[PendingFile],
-    chosen: &[usize],
-    remote: &GrpcRemote,
-) -> std::result::Result<(), DrainError> {
-    let packs: Vec<(usize, usize)> = chosen
+/// Uploads the packs of the files at `indexes`, verifying each just before it is sent. Blocks.
+fn upload(batch: &[PendingFile], indexes: &[usize], remote: &GrpcRemote) -> DrainResult<()> {
+    // Each item is the index of a file in the batch, and the index of a pack in that file.
+    let packs: Vec<(usize, usize)> = indexes
         .iter()
         .flat_map(|index| (0..batch[*index].spooled.pack_count()).map(|pack| (*index, pack)))
         .collect();
@@ -522,12 +522,7 @@ fn upload(
     first_error.into_inner().map_or(Ok(()), Err)
 }
 
-fn upload_pack(
-    spooled: &SpooledFile,
-    index: usize,
-    pack: usize,
-    remote: &GrpcRemote,
-) -> std::result::Result<(), DrainError> {
+fn upload_pack(spooled: &SpooledFile, index: usize, pack: usize, remote: &GrpcRemote) -> DrainResult<()> {
     let unreadable = |error| DrainError::Unreadable(index, error);
     let (id, bytes) = spooled.pack(pack).map_err(unreadable)?;
     match remote.upload(id, Bytes::from(bytes)) {

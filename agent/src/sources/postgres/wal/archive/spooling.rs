@@ -1,5 +1,8 @@
-//! Writes pushed files to the spool. A file that is durable there is reported to the server as archived, and is
-//! uploaded in the background.
+//! Writes the WAL files that a PostgreSQL server *pushes* (through its `archive_command`) to the spool, a queue on the
+//! agent's disk. A file that is durable there is reported to the server as archived. The *drain* (`drain.rs`) uploads
+//! it in the background.
+//!
+//! Before the spool accepts a file, it is *registered*: the controllers record that WAL may be waiting in it.
 
 use super::{
     super::{spool::Spool, spool_record::SpoolRecord, spool_registration::SpoolRegistration},
@@ -40,9 +43,8 @@ use tokio_util::sync::CancellationToken;
 /// Maximum number of files in one batch that is *spooled ahead*, before the server pushes them. The server pushes one
 /// file at a time and starts a process for each, which would leave the CPUs idle.
 const AHEAD_FILES_MAX: usize = 16;
-/// The fraction of the spool (numerator, denominator) that spooling ahead may fill. The rest is reserved for pushed
-/// files.
-const AHEAD_FRACTION: (u64, u64) = (3, 4);
+/// How many quarters of the spool may be filled by spooling ahead. The rest is reserved for pushed files.
+const AHEAD_QUARTERS_MAX: u64 = 3;
 /// Timeout for checking whether the journal already has some files. Without a response, they are checked when they are
 /// uploaded.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -78,7 +80,7 @@ pub(in crate::sources::postgres::wal) struct Spooling {
 }
 
 /// The outcome of an attempt to spool a file.
-enum PutOutcome {
+enum SpoolOutcome {
     Spooled,
     /// Upload the file directly, because the journal already has its name or the spool cannot be used.
     Bypass,
@@ -121,7 +123,7 @@ impl Archive {
 
     /// The ID under which the spool is registered with the controllers.
     pub fn spool_record_id(&self) -> Option<[u8; 16]> {
-        self.spooling.as_ref().and_then(|spooling| spooling.record.mark())
+        self.spooling.as_ref().and_then(|spooling| spooling.record.id())
     }
 
     /// Spools a file. Returns `false` if it must be uploaded directly instead.
@@ -138,14 +140,14 @@ impl Archive {
         let mut changes = spooling.spool.changes();
         loop {
             changes.borrow_and_update();
-            let full_error = match self.put(spooling, files, pushed).await? {
-                PutOutcome::Spooled => {
+            let full_error = match self.try_spool_file(spooling, files, pushed).await? {
+                SpoolOutcome::Spooled => {
                     spooling.registration.wait(deadline).await?;
                     self.start_spooling_ahead(spooling, files, pushed.name);
                     return Ok(true);
                 }
-                PutOutcome::Bypass => return Ok(false),
-                PutOutcome::Full(error) => error,
+                SpoolOutcome::Bypass => return Ok(false),
+                SpoolOutcome::Full(error) => error,
             };
             // Preserve the order: no file may overtake the spooled ones. If none is waiting, upload directly.
             if spooling.spool.is_drained() {
@@ -168,28 +170,30 @@ impl Archive {
     }
 
     /// Makes one attempt to write a pushed file to the spool.
-    async fn put(
+    async fn try_spool_file(
         self: &Arc<Self>,
         spooling: &Spooling,
         files: &Arc<ClusterFiles>,
         pushed: &Candidate,
-    ) -> Result<PutOutcome> {
+    ) -> Result<SpoolOutcome> {
         let mut changes = spooling.spool.changes();
-        let is_closed_guard = loop {
+        let write_guard = loop {
             changes.borrow_and_update();
             if self.is_in_spool(spooling, files, pushed).await? {
-                return Ok(PutOutcome::Spooled);
+                return Ok(SpoolOutcome::Spooled);
             }
             // Also wake up when the spool changes, because the holder of the lock may be writing this same file.
             tokio::select! {
-                is_closed_guard = Arc::clone(&spooling.write_lock).lock_owned() => break is_closed_guard,
+                write_guard = Arc::clone(&spooling.write_lock).lock_owned() => break write_guard,
                 _ = changes.changed() => {}
             }
         };
+        // Check again, because the previous holder of the lock may have written the file.
         if self.is_in_spool(spooling, files, pushed).await? {
-            return Ok(PutOutcome::Spooled);
+            return Ok(SpoolOutcome::Spooled);
         }
-        if *is_closed_guard {
+        let is_closed = *write_guard;
+        if is_closed {
             return Err(unavailable("the agent is shutting down"));
         }
         if spooling.is_refused.load(Ordering::Relaxed) {
@@ -200,9 +204,9 @@ impl Archive {
         }
         if !spooling.is_enabled() || !spooling.spool.could_fit(pushed.len) {
             return Ok(if spooling.spool.is_drained() {
-                PutOutcome::Bypass
+                SpoolOutcome::Bypass
             } else {
-                PutOutcome::Full(unavailable(
+                SpoolOutcome::Full(unavailable(
                     "the spool no longer accepts WAL and is not drained yet",
                 ))
             });
@@ -212,20 +216,20 @@ impl Archive {
                 return Err(error);
             }
             tracing::info!(%error, source = %self.source, "the spool cannot be used yet");
-            return Ok(PutOutcome::Bypass);
+            return Ok(SpoolOutcome::Bypass);
         }
         let name = pushed.name.to_string();
         let archived = self.find_in_journal(spooling, vec![name.clone()]).await;
         // A streamed source uploads directly, and spools only during an outage. A direct upload compares the segment
         // with the stream before it is acknowledged, so the server learns of a difference.
-        let is_direct = self.journal.is_followed()
+        let must_upload_directly = self.journal.is_followed()
             && spooling.is_reachable.load(Ordering::Relaxed)
             && spooling.spool.is_drained();
-        if is_direct || archived.contains_key(&name) {
-            return Ok(PutOutcome::Bypass);
+        if must_upload_directly || archived.contains_key(&name) {
+            return Ok(SpoolOutcome::Bypass);
         }
         let file = open_candidate(files, pushed.name).await?;
-        self.write(spooling, files, vec![file], is_closed_guard).await
+        self.write_batch(spooling, files, vec![file], write_guard).await
     }
 
     /// Whether the spool has an undamaged copy of the file.
@@ -240,8 +244,8 @@ impl Archive {
     ) -> Result<bool> {
         let name = pushed.name.to_string();
         // An unreadable copy is written again, since the server still has the file.
-        let is_good = |entry: &SpoolEntry| !entry.is_damaged && entry.read_failures == 0;
-        let Some(mut entry) = spooling.spool.entry(&name).filter(is_good) else {
+        let is_intact = |entry: &SpoolEntry| !entry.is_damaged && entry.read_failures == 0;
+        let Some(mut entry) = spooling.spool.entry(&name).filter(is_intact) else {
             return Ok(false);
         };
         if entry.content.is_none() {
@@ -257,6 +261,7 @@ impl Archive {
             };
             entry = rechecked;
         }
+        // A matching stamp (the file's metadata) makes it unnecessary to hash the content.
         let is_same = entry.stamp == Some(pushed.stamp())
             || entry.content == Some(self.content_hash_of(files, pushed.name).await?);
         if !is_same {
@@ -272,7 +277,7 @@ impl Archive {
         if spooling.record.is_open_for(system_id) {
             return Ok(());
         }
-        if spooling.record.mark().is_some() && !spooling.spool.is_drained() {
+        if spooling.record.id().is_some() && !spooling.spool.is_drained() {
             return Err(AgentError::Server {
                 action: "spool WAL",
                 message: format!(
@@ -289,13 +294,13 @@ impl Archive {
     }
 
     /// Writes the files to the spool in order, up to the first failure.
-    async fn write(
+    async fn write_batch(
         &self,
         spooling: &Spooling,
         files: &ClusterFiles,
         batch: Vec<Candidate>,
         write_guard: OwnedMutexGuard<bool>,
-    ) -> Result<PutOutcome> {
+    ) -> Result<SpoolOutcome> {
         let (spool, sealing) = (Arc::clone(&spooling.spool), self.sealing());
         let system_id = files.cluster.system_id.0;
         let stop = spooling.stop.clone();
@@ -309,10 +314,10 @@ impl Archive {
         })
         .await?;
         match failure {
-            None => Ok(PutOutcome::Spooled),
+            None => Ok(SpoolOutcome::Spooled),
             Some(error) if matches!(error.kind(), ErrorKind::NoSpace | ErrorKind::Io) => {
                 tracing::info!(%error, source = %self.source, "cannot spool WAL at the moment");
-                Ok(PutOutcome::Full(error))
+                Ok(SpoolOutcome::Full(error))
             }
             Some(error) => Err(error),
         }
@@ -383,22 +388,24 @@ impl Archive {
         loop {
             let cluster_files = Arc::clone(files);
             let ready = blocking(move || Ok(cluster_files.ready_files(except, AHEAD_FILES_MAX))).await?;
-            let is_new = |name: &WalFile| spooling.spool.entry(&name.to_string()).is_none();
-            let ready: Vec<WalFile> = ready.into_iter().filter(is_new).collect();
-            let names = ready.iter().map(WalFile::to_string).collect();
+            let is_unspooled = |name: &WalFile| spooling.spool.entry(&name.to_string()).is_none();
+            let unspooled: Vec<WalFile> = ready.into_iter().filter(is_unspooled).collect();
+            let names = unspooled.iter().map(WalFile::to_string).collect();
             let archived = self.find_in_journal(spooling, names).await;
-            let is_closed_guard = Arc::clone(&spooling.write_lock).lock_owned().await;
+            let write_guard = Arc::clone(&spooling.write_lock).lock_owned().await;
             let is_registered = spooling.record.is_open_for(files.cluster.system_id);
-            if *is_closed_guard || !is_registered || spooling.is_refused.load(Ordering::Relaxed) {
+            let is_closed = *write_guard;
+            if is_closed || !is_registered || spooling.is_refused.load(Ordering::Relaxed) {
                 return Ok(());
             }
-            let is_new = |name: &WalFile| !archived.contains_key(&name.to_string()) && is_new(name);
-            let ready = ready.into_iter().filter(is_new).collect();
+            // Check the spool again, because a push may have added files before the lock was taken.
+            let is_new = |name: &WalFile| !archived.contains_key(&name.to_string()) && is_unspooled(name);
+            let new_files = unspooled.into_iter().filter(is_new).collect();
             let SpoolUsage { bytes, limit, .. } = spooling.spool.usage();
-            let mut bytes_left = (limit / AHEAD_FRACTION.1 * AHEAD_FRACTION.0).saturating_sub(bytes);
+            let mut bytes_left = (limit / 4 * AHEAD_QUARTERS_MAX).saturating_sub(bytes);
             let mut batch = Vec::new();
             // An unreadable file is skipped until the server pushes it.
-            for candidate in open_candidates(Arc::clone(files), ready)
+            for candidate in open_candidates(Arc::clone(files), new_files)
                 .await?
                 .into_iter()
                 .flatten()
@@ -409,12 +416,11 @@ impl Archive {
                 bytes_left = remaining;
                 batch.push(candidate);
             }
-            if batch.is_empty()
-                || !matches!(
-                    self.write(spooling, files, batch, is_closed_guard).await?,
-                    PutOutcome::Spooled
-                )
-            {
+            if batch.is_empty() {
+                return Ok(());
+            }
+            let outcome = self.write_batch(spooling, files, batch, write_guard).await?;
+            if !matches!(outcome, SpoolOutcome::Spooled) {
                 return Ok(());
             }
         }
@@ -434,12 +440,14 @@ impl Archive {
         let Some(spooling) = &self.spooling else { return };
         let mut backoff = Backoff::between(REGISTER_BACKOFF_RANGE);
         loop {
-            let connection = tokio::select! {
+            let connection_number = tokio::select! {
                 () = spooling.stop.cancelled() => return,
-                connection = spooling.registration.due() => connection,
+                number = spooling.registration.due() => number,
             };
             let confirmed = spooling.record.confirm().await;
-            spooling.registration.record_attempt(connection, &confirmed);
+            spooling
+                .registration
+                .record_attempt(connection_number, &confirmed);
             let Err(error) = confirmed else {
                 backoff.reset();
                 continue;
@@ -450,7 +458,7 @@ impl Archive {
             );
             tokio::select! {
                 () = spooling.stop.cancelled() => return,
-                () = spooling.registration.connected_after(connection) => {}
+                () = spooling.registration.connected_after(connection_number) => {}
                 () = tokio::time::sleep(backoff.advance()) => {}
             }
         }

@@ -4,7 +4,7 @@
 //! controllers have no keys, so only the agent can compare the two. The follower skips this check, because it archives
 //! the bytes that it streamed.
 
-use super::Archive;
+use super::{Archive, StreamLookup};
 use crate::{
     blocking::blocking,
     error::{AgentError, Result},
@@ -25,7 +25,7 @@ use tokio::time::Instant;
 
 /// A stream whose last record is younger than this many milliseconds still has a writer. Followers send a heartbeat
 /// every second.
-const LIVE_MS: u64 = 5000;
+const WRITER_SILENCE_MAX_MS: u64 = 5000;
 /// Timeout for checking whether the journal has a stream.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long the answer that the journal has no stream is reused. Streaming can be turned on at any time.
@@ -51,16 +51,19 @@ impl Archive {
         if self.journal.is_followed() {
             return Ok(true);
         }
-        let cached = *self.was_streamed.lock();
-        if let Some((asked_at, answer)) = cached
-            && (answer || asked_at.elapsed() < NOT_STREAMED_TTL)
+        let cached = *self.last_stream_lookup.lock();
+        if let Some(lookup) = cached
+            && (lookup.has_streamed_wal || lookup.asked_at.elapsed() < NOT_STREAMED_TTL)
         {
-            return Ok(answer);
+            return Ok(lookup.has_streamed_wal);
         }
         let asked_at = Instant::now();
-        let answer = within(LOOKUP_TIMEOUT, self.streams(session).has_streamed_wal()).await?;
-        *self.was_streamed.lock() = Some((asked_at, answer));
-        Ok(answer)
+        let has_streamed_wal = within(LOOKUP_TIMEOUT, self.streams(session).has_streamed_wal()).await?;
+        *self.last_stream_lookup.lock() = Some(StreamLookup {
+            asked_at,
+            has_streamed_wal,
+        });
+        Ok(has_streamed_wal)
     }
 
     /// Whether this agent's follower has not reached the end of the segment yet. It may then have frames in flight,
@@ -82,22 +85,21 @@ impl Archive {
         let journal = self.streams(session).journal(segment.timeline()).await?;
         let (local_file, now) = (Arc::new(local_file), self.state.clock.now());
         let Some(differs_at) = first_difference(&journal.streams(), segment, &local_file).await? else {
-            let end = journal.streamed_wal().end(segment.timeline());
-            let is_live =
-                end.is_some_and(|(end, time)| Some(end) < segment.end() && now.abs_diff(time) < LIVE_MS);
-            return Ok(if is_live { Verdict::Wait } else { Verdict::Store });
+            let stream_end = journal.streamed_wal().end(segment.timeline());
+            let has_writer = stream_end.is_some_and(|(lsn, time)| {
+                Some(lsn) < segment.end() && now.abs_diff(time) < WRITER_SILENCE_MAX_MS
+            });
+            return Ok(if has_writer { Verdict::Wait } else { Verdict::Store });
         };
         let timeline_end_lsn = blocking(move || {
             let Some(files) = files else { return Ok(None) };
             timeline_end::find(&local_file, segment, &files.switch_points_in(segment)?)
                 .map_err(AgentError::io("read", segment.to_string().as_ref()))
-        });
+        })
+        .await?;
         // A difference at or after the end of the segment's timeline is harmless, because those bytes are leftover
         // data.
-        if timeline_end_lsn
-            .await?
-            .is_some_and(|timeline_end_lsn| timeline_end_lsn <= differs_at)
-        {
+        if timeline_end_lsn.is_some_and(|lsn| lsn <= differs_at) {
             tracing::info!(source = %self.source, file = %segment, "the timeline ended in this segment, and its stream has more WAL");
             return Ok(Verdict::Redundant);
         }
@@ -190,12 +192,12 @@ async fn first_difference(
                 Err(error) => return Err(error),
             };
             let local_file = Arc::clone(local_file);
-            let found = blocking(move || {
+            let comparison = blocking(move || {
                 difference_in(&batch, segment, &local_file)
                     .map_err(AgentError::io("read", segment.to_string().as_ref()))
             });
-            if let Some(found) = found.await? {
-                return Ok(Some(found));
+            if let Some(lsn) = comparison.await? {
+                return Ok(Some(lsn));
             }
         }
     }
@@ -208,11 +210,11 @@ fn difference_in(batch: &Batch, segment: Segment, local_file: &File) -> io::Resu
         bytes.resize(record.bytes.len(), 0);
         local_file.read_exact_at(&mut bytes, record.offset - segment.start().0)?;
         if bytes != record.bytes {
-            let equal = bytes
+            let common_prefix = bytes
                 .iter()
                 .zip(record.bytes)
-                .take_while(|(one, other)| one == other);
-            return Ok(Some(Lsn(record.offset + equal.count() as u64)));
+                .take_while(|(local, streamed)| local == streamed);
+            return Ok(Some(Lsn(record.offset + common_prefix.count() as u64)));
         }
     }
     Ok(None)

@@ -163,7 +163,7 @@ fn spool_stays_within_its_limit() {
         ErrorKind::NoSpace
     );
     // An operator removes the set-aside file.
-    for (_, path, _) in list_files(&spool.dir().join(ASIDE_DIR)).unwrap() {
+    for ListedFile { path, .. } in list_files(&spool.dir().join(ASIDE_DIR)).unwrap() {
         fs::remove_file(path).unwrap();
     }
     spool.recount_aside().unwrap();
@@ -243,7 +243,7 @@ fn unfinished_count(spool: &Spool) -> usize {
     let names = list_files(spool.dir()).unwrap();
     names
         .iter()
-        .filter(|(name, _, _)| name.ends_with(UNFINISHED_SUFFIX))
+        .filter(|file| file.name.ends_with(UNFINISHED_SUFFIX))
         .count()
 }
 
