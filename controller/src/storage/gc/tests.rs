@@ -402,7 +402,8 @@ async fn crash_after(world: &World, steps: usize) {
             &view,
             VAULT,
             &live,
-            (view.applied_index(), world.catalog.now()),
+            view.applied_index(),
+            world.catalog.now(),
             true,
         )
         .await

@@ -69,7 +69,7 @@ fn damage(log: &TailLog, number: usize) {
 #[test]
 fn frames_and_version_survive_trimming_and_a_restart() {
     let (dir, mut log) = filled(5);
-    assert!(fs::metadata(&log.path).unwrap().len() >= log.state.bytes + PREALLOCATION.0 / 2);
+    assert!(fs::metadata(&log.path).unwrap().len() >= log.state.bytes + PREALLOCATION_MIN / 2);
     let version = log.state.version;
     log.trim(|range| range.end <= 30).unwrap();
     assert_eq!(log.state.version, version);
