@@ -247,9 +247,9 @@ fn lookup(engine: &str, dir: &Path, given_cache_mib: Option<usize>, threads: u64
                             ((pass * 2 + thread) << 32, 0, Duration::ZERO);
                         while start.elapsed() < PASS_DURATION {
                             let keys = query(round);
-                            let begin = thread_time();
+                            let cpu_time_before = thread_time();
                             let hits = get(&keys)?;
-                            cpu_time += thread_time() - begin;
+                            cpu_time += thread_time() - cpu_time_before;
                             assert_eq!(
                                 hits,
                                 IDS_PER_QUERY / 2,

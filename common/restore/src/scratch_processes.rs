@@ -143,10 +143,10 @@ pub fn stop_all(dir: &Path) -> io::Result<()> {
 }
 
 /// A predicate for whether a process belongs to a directory.
-type Matches<'m> = &'m dyn Fn(&ProcessInfo, &Path) -> bool;
+type ProcessFilter<'m> = &'m dyn Fn(&ProcessInfo, &Path) -> bool;
 
 /// Sends `first_signal` to the matching processes, and SIGKILL to those that remain after `EXIT_TIMEOUT`.
-fn stop_matching(dir: &Path, first_signal: Signal, matches: Matches<'_>) -> io::Result<()> {
+fn stop_matching(dir: &Path, first_signal: Signal, matches: ProcessFilter<'_>) -> io::Result<()> {
     let dir = match dir.canonicalize() {
         Ok(dir) => dir,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -175,7 +175,7 @@ fn stop_matching(dir: &Path, first_signal: Signal, matches: Matches<'_>) -> io::
 }
 
 /// The PIDs of the processes that belong to `dir`.
-fn matching_pids(dir: &Path, matches: Matches<'_>) -> io::Result<Vec<Pid>> {
+fn matching_pids(dir: &Path, matches: ProcessFilter<'_>) -> io::Result<Vec<Pid>> {
     let entries = fs::read_dir("/proc")?;
     let pids = entries.filter_map(|entry| {
         let name = entry.ok()?.file_name();
@@ -186,7 +186,7 @@ fn matching_pids(dir: &Path, matches: Matches<'_>) -> io::Result<Vec<Pid>> {
         .collect())
 }
 
-fn signal_if_matching(pid: Pid, dir: &Path, signal: Signal, matches: Matches<'_>) {
+fn signal_if_matching(pid: Pid, dir: &Path, signal: Signal, matches: ProcessFilter<'_>) {
     // A process that has already exited needs no signal.
     let Ok(handle) = pidfd_open(pid, PidfdFlags::empty()) else {
         return;

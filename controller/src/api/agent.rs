@@ -131,27 +131,25 @@ impl Agents {
         };
         // Only a controller token may introduce a new member. The node ID set here is a lower bound; the catalog
         // assigns the final one.
-        let controller = controller.filter(|_| token.role == TokenRole::Controller);
-        let controller = controller
-            .map(|info| {
-                peer(v1::PeerInfo {
-                    node: self.member.id().saturating_add(1),
-                    ..info
-                })
-            })
-            .transpose()?;
+        let controller = match controller {
+            Some(info) if token.role == TokenRole::Controller => Some(peer(v1::PeerInfo {
+                node: self.member.id().saturating_add(1),
+                ..info
+            })?),
+            _ => None,
+        };
         let peers = match controller {
             Some(_) => self.member.introduce(&name).await?,
             None => Vec::new(),
         };
         // Check the certificate request first, so that an invalid one does not consume the token.
-        let probe = Identity {
+        let trial_identity = Identity {
             cluster: meta.cluster,
             role: Role::Agent,
             name: name.clone(),
             incarnation: 1,
         };
-        self.certify(&probe, &csr_der)?;
+        self.certify(&trial_identity, &csr_der)?;
         let command = Command::UseToken {
             controller,
             auth_hash,
@@ -350,14 +348,14 @@ impl Agents {
         mut keys: keys::KeyDelivery<'_>,
     ) -> Result<(), Status> {
         let mut on_change = on_change::OnChange::new(&self.catalog, &self.hub, agent);
-        let mut delivery = std::pin::pin!(followed::deliver(&self.catalog, &self.hub, agent));
+        let mut followed_sources_sender = std::pin::pin!(followed::deliver(&self.catalog, &self.hub, agent));
         let mut refresh = tokio::time::interval(on_change::REFRESH_INTERVAL);
         refresh.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             let message = tokio::select! {
                 () = self.stop.cancelled() => return Ok(()),
                 () = registration.replaced() => return Ok(()),
-                () = &mut delivery => return Ok(()),
+                () = &mut followed_sources_sender => return Ok(()),
                 _ = refresh.tick() => {
                     if let Err(error) = on_change.send_sources() {
                         tracing::warn!(%agent, %error, "cannot list the sources to watch");

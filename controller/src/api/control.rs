@@ -361,8 +361,12 @@ impl Control {
         let source = self.source_for(&actor, source.as_ref())?;
         let agent = self.agent_for(&actor, &agent)?;
         let view = self.catalog.read().await?;
-        let marks = spools::lost_spool_marks(&view, &*self.fleet, &source, &agent).await?;
-        let command = Command::GiveUpTails { source, agent, marks };
+        let spool_marks = spools::lost_spool_marks(&view, &*self.fleet, &source, &agent).await?;
+        let command = Command::GiveUpTails {
+            source,
+            agent,
+            marks: spool_marks,
+        };
         self.catalog
             .propose(actor, request_id_of(&request_id)?, command)
             .await?;

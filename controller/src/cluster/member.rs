@@ -95,7 +95,7 @@ pub struct LocalMember {
 #[derive(Default)]
 pub(super) struct State {
     pub roster: Option<Arc<Roster>>,
-    /// Applied index and catalog hash.
+    /// The index of the last applied Raft log entry, and the catalog's hash at that index.
     pub applied: (u64, String),
     pub ca_expires_at: UnixMillis,
     pub leadership: Option<Leadership>,
@@ -117,6 +117,19 @@ pub(super) struct State {
     pub tolerance: Option<ToleranceSample>,
     /// The cause of each current problem, by the problem's description.
     pub problems: BTreeMap<&'static str, String>,
+}
+
+impl State {
+    fn has_any_problem(&self, problems: &[&str]) -> bool {
+        problems
+            .iter()
+            .any(|problem| self.problems.contains_key(*problem))
+    }
+
+    /// Whether the catalog has lagged behind the leader's for longer than `limit`.
+    fn is_behind_for(&self, limit: Duration) -> bool {
+        self.behind_since.is_some_and(|since| since.elapsed() > limit)
+    }
 }
 
 /// The most recent confirmation that this member is the leader.
@@ -211,7 +224,7 @@ impl LocalMember {
             .credentials
             .get()
             .ok()
-            .and_then(|own| ends_at(own.current().issuing.certificate()).ok());
+            .and_then(|certificates| ends_at(certificates.current().issuing.certificate()).ok());
         {
             let mut state = self.state.lock();
             (state.applied, state.roster) = (applied, roster.map(Arc::new));
@@ -313,7 +326,7 @@ impl LocalMember {
         self.is_confirmed_leader() && self.reaches_quorum() && self.state.lock().successor.is_none()
     }
 
-    /// A recent commit index of the cluster; `None` without a leader.
+    /// A recent Raft commit index of the cluster; `None` without a leader.
     pub(super) fn confirmed_index(&self) -> Option<u64> {
         if self.leads() {
             self.leadership()?.confirmed_index
@@ -334,20 +347,18 @@ impl LocalMember {
         }
         let copy_state = self.copy.state.lock().clone();
         let state = self.state.lock();
-        let own = state.roster.as_ref().and_then(|roster| roster.member(self.id()));
+        let roster_entry = state.roster.as_ref().and_then(|roster| roster.member(self.id()));
         copy_state.missing == 0
             && (copy_state.is_verified || !state.problems.contains_key(CATCH_UP_FAILED))
             && !self.log.is_disk_full()
-            && own.is_some_and(|own| own.is_voter && own.is_in_sync())
-            && ![
+            && roster_entry.is_some_and(|entry| entry.is_voter && entry.is_in_sync())
+            && !state.has_any_problem(&[
                 STORE_FAILED,
                 LOG_DISK_FAILED,
                 CLOCK_WRONG,
                 ACTIVATION_FAILED,
                 FORKED,
-            ]
-            .iter()
-            .any(|problem| state.problems.contains_key(problem))
+            ])
     }
 
     /// The other voters that could take over now, those at the preferred site first.
@@ -458,17 +469,13 @@ impl LocalMember {
             .roster
             .as_ref()
             .and_then(|roster| roster.member(self.id()))
-            .is_some_and(|own| own.is_voter);
-        if is_voter
-            && state
-                .behind_since
-                .is_some_and(|since| since.elapsed() > BEHIND_MAX)
-        {
+            .is_some_and(|entry| entry.is_voter);
+        if is_voter && state.is_behind_for(BEHIND_MAX) {
             problems.push(
                 "its catalog does not keep up with the leader's; check its disk and its log".to_owned(),
             );
         }
-        let offsets = self.peers.clock_offsets();
+        let clock_offsets = self.peers.clock_offsets();
         Report {
             version: env!("CARGO_PKG_VERSION").into(),
             level: CLUSTER_LEVEL,
@@ -486,12 +493,8 @@ impl LocalMember {
                 .is_some_and(|roster| roster.is_preferred(self.id())),
             is_witness: self.is_witness(),
             has_disk_failure: self.log.is_disk_full()
-                || [STORE_FAILED, LOG_DISK_FAILED, FORKED]
-                    .iter()
-                    .any(|problem| state.problems.contains_key(problem)),
-            is_behind: state
-                .behind_since
-                .is_some_and(|since| since.elapsed() > UNCONFIRMED_MAX),
+                || state.has_any_problem(&[STORE_FAILED, LOG_DISK_FAILED, FORKED]),
+            is_behind: state.is_behind_for(UNCONFIRMED_MAX),
             last_log,
             last_applied,
             instance: candidacy::instance(),
@@ -502,9 +505,7 @@ impl LocalMember {
                     .map(|(id, report)| (*id, report.instance))
                     .collect(),
             ),
-            has_lost_backups: [FORKED, UNKNOWN_ROOTS]
-                .iter()
-                .any(|problem| state.problems.contains_key(problem)),
+            has_lost_backups: state.has_any_problem(&[FORKED, UNKNOWN_ROOTS]),
             applied_index: state.applied.0,
             catalog_hash: state.applied.1.clone(),
             log_sync_ms: self.log.sync_millis(),
@@ -513,7 +514,10 @@ impl LocalMember {
             channels: self.config.notify.keys().cloned().collect(),
             problems,
             wall: Some(SystemClock.wall()),
-            agreeing_clocks: offsets.values().filter(|offset| !is_skewed(**offset)).count(),
+            agreeing_clocks: clock_offsets
+                .values()
+                .filter(|offset| !is_skewed(**offset))
+                .count(),
             space: state.space,
             has_stream_tails: true,
         }

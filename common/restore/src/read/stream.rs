@@ -1,5 +1,8 @@
 //! Reads the streams of a journal. Their data is in the range entries of its pages and, for the last minutes, in the
 //! frames of its stream tail.
+//!
+//! A *range entry* is a file in a journal page that holds one range of a stream. A *span* is a contiguous range that
+//! entries and frames cover together. A *cursor* is opaque data from which the writer resumes reading its source.
 
 mod records;
 mod tail;
@@ -241,8 +244,11 @@ impl StreamReader {
         let (frames, entries): (Vec<Part>, Vec<Part>) =
             self.parts.iter().partition(|part| part.frame.is_some());
         // One task per entry, so that the caller can cancel in between.
-        let entries = entries.into_iter().filter(|_| read_data).map(|entry| vec![entry]);
-        let groups: Vec<Vec<Part>> = entries.chain([frames]).collect();
+        let mut groups: Vec<Vec<Part>> = Vec::new();
+        if read_data {
+            groups.extend(entries.into_iter().map(|entry| vec![entry]));
+        }
+        groups.push(frames);
         for parts in groups {
             let this = self.clone();
             let check = move |opener: &mut BlobOpener| this.check(opener, &parts);

@@ -145,7 +145,7 @@ fn verify_trees(
                 seen,
                 read_data,
                 batch: Vec::new(),
-                bytes: 0,
+                batch_bytes: 0,
                 progress,
             };
             for tree in trees {
@@ -197,12 +197,13 @@ struct Scan<'s> {
     seen: &'s Mutex<SeenIds>,
     read_data: bool,
     batch: Batch,
-    bytes: usize,
+    batch_bytes: usize,
     progress: &'s Progress,
 }
 
 impl Scan<'_> {
-    fn is_new(&self, id: &ChunkId) -> bool {
+    /// Records a visit to a blob, and returns whether it is the first.
+    fn first_visit(&self, id: &ChunkId) -> bool {
         self.seen.lock().insert(id)
     }
 
@@ -219,7 +220,7 @@ impl Scan<'_> {
     }
 
     fn flush(&mut self) -> Result<()> {
-        self.bytes = 0;
+        self.batch_bytes = 0;
         let batch = std::mem::take(&mut self.batch);
         if batch.is_empty() {
             Ok(())
@@ -229,6 +230,7 @@ impl Scan<'_> {
     }
 }
 
+/// Queues the segments of one file that were not visited before.
 struct FileScan<'f, 's> {
     scan: &'f mut Scan<'s>,
     path: &'f PathLink,
@@ -241,18 +243,18 @@ impl SegmentVisitor for FileScan<'_, '_> {
             return Ok(());
         }
         let is_new = match &segment {
-            Segment::Whole(chunk) => scan.is_new(&chunk.id),
+            Segment::Whole(chunk) => scan.first_visit(&chunk.id),
             // Verified parts do not prove that the assembled segment is correct, and neither does an identical whole
             // chunk. Inverting the hash gives the segment its own key in `seen`.
-            Segment::Parts(parts) => scan.is_new(&ChunkId(parts.hash.0.map(|byte| !byte))),
+            Segment::Parts(parts) => scan.first_visit(&ChunkId(parts.hash.0.map(|byte| !byte))),
             Segment::Hole(_) => false,
         };
         if !is_new {
             return Ok(());
         }
-        scan.bytes += segment.len() as usize;
+        scan.batch_bytes += segment.len() as usize;
         scan.batch.push((segment, self.path.clone()));
-        if scan.bytes >= REGION_BYTES || scan.batch.len() >= IDS_PER_QUERY {
+        if scan.batch_bytes >= REGION_BYTES || scan.batch.len() >= IDS_PER_QUERY {
             scan.flush()
         } else {
             Ok(())
@@ -260,7 +262,7 @@ impl SegmentVisitor for FileScan<'_, '_> {
     }
 
     fn descend(&mut self, node: &ChunkId) -> bool {
-        let is_new = self.scan.is_new(node);
+        let is_new = self.scan.first_visit(node);
         self.scan.counters.nodes.fetch_add(is_new.into(), Relaxed);
         is_new
     }
@@ -296,7 +298,7 @@ impl Visitor for Scan<'_> {
     }
 
     fn descend(&mut self, node: &ChunkId) -> bool {
-        let is_new = self.is_new(node);
+        let is_new = self.first_visit(node);
         self.counters.nodes.fetch_add(is_new.into(), Relaxed);
         is_new
     }

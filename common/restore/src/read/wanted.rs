@@ -126,7 +126,10 @@ impl Wanted {
 
     /// Returns the selection for the child `name` if it is the only selected child.
     pub(crate) fn only(&self, name: &[u8]) -> Option<Self> {
-        matches!(self, Self::Some(below) if below.len() == 1).then(|| self.below(name))?
+        match self {
+            Self::Some(children) if children.len() == 1 => self.below(name),
+            _ => None,
+        }
     }
 
     /// Returns the children of an index node that can contain selected entries.
@@ -140,7 +143,7 @@ impl Wanted {
                     .filter_map(|name| child_of(&children, name))
                     .collect();
                 indices.dedup();
-                indices.into_iter().map(|indices| children[indices].id).collect()
+                indices.into_iter().map(|index| children[index].id).collect()
             }
         }
     }
@@ -175,9 +178,12 @@ impl Snapshot {
                 let tree_path = names(&tree.path);
                 let mut state = pattern.start();
                 let mut tree_matches = false;
-                for name in tree_path.iter().filter(|_| !relative) {
-                    state = pattern.next(&state, name);
-                    tree_matches |= state.is_match();
+                // An absolute pattern must first match the tree's own path.
+                if !relative {
+                    for name in &tree_path {
+                        state = pattern.next(&state, name);
+                        tree_matches |= state.is_match();
+                    }
                 }
                 if tree_matches {
                     found.add(index, &[], &tree.entry)?;

@@ -114,6 +114,7 @@ impl Client {
             output => output?,
         };
         let output = String::from_utf8_lossy(&output);
+        // A direct connection answers with a row such as `160004|client`.
         let version = output
             .trim()
             .strip_suffix("|client")
@@ -165,7 +166,9 @@ impl Client {
             );
             DumpError::new(ErrorKind::Unsupported, message)
         })?;
-        let settings = NEUTRAL_SETTINGS.iter().filter(|setting| major >= setting.2);
+        let settings = NEUTRAL_SETTINGS
+            .iter()
+            .filter(|(_, _, first_major)| major >= *first_major);
         Ok(settings.fold(self, |client, (name, value, _)| client.with_setting(name, value)))
     }
 

@@ -203,12 +203,12 @@ impl DumpError {
         let unquoted = text.split('"').step_by(2).collect::<Vec<_>>().join("\"\"");
         let cause = CAUSES.iter().find(|(phrase, ..)| unquoted.contains(phrase));
         let advice = match cause {
-            Some(cause) => Some(cause.2.to_owned()).filter(|advice| !advice.is_empty()),
+            Some(&(_, _, advice)) => (!advice.is_empty()).then(|| advice.to_owned()),
             None if text.contains("does not exist") => search_path_advice(stderr),
             None => None,
         };
         Some(Self {
-            kind: cause.map_or(ErrorKind::Io, |cause| cause.1),
+            kind: cause.map_or(ErrorKind::Io, |(_, kind, _)| *kind),
             message: format!(
                 "{program} failed: {text}{}",
                 advice.map_or_else(String::new, |advice| format!("; {advice}"))

@@ -179,6 +179,7 @@ impl ControlFile {
         // Read the version first, because the checksum's offset depends on it.
         let version = PgVersion::from_control(fields.u32(8)?, fields.u32(12)?)?;
         let layout = version.control_layout();
+        // The number of bytes by which this version has moved the later fields.
         let shift = layout.shift;
         let (stored, computed) = (
             fields.u32(layout.crc)?,
@@ -248,7 +249,7 @@ fn decode_state(fields: &Fields<'_>) -> Result<DbState, PgError> {
     let number = fields.u32(16)? as usize;
     DbState::ALL
         .get(number)
-        .map(|row| row.0)
+        .map(|(state, _)| *state)
         .ok_or_else(|| fields.malformed("its state is invalid"))
 }
 

@@ -107,7 +107,7 @@ impl SegmentSize {
     /// Returns the segments of `timeline` that cover `from..to`. An empty range has no segments.
     #[must_use]
     pub fn segments_between(self, timeline: TimelineId, from: Lsn, to: Lsn) -> Segments {
-        let next = Some(self.segment_at(timeline, from)).filter(|_| from < to);
+        let next = (from < to).then(|| self.segment_at(timeline, from));
         let last = self.segment_before(timeline, to).map_or(0, |last| last.number);
         Segments { next, last }
     }

@@ -27,7 +27,8 @@ const REPLY_MAX: u64 = 513 << 20;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Timeout for a background save or AOF rewrite.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
-/// The agent's unit has no `CAP_DAC_OVERRIDE`, so the permissions of a socket also apply to root.
+/// Advice for a Unix socket that denies access. The agent's systemd unit has no `CAP_DAC_OVERRIDE`, so the permissions
+/// of a socket also apply to root.
 const SOCKET_ADVICE: &str = "connecting requires write permission on the socket: set `unixsocketperm 770` on the server and \
     join the socket's group; for the agent, run `systemctl edit holdfast-agent`, add `SupplementaryGroups=GROUP` under \
     [Service], and restart it";
@@ -85,10 +86,12 @@ impl Client {
         let mut connection = Connection::open(address, self.tls.as_ref(), &self.cancel)?;
         // A Sentinel without a password rejects `AUTH`. Ignore that rejection if the server still answers `INFO` as a
         // Sentinel.
-        if let Err(error) = connection.authenticate(user.as_deref(), password.as_deref())
-            && !(error.code().is_some() && connection.info().is_ok_and(|info| info.is_sentinel()))
-        {
-            return Err(error);
+        if let Err(error) = connection.authenticate(user.as_deref(), password.as_deref()) {
+            let is_rejection = error.code().is_some();
+            let is_open_sentinel = is_rejection && connection.info().is_ok_and(|info| info.is_sentinel());
+            if !is_open_sentinel {
+                return Err(error);
+            }
         }
         Ok(connection)
     }

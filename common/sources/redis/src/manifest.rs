@@ -31,7 +31,8 @@ pub const USERS_FILE: &str = "holdfast-users.acl";
 pub const CONFIG_FILE: &str = "holdfast-config.json";
 /// A server's default for `databases`.
 pub const DEFAULT_DATABASES: u32 = 16;
-/// Redis applies the current time to hash fields while it loads an AOF. Valkey does not.
+/// The warning for AOF snapshots of Redis, which applies the current time to hash fields while it loads an AOF. Valkey
+/// does not.
 pub const AOF_FIELD_EXPIRY_WARNING: &str = "hash fields with an expiry time may be wrong or missing after a restore: while \
     Redis loads an AOF, it treats a field as expired if an earlier expiry time of that field has passed, even if it was \
     extended or removed in time; snapshots with `method: replication` or `method: bgsave` do not have this risk";

@@ -1,4 +1,7 @@
-//! Splits a replication stream into commands and turns it into an AOF increment.
+//! Splits a Redis replication stream into commands and turns it into an increment of an append-only file (AOF).
+//!
+//! In the Redis protocol (RESP), a command is a count line (`*2`) followed by that many arguments. Each argument is a
+//! length line (`$3`), its bytes and a CRLF terminator. The first argument is the command's name.
 //!
 //! Only the start of a command is buffered, so memory use does not depend on the size of a value.
 
@@ -82,6 +85,7 @@ impl Splitter {
                 self.expect_bytes(remaining - len as u64);
                 continue;
             }
+            // Everything else is a line, which may continue from the previous input.
             let window = &input[..input.len().min(LINE_MAX - self.line.len())];
             let end = window.iter().position(|byte| *byte == b'\n');
             let (part, rest) = input.split_at(end.map_or(window.len(), |end| end + 1));
@@ -117,11 +121,14 @@ impl Splitter {
     fn end_line(&mut self, output: &mut Vec<u8>) -> Result<()> {
         match self.expected {
             Expected::Count => {
-                self.arguments = self.number(b"*").filter(|count| *count > 0).ok_or_else(corrupt)?;
+                self.arguments = self
+                    .parse_number(b"*")
+                    .filter(|count| *count > 0)
+                    .ok_or_else(corrupt)?;
                 self.expected = Expected::Length;
             }
             Expected::Length => {
-                let len = self.number(b"$").ok_or_else(corrupt)?;
+                let len = self.parse_number(b"$").ok_or_else(corrupt)?;
                 if self.role.is_none() && len > NAME_MAX {
                     self.names.add(b"");
                     self.set_role(Role::Write, output);
@@ -136,10 +143,14 @@ impl Splitter {
         Ok(())
     }
 
-    fn number(&self, prefix: &[u8]) -> Option<u64> {
+    /// Parses the current line as `prefix` followed by an unsigned number.
+    fn parse_number(&self, prefix: &[u8]) -> Option<u64> {
         let digits = self.line.strip_prefix(prefix)?.strip_suffix(b"\r\n")?;
         let text = str::from_utf8(digits).ok()?;
-        text.parse().ok().filter(|_| !text.starts_with('+'))
+        if text.starts_with('+') {
+            return None;
+        }
+        text.parse().ok()
     }
 
     fn expect_bytes(&mut self, len: u64) {
@@ -168,6 +179,7 @@ impl Splitter {
             self.expected = Expected::Length;
             return Ok(());
         }
+        // That was the last argument of the command.
         self.expected = Expected::Count;
         self.databases.end_command();
         match self.role.take() {
@@ -182,6 +194,7 @@ impl Splitter {
         Ok(())
     }
 
+    /// Records the role of the current command, and emits or discards the bytes that were held back.
     fn set_role(&mut self, role: Role, output: &mut Vec<u8>) {
         self.role = Some(role);
         if role != Role::Omitted {

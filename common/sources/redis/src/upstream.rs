@@ -127,7 +127,11 @@ impl Monitor {
             address: address.clone(),
             connection: None,
         };
-        let primary = upstream.primary.as_ref().filter(|_| upstream.info.is_replica());
+        let primary = if upstream.info.is_replica() {
+            upstream.primary.as_ref()
+        } else {
+            None
+        };
         Self {
             server: polled(upstream.connection.address()),
             primary: primary.map(polled),

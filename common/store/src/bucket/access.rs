@@ -151,7 +151,8 @@ fn require_tls(setting: &str, url: &Url) -> Result<(), String> {
 fn bucket_url(mut url: Url, bucket: &str, is_virtual_hosted: bool) -> Result<Url, String> {
     if !is_virtual_hosted {
         url.set_path(&format!("{}/{bucket}", url.path().trim_end_matches('/')));
-    } else if let Some(host) = url.domain().filter(|_| !http::is_loopback(&url))
+    } else if let Some(host) = url.domain()
+        && !http::is_loopback(&url)
         && !format!("{host}.").starts_with(&format!("{bucket}."))
     {
         url.set_host(Some(&format!("{bucket}.{host}")))

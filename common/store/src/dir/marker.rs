@@ -145,10 +145,10 @@ pub(crate) fn parse(path: &Path, file: impl io::Read) -> Result<StoreId, StoreEr
 /// only the marker.
 fn lock(path: &Path, marker: &File) -> Result<Option<File>, StoreError> {
     use rustix::fs::FlockOperation::{NonBlockingLockExclusive, NonBlockingLockShared, Unlock};
-    let lock_file = path.join(LOCK);
+    let lock_path = path.join(LOCK);
     let try_read_marker =
         || File::open(path.join(MARKER)).and_then(|mut file| io::Read::read(&mut file, &mut [0]));
-    if !lock_file.exists() {
+    if !lock_path.exists() {
         flock(path, marker, NonBlockingLockExclusive)?;
         if try_read_marker().is_ok() {
             return Ok(None);
@@ -159,7 +159,7 @@ fn lock(path: &Path, marker: &File) -> Result<Option<File>, StoreError> {
         .create(true)
         .truncate(false)
         .write(true)
-        .open(&lock_file);
+        .open(&lock_path);
     let lock_file = lock_file.map_err(|e| StoreError::io("creating the lock file", path.join(LOCK), e))?;
     flock(path, &lock_file, NonBlockingLockExclusive)?;
     flock(path, marker, NonBlockingLockShared)?;

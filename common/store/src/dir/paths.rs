@@ -179,7 +179,9 @@ impl Paths {
                     .iter()
                     .min_by_key(|(_, (_, last_used))| *last_used)
                     .map(|(name, _)| name.clone());
-                oldest.and_then(|name| cache.remove(&name));
+                if let Some(oldest) = oldest {
+                    cache.remove(&oldest);
+                }
             }
             cache.insert(name.clone(), (Arc::clone(&file), tick));
         }
@@ -363,12 +365,12 @@ impl Paths {
         match self.faults.take(Step::Write) {
             None => file.write_all(bytes),
             Some(fault) => {
-                let kept = match fault {
+                let written_len = match fault {
                     Fault::Cut => bytes.len() / 2,
                     Fault::Unanswered => bytes.len(),
                     _ => 0,
                 };
-                file.write_all(&bytes[..kept])?;
+                file.write_all(&bytes[..written_len])?;
                 Err(fault.error())
             }
         }

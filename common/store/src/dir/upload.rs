@@ -182,7 +182,7 @@ impl TemporaryFile {
         let created = self.is_renamed;
         // Sync even if the object existed: its writer may have crashed before this step.
         let synced = self.paths.sync(&self.paths.root.join(name.parent()));
-        if let (Err(StoreError::NoSpace { .. }), true) = (&synced, created) {
+        if created && matches!(synced, Err(StoreError::NoSpace { .. })) {
             // The disk is full and the upload has not been acknowledged, so remove the object again.
             let _ = fs::remove_file(&target);
         }

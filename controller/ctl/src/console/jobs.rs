@@ -43,6 +43,7 @@ struct JobView {
     job: JobRow,
     is_over: bool,
     trouble: Option<String>,
+    /// The run time so far, or in total, in milliseconds.
     duration: Option<u64>,
     progress: Option<Progress>,
 }
@@ -108,20 +109,18 @@ pub(super) async fn show(page: Page, Query(Selection { id, paused }): Query<Sele
     let view = retry(|| fetch_job_view(page.cluster(), id)).await?;
     // A partial backup's unreadable paths are recorded with its snapshot. If the snapshot has been removed, none are
     // shown.
-    let unread = match view
-        .job
-        .snapshot
-        .filter(|_| view.job.kind == "backup" && view.job.state == job_state::PARTIAL)
-    {
-        Some(snapshot) => page
+    let is_partial_backup = view.job.kind == "backup" && view.job.state == job_state::PARTIAL;
+    let unreadable_paths = match view.job.snapshot {
+        Some(snapshot) if is_partial_backup => page
             .cluster()
             .snapshot(snapshot)
             .await
             .map(|row| row.problems)
             .unwrap_or_default(),
-        None => Vec::new(),
+        _ => Vec::new(),
     };
-    let values = context! { view => Value::from(Serde(view)), unread => Value::from(Serde(unread)), paused };
+    let values =
+        context! { view => Value::from(Serde(view)), unread => Value::from(Serde(unreadable_paths)), paused };
     page.render("job.html", values)
 }
 

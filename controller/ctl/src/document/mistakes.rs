@@ -149,7 +149,9 @@ pub(super) fn refuse_misprints(text: &str, document: &SourceDocument) -> Result<
     };
     for value in files.roots.iter().chain(&files.exclude) {
         // YAML reads `- #recycle` as an empty item followed by a comment.
-        if let Some(line) = first_line_with_indicator(text, '#').filter(|_| value.is_empty()) {
+        if value.is_empty()
+            && let Some(line) = first_line_with_indicator(text, '#')
+        {
             return Err(needs_quotes(text, line));
         }
         let ends = [value.chars().next(), value.chars().next_back()];
@@ -157,10 +159,10 @@ pub(super) fn refuse_misprints(text: &str, document: &SourceDocument) -> Result<
         let Some(misprint) = text::misprint_in(&ends) else {
             continue;
         };
-        if ['"', '\'']
+        let is_quoted = ['"', '\'']
             .iter()
-            .any(|mark| text.contains(&format!("{mark}{value}{mark}")))
-        {
+            .any(|mark| text.contains(&format!("{mark}{value}{mark}")));
+        if is_quoted {
             continue;
         }
         let at = text.find(value.as_str()).unwrap_or_default();
@@ -196,26 +198,27 @@ fn add_missing_quotes(line: &str) -> Option<String> {
 /// Returns the byte ranges of the unquoted list items or values in `line` that start with a special character.
 fn unquoted_values(line: &str) -> Vec<Range<usize>> {
     let body = line.trim_end();
-    let begin = body.len() - body.trim_start().len();
-    if body[begin..].starts_with('#') {
+    let unindented = body.trim_start();
+    if unindented.starts_with('#') {
         return Vec::new();
     }
-    if let Some(item) = body[begin..].strip_prefix("- ") {
+    // An item of a block list.
+    if let Some(item) = unindented.strip_prefix("- ") {
         let item = item.trim_start();
-        let begin = body.len() - item.len();
+        let start = body.len() - item.len();
         // A comment starts at a `#` that follows a space.
         let len = item.find(" #").filter(|at| *at > 0).unwrap_or(item.len());
         let item = item[..len].trim_end();
-        let special = item.starts_with(INDICATORS).then(|| begin..begin + item.len());
+        let special = item.starts_with(INDICATORS).then(|| start..start + item.len());
         return special.into_iter().collect();
     }
     // A value on the same line as its key, such as a schedule.
     if let Some(at) = body.find(": ") {
         let value = body[at + 2..].trim_start();
         if value.starts_with(['*', '@', '%', '`']) {
+            let start = body.len() - value.len();
             let value = &value[..value.find(" #").unwrap_or(value.len())];
-            let begin = body.len() - body[at + 2..].trim_start().len();
-            return std::iter::once(begin..begin + value.trim_end().len()).collect();
+            return std::iter::once(start..start + value.trim_end().len()).collect();
         }
     }
     unquoted_in_brackets(body)
@@ -228,11 +231,11 @@ fn unquoted_in_brackets(line: &str) -> Vec<Range<usize>> {
     while offset < line.len() {
         let len = line[offset..].find([',', ']']).unwrap_or(line.len() - offset);
         let item = &line[offset..offset + len];
-        let begin = offset + item.len() - item.trim_start().len();
+        let start = offset + item.len() - item.trim_start().len();
         let item = item.trim();
         // An item that starts with `[` or `{` is a nested collection, and needs no quotes.
         if item.starts_with(INDICATORS) && !item.starts_with(['[', '{']) {
-            found.push(begin..begin + item.len());
+            found.push(start..start + item.len());
         }
         offset += len + 1;
         // At the end of a list, continue with the next list on the line.

@@ -111,9 +111,8 @@ pub(crate) struct ScheduleRow {
     interval_reason: Option<String>,
     #[serde(skip)]
     next_millis: u64,
-    /// `whole_at` in Unix milliseconds.
     #[serde(skip)]
-    whole_millis: u64,
+    last_complete_millis: u64,
 }
 
 impl TryFrom<v1::ScheduledSource> for ScheduleRow {
@@ -147,7 +146,7 @@ impl TryFrom<v1::ScheduledSource> for ScheduleRow {
             priority: text(priority),
             interval_seconds: (interval_ms > 0).then_some(interval_ms / 1000),
             interval_reason: text(interval_reason),
-            whole_millis: whole_at,
+            last_complete_millis: whole_at,
         })
     }
 }
@@ -177,7 +176,7 @@ impl Row for ScheduleRow {
         vec![
             self.source.to_string(),
             or_dash(&self.policy),
-            short_time(self.whole_millis),
+            short_time(self.last_complete_millis),
             short_time(self.next_millis),
             state,
             or_dash(&self.priority),

@@ -130,7 +130,9 @@ impl Control {
             Ok(v1::ListGroupRunsResponse { runs, next })
         })?;
         // A deleted group can still have runs, so report an unknown group only if it has none.
-        if let Some(name) = name.filter(|_| answer.runs.is_empty() && after.is_none())
+        if let Some(name) = name
+            && answer.runs.is_empty()
+            && after.is_none()
             && view.group(&name)?.is_none()
         {
             let text = format!("there is no group {name}; see `holdfastctl get groups`");

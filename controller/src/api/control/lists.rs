@@ -104,11 +104,10 @@ impl Control {
                 |source| scope.has_source(&source.source),
             )?;
             let sources = page.items.iter().map(|source| {
-                // The source's scheduling record names its policy.
-                let plan = view.source_plan(&source.source)?;
+                let scheduling = view.source_plan(&source.source)?;
                 Ok(v1::Source {
                     kept_until: retired::kept_until(&view, &policies, &source.source)?.unwrap_or(0),
-                    ..wire_source(source, plan.map(|plan| plan.policy))
+                    ..wire_source(source, scheduling.map(|record| record.policy))
                 })
             });
             Ok(v1::ListSourcesResponse {
@@ -150,7 +149,7 @@ impl Control {
             .transpose()?;
         // The stores that hold a root object which is unknown to the catalog and newer than the source's newest
         // snapshot.
-        let ahead = source
+        let stores_ahead = source
             .as_ref()
             .map(|source| self.health.stores_ahead(&view, source))
             .transpose()?;
@@ -167,7 +166,7 @@ impl Control {
             };
             Ok(v1::ListSnapshotsResponse {
                 snapshots: with_findings(&view, page.items.iter().filter(is_shown))?,
-                stores_ahead: ahead.clone().unwrap_or_default(),
+                stores_ahead: stores_ahead.clone().unwrap_or_default(),
                 next: next_of(&page),
             })
         })

@@ -28,8 +28,10 @@ use std::collections::BTreeMap;
 
 /// The reserved policy name that means "no policy".
 const NONE: &str = "none";
-/// The default and the maximum number of upcoming runs listed for a source.
-const RUNS_DEFAULT_AND_MAX: (usize, usize) = (5, 100);
+/// Default number of upcoming runs listed for a source.
+const RUNS_DEFAULT: usize = 5;
+/// Maximum number of upcoming runs listed for a source.
+const RUNS_MAX: usize = 100;
 
 /// Parses the `policy` field of a source document.
 pub(super) fn parse_policy_change(policy: &str) -> Result<PolicyChange> {
@@ -150,9 +152,9 @@ impl Control {
         for source in paged(|after, limit| view.sources(after, limit)) {
             let source = source?;
             if scope.has_source(&source.source)?
-                && let Some(plan) = view.source_plan(&source.source)?
+                && let Some(scheduling) = view.source_plan(&source.source)?
             {
-                *source_counts.entry(plan.policy).or_default() += 1;
+                *source_counts.entry(scheduling.policy).or_default() += 1;
             }
         }
         let policies = Policies::read(&view)?;
@@ -181,8 +183,8 @@ impl Control {
     ) -> Result<v1::ListScheduleResponse> {
         let v1::ListScheduleRequest { source, runs, after } = request;
         let runs = match runs as usize {
-            0 => RUNS_DEFAULT_AND_MAX.0,
-            runs => runs.min(RUNS_DEFAULT_AND_MAX.1),
+            0 => RUNS_DEFAULT,
+            runs => runs.min(RUNS_MAX),
         };
         let view = self.catalog.read().await?;
         let policies = Policies::read(&view)?;
@@ -238,9 +240,7 @@ impl Control {
             let following = timetable.following(&name.to_string(), &run, runs - 1);
             std::iter::once(run.begins).chain(following).collect()
         });
-        // Report the first reason that applies: a schedule that can never run, the cause that delays a due run, the
-        // source's group, or its `run_after` source.
-        let waits_for = if forecast.is_due(now) {
+        let delay_cause = if forecast.is_due(now) {
             let jobs = view.active_jobs(None)?;
             let running = jobs.iter().filter(|job| job.work == JobWork::Backup).count();
             let is_collecting = view.is_gc_exclusive()?;
@@ -248,16 +248,20 @@ impl Control {
         } else {
             None
         };
+        let group = view.scheduling_group(name)?;
+        let run_after = if forecast.run.is_none() {
+            forecast.policy.policy.run_after.as_ref()
+        } else {
+            None
+        };
+        // Report the first reason that applies: a schedule that can never run, the cause that delays a due run, the
+        // source's group, or its `run_after` source.
         let waits_for = forecast
             .obstacle
             .clone()
-            .or(waits_for.map(|wait| wait.to_string()));
-        let group = view.scheduling_group(name)?;
-        let waits_for = waits_for.or(group.map(|group| format!("the next run of group {}", group.spec.name)));
-        let run_after = forecast.policy.policy.run_after.as_ref();
-        let run_after = run_after.filter(|_| forecast.run.is_none());
-        let waits_for =
-            waits_for.or_else(|| run_after.map(|predecessor| format!("the next backup of {predecessor}")));
+            .or(delay_cause.map(|cause| cause.to_string()))
+            .or(group.map(|group| format!("the next run of group {}", group.spec.name)))
+            .or_else(|| run_after.map(|predecessor| format!("the next backup of {predecessor}")));
         Ok(v1::ScheduledSource {
             source: Some(wire_ref(name)),
             policy: forecast.plan.policy.to_string(),
@@ -325,16 +329,19 @@ impl Control {
             return Err(no_source(&name));
         }
         let policies = Policies::read(&view)?;
-        let plan = view.source_plan(&name)?;
-        let Some(policy) = plan.as_ref().and_then(|plan| policies.get(&plan.policy)) else {
+        let scheduling = view.source_plan(&name)?;
+        let Some(policy) = scheduling
+            .as_ref()
+            .and_then(|record| policies.get(&record.policy))
+        else {
             return Err(Error::refused(
                 ErrorKind::NotFound,
                 format!("source {name} has no policy, so its snapshots are never deleted automatically"),
             ));
         };
-        let plan = retention(&view, &name, policy, self.catalog.both_clocks()?)?;
+        let preview = retention(&view, &name, policy, self.catalog.both_clocks()?)?;
         // `fates` are the retention decisions, and `stays` the reasons for keeping a snapshot.
-        let snapshots = plan.fates.into_iter().map(|decision| v1::PlannedSnapshot {
+        let snapshots = preview.fates.into_iter().map(|decision| v1::PlannedSnapshot {
             snapshot: decision.snapshot.id.as_bytes().to_vec().into(),
             sequence: decision.snapshot.sequence,
             finished_at: decision.snapshot.finished_at,

@@ -1,4 +1,5 @@
-//! The calls behind `holdfastctl plan`. A plan can span vaults, so `rules` admits only callers with access to all of them.
+//! The calls behind `holdfastctl plan`, which manage recovery plans and their runs. A plan can span vaults, so `rules`
+//! admits only callers with access to all of them.
 
 use super::{
     Control,
@@ -293,7 +294,7 @@ impl Control {
             Some(check) if check.state == holdfast_recovery::RunState::Succeeded => "ready",
             _ => "unchecked",
         };
-        let last = view
+        let last_run = view
             .recovery_runs(&record.name)?
             .into_iter()
             .find(|head| head.kind == RunKind::Real);
@@ -316,11 +317,11 @@ impl Control {
             readiness: readiness.into(),
             problems,
             checked_at: check.map_or(0, |check| check.started_at),
-            last_run_id: last.map(|head| head.id.to_string()).unwrap_or_default(),
-            last_run_state: last
+            last_run_id: last_run.map(|head| head.id.to_string()).unwrap_or_default(),
+            last_run_state: last_run
                 .map(|head| head.state.as_str().to_owned())
                 .unwrap_or_default(),
-            last_run_at: last.map_or(0, |head| head.started_at),
+            last_run_at: last_run.map_or(0, |head| head.started_at),
         })
     }
 

@@ -35,7 +35,8 @@ impl Control {
         let expires_at = unix_millis(holdfast_core::now())
             .saturating_add(spec.lifetime_ms)
             .min(unix_millis(ca_expires_at));
-        // Derive a random incarnation from the last bytes of a new ID, which are random.
+        // The incarnation distinguishes this user's certificate from that of an earlier user with the same name. Take
+        // it from the last bytes of a new ID, which are random.
         let [.., a, b, c, d] = *RequestId::generate().as_bytes();
         let incarnation = u32::from_be_bytes([a, b, c, d]);
         // Try the certificate request first, so that an invalid one neither creates a user nor consumes an approval.

@@ -44,7 +44,7 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(120);
 impl LocalMember {
     /// Reports what a forced failover to this member would do.
     pub(super) async fn preview_force(&self) -> Result<v1::PreviewForcedFailoverResponse> {
-        let (roster, own) = self.own_entry()?;
+        let (roster, local_member) = self.roster_and_local_member()?;
         let (view, obstacle) = (self.catalog.view(), self.force_obstacle().await);
         let mut missing = Vec::new();
         if obstacle.is_none() {
@@ -57,7 +57,7 @@ impl LocalMember {
         let others = roster.members.iter().filter(|member| member.peer.id != self.id());
         Ok(v1::PreviewForcedFailoverResponse {
             member: self.name.to_string(),
-            site: own.site.to_string(),
+            site: local_member.site.to_string(),
             generation: split::generation(&view)?,
             obstacle: obstacle.unwrap_or_default().into(),
             is_forced: self.is_active() && Split::read(&view)?.is_some(),
@@ -75,17 +75,17 @@ impl LocalMember {
         })
     }
 
-    /// Starts a new cluster generation, numbered `lowest` or higher. The member then elects and activates itself as
-    /// usual.
-    pub(super) async fn force(self: Arc<Self>, actor: Actor, lowest: u64) -> Result<()> {
+    /// Starts a new cluster generation, numbered `min_generation` or higher. The member then elects and activates
+    /// itself as usual.
+    pub(super) async fn force(self: Arc<Self>, actor: Actor, min_generation: u64) -> Result<()> {
         if let Some(obstacle) = self.force_obstacle().await {
             return Err(conflict(obstacle.into()));
         }
         let _guard = self.reconfiguring.lock().await;
-        let ((_, own_member), view) = (self.own_entry()?, self.catalog.view());
+        let ((_, local_member), view) = (self.roster_and_local_member()?, self.catalog.view());
         let (current, directory) = (split::generation(&view)?, self.peers.directory());
-        let generation = split::generation_for(self.id(), lowest);
-        if lowest <= current || generation > GENERATION_MAX {
+        let generation = split::generation_for(self.id(), min_generation);
+        if min_generation <= current || generation > GENERATION_MAX {
             return Err(conflict(format!(
                 "generation {generation} cannot follow generation {current}"
             )));
@@ -95,7 +95,7 @@ impl LocalMember {
         // Step 1: retire the keys of all other members. `refresh` stores the new directory.
         self.peers.learn(&Directory {
             version: split::first_counter(generation),
-            peers: vec![own_member.peer.clone()],
+            peers: vec![local_member.peer.clone()],
             retired: directory
                 .retired
                 .into_iter()
@@ -106,7 +106,7 @@ impl LocalMember {
         blocking(move || this.refresh()).await?;
 
         // Step 2: commit a membership of one, and the catalog change.
-        let nodes = BTreeMap::from([(self.id(), BasicNode::new(&own_member.peer.address))]);
+        let nodes = BTreeMap::from([(self.id(), BasicNode::new(&local_member.peer.address))]);
         let proposal = Proposal {
             request: None,
             time: self.catalog.now(),
@@ -156,15 +156,15 @@ impl LocalMember {
     /// Whether this member has learned that a forced failover replaced its cluster generation.
     pub(crate) fn is_superseded(&self) -> bool {
         let newest = split::generation_of(self.peers.directory().version);
-        split::generation(&self.catalog.view()).is_ok_and(|own| own < newest)
+        split::generation(&self.catalog.view()).is_ok_and(|local| local < newest)
     }
 
     /// Returns the roster and this member's entry in it.
-    fn own_entry(&self) -> Result<(Roster, Member)> {
+    fn roster_and_local_member(&self) -> Result<(Roster, Member)> {
         let roster = self.catalog.view().roster()?;
         let found = roster.and_then(|roster| {
-            let own = roster.member(self.id())?.clone();
-            Some((roster, own))
+            let local_member = roster.member(self.id())?.clone();
+            Some((roster, local_member))
         });
         found.ok_or_else(|| {
             Error::refused(
@@ -226,9 +226,9 @@ impl LocalMember {
                 payload,
             })
             .collect();
-        let end = first + entries.len() as u64 - 1;
+        let last_index = first + entries.len() as u64 - 1;
         append(last, entries).await?;
-        Ok(end)
+        Ok(last_index)
     }
 }
 

@@ -1,5 +1,8 @@
 //! Implements `FailoverService`: forced failover, which is available even without a quorum, and the import of former
 //! members' objects.
+//!
+//! A *former member* is a controller that a forced failover has removed. Its store may hold backups that the cluster
+//! lacks. The catalog's `Split` record lists the former members.
 
 use crate::{
     blocking::blocking,
@@ -32,19 +35,26 @@ use tonic::{Request, Response, Status, Streaming};
 
 pub(crate) struct Failover {
     member: Arc<LocalMember>,
-    /// The catalog, while this member is the active one (its tenure). `None` otherwise, in which case no authorizer has
-    /// checked the caller.
-    tenure: Option<Catalog>,
+    /// The catalog, while this member is the leader and serves clients. `None` otherwise, in which case no authorizer
+    /// has checked the caller.
+    leader_catalog: Option<Catalog>,
 }
 
 impl Failover {
-    pub(crate) fn server(member: Arc<LocalMember>, tenure: Option<Catalog>) -> FailoverServiceServer<Self> {
-        FailoverServiceServer::new(Self { member, tenure }).max_decoding_message_size(limits::MESSAGE_MAX)
+    pub(crate) fn server(
+        member: Arc<LocalMember>,
+        leader_catalog: Option<Catalog>,
+    ) -> FailoverServiceServer<Self> {
+        FailoverServiceServer::new(Self {
+            member,
+            leader_catalog,
+        })
+        .max_decoding_message_size(limits::MESSAGE_MAX)
     }
 
     fn catalog(&self) -> Result<&Catalog> {
-        let tenure = self.tenure.as_ref();
-        tenure.ok_or_else(|| Error::refused(ErrorKind::NoQuorum, "the controllers have no leader"))
+        let catalog = self.leader_catalog.as_ref();
+        catalog.ok_or_else(|| Error::refused(ErrorKind::NoQuorum, "the controllers have no leader"))
     }
 
     /// Returns the catalog, or an error if there is no former member to import.
@@ -86,22 +96,28 @@ impl Failover {
         let mut missing = Vec::new();
         for name in names {
             let kind = kind_of(&name)?;
-            let stored = self.member.copy.store.head(&kind.into()).await?;
+            let stored_len = self.member.copy.store.head(&kind.into()).await?;
             let is_missing = match (Object::find(&view, kind)?, kind) {
-                (Some(known), _) => stored != Some(known.len) || self.member.copy.is_known_corrupt(&known)?,
-                (None, ObjectKind::Pack(pack)) => stored.is_none() || view.pack_deleted_at(pack)?.is_some(),
+                (Some(known), _) => {
+                    stored_len != Some(known.len) || self.member.copy.is_known_corrupt(&known)?
+                }
+                (None, ObjectKind::Pack(pack)) => {
+                    stored_len.is_none() || view.pack_deleted_at(pack)?.is_some()
+                }
                 // An unregistered root object counts as missing even if it is stored, so that a repeated import submits
                 // it again. A root that was deleted deliberately does not.
                 (None, ObjectKind::Root(_, root)) => view.root_forgotten_at(root)?.is_none(),
                 (None, _) => false,
             };
-            missing.extend(is_missing.then_some(name));
+            if is_missing {
+                missing.push(name);
+            }
         }
         Ok(v1::FindMissingObjectsResponse { names: missing })
     }
 
-    /// Counts the bytes in a former member's stream tail that this cluster has neither in pages nor in its own stream
-    /// tail.
+    /// Counts the bytes in a former member's stream tail that this cluster has neither in journal pages nor in its own
+    /// stream tail.
     async fn missing_ranges(
         &self,
         request: v1::FindMissingRangesRequest,
@@ -241,7 +257,7 @@ impl FailoverService for Failover {
         request: Request<v1::LocateMembersRequest>,
     ) -> Result<Response<v1::LocateMembersResponse>, Status> {
         // On the active member, the authorizer has already checked the caller.
-        if self.tenure.is_none() {
+        if self.leader_catalog.is_none() {
             require_kit_holder(&request)?;
         }
         let problems = self.member.locate(request.into_inner().members).await;
@@ -312,7 +328,7 @@ fn is_intact(kind: ObjectKind, known: Option<Object>, bytes: &Bytes) -> bool {
         (Some(known), _) => known.is_intact(bytes),
         (None, ObjectKind::Pack(pack)) => bytes
             .split_last_chunk::<32>()
-            .is_some_and(|(body, end)| *end == pack.0 && *blake3::hash(body).as_bytes() == pack.0),
+            .is_some_and(|(body, trailer)| *trailer == pack.0 && *blake3::hash(body).as_bytes() == pack.0),
         (None, ObjectKind::Root(vault, root)) => {
             RootClear::decode(bytes).is_ok_and(|clear| (clear.vault, clear.snapshot) == (vault, root))
         }

@@ -80,10 +80,10 @@ impl LocalMember {
                 "controller {name} does not answer at {address}; start it there, and check that {own} can reach it: {error}"
             ))
         })?;
-        let known = self.peers.reachable().remove(&member.peer.id);
-        // Two different instances suggest a clone. But the last report may predate a restart, so probe the current
-        // address again.
-        if known.is_some_and(|known| known.instance != report.instance)
+        let last_report = self.peers.reachable().remove(&member.peer.id);
+        // An `instance` identifies a process, so two different ones suggest a clone. But the last report may predate a
+        // restart, so probe the current address again.
+        if last_report.is_some_and(|last| last.instance != report.instance)
             && let Ok(current) = probe(&self.peers, &member.peer, &member.peer.address).await
             && current.instance != report.instance
         {
@@ -97,10 +97,10 @@ impl LocalMember {
 
     /// Checks a new address of this member. The address from its configuration is not probed, because a host behind NAT
     /// may be unable to reach its own address. Every reachable member must be able to connect to the new address.
-    async fn check_own_address(&self, roster: &Roster, own: &Member, address: &str) -> Result<()> {
+    async fn check_own_address(&self, roster: &Roster, local_member: &Member, address: &str) -> Result<()> {
         let is_configured = with_port(self.config.address()).is_ok_and(|configured| configured == address);
         if !is_configured
-            && !probe(&self.peers, &own.peer, address)
+            && !probe(&self.peers, &local_member.peer, address)
                 .await
                 .is_ok_and(|report| report.instance == candidacy::instance())
         {
@@ -123,16 +123,16 @@ impl LocalMember {
 /// Fails if another process answers as this member. Must be called before this process listens. A failed probe proves
 /// nothing, because a host behind NAT may be unable to reach its own address.
 pub(crate) async fn refuse_if_running(peers: &Peers, name: &Name) -> Result<()> {
-    let Ok(own) = peers.get(peers.id) else {
+    let Ok(local_peer) = peers.get(peers.id) else {
         return Ok(());
     };
-    if probe(peers, &own, &own.address).await.is_err() {
+    if probe(peers, &local_peer, &local_peer.address).await.is_err() {
         return Ok(());
     }
     Err(conflict(format!(
         "controller {name} is already running at {}, so this is a copy of it. Disable this service. To move the member \
          here, stop the other one, copy its directories again, and run `holdfastctl cluster set-address`",
-        own.address
+        local_peer.address
     )))
 }
 

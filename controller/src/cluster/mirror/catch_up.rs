@@ -1,4 +1,8 @@
 //! Keeps a member's store complete: compares it with the catalog, copies what is missing, and scrubs it.
+//!
+//! A *scan* is one such comparison. After a scan, a follower reports the Raft log index up to which its store is
+//! complete (`filled`). It is *in sync* once that index has reached the last entry whose data it did not receive
+//! (`missed`). A *tombstone* is the catalog's record that garbage collection has deleted an object.
 
 use super::local_copy::LocalCopy;
 use crate::{
@@ -43,22 +47,22 @@ impl LocalCopy {
         should_read: impl Fn(&Object) -> bool + Copy + Send + Sync + 'static,
     ) -> Result<ScanOutcome> {
         let mut unrepaired = self.unrepaired.lock().await;
-        let lost = self.lost.lock().clone();
-        // A tenure holds `gate` exclusively, so only a follower can take it.
-        let is_follower = self.gate.try_read().is_ok();
-        // Read before the listing, so that an object registered during the scan does not count as checked.
+        let previously_lost = self.lost.lock().clone();
+        let is_follower = self.is_follower();
+
+        // Step 1: find and count the missing objects. Read the Raft log index before listing the store, so that an
+        // object registered during the scan does not count as checked.
         let applied_index = self.view.applied_index();
         let missing = self.find_missing(&unrepaired, should_read).await?;
         unrepaired.clone_from(&missing);
         let was_in_sync = self.is_in_sync()?;
-        let was_lost: std::collections::HashSet<_> = lost.iter().map(|object| object.kind).collect();
+        let was_lost: std::collections::HashSet<_> =
+            previously_lost.iter().map(|object| object.kind).collect();
         let newly_missing = || missing.iter().filter(|object| !was_lost.contains(&object.kind));
         {
             let mut state = self.state.lock();
-            (state.missing, state.missing_bytes) = (
-                newly_missing().count() as u64,
-                newly_missing().map(|object| object.len).sum(),
-            );
+            state.missing = newly_missing().count() as u64;
+            state.missing_bytes = newly_missing().map(|object| object.len).sum();
             state.is_verified = true;
             if state.missing > 0 {
                 state.filled = 0;
@@ -69,15 +73,20 @@ impl LocalCopy {
                 );
             }
         }
+
+        // Step 2: fetch them in catalog order, packs before root objects, so that the store stays usable for an offline
+        // restore.
         let (mut repaired, mut still_lost) = (0, Vec::new());
-        // Fetch in catalog order, packs before roots, so that the store stays usable for `recover`.
         let mut fetches = stream::iter(missing)
             .map(|object| async move { (object, self.fetch(object).await) })
             .buffered(CONCURRENT_TRANSFERS);
         while let Some((object, fetched)) = fetches.next().await {
             let is_newly_missing = !was_lost.contains(&object.kind);
             let is_repaired = match fetched {
-                Ok(Some(bytes)) => self.restore(object.kind, bytes).await.map(|()| true)?,
+                Ok(Some(bytes)) => {
+                    self.restore(object.kind, bytes).await?;
+                    true
+                }
                 // A failed fetch fails the scan, unless the object was already lost or has been deleted since.
                 Err(error) if is_newly_missing && Object::find(&self.view, object.kind)?.is_some() => {
                     return Err(error);
@@ -89,7 +98,7 @@ impl LocalCopy {
                 still_lost.push(object);
             }
             // The catalog is out of date if a pack recorded as corrupt was repaired, or one recorded as intact was not.
-            // Mark the pack, so that the active member examines it and updates the record.
+            // Queue the pack for verification, so that the active member updates the record.
             if let ObjectKind::Pack(id) = object.kind
                 && is_repaired == self.is_known_corrupt(&object)?
             {
@@ -101,6 +110,8 @@ impl LocalCopy {
                 state.repaired += u64::from(is_repaired && was_in_sync);
             }
         }
+
+        // Step 3: record the result.
         self.lost.lock().clone_from(&still_lost);
         unrepaired.clone_from(&still_lost);
         let lost = still_lost.len() as u64;
@@ -109,11 +120,16 @@ impl LocalCopy {
             (state.missing, state.lost) = (0, lost);
         }
         // Stream tails are copied after the packs, because the active member's tails omit frames that are already in
-        // journal pages. `filled` then tells the leader up to which log index this store is complete.
+        // journal pages. `filled` then tells the leader up to which Raft log index this store is complete.
         if is_follower && (was_in_sync || self.fill_tails(applied_index).await?) {
             self.state.lock().filled = applied_index;
         }
         Ok(ScanOutcome { repaired, lost })
+    }
+
+    /// Whether no tenure of this member is running or still stopping. A tenure holds the `gate` lock exclusively.
+    fn is_follower(&self) -> bool {
+        self.gate.try_read().is_ok()
     }
 
     /// Returns the registered objects that are absent from the store or corrupt.
@@ -127,13 +143,13 @@ impl LocalCopy {
             inventory.remove(&object.kind);
         }
         let leftovers = Arc::clone(&self.leftovers);
-        let suspects = blocking(move || {
+        let to_read = blocking(move || {
             leftovers.note_listed(&view, inventory.keys().copied())?;
             objects::all(&view, |object| !object.is_in(&inventory) || should_read(object))
         })
         .await?;
         let mut missing = Vec::new();
-        for object in suspects {
+        for object in to_read {
             // The object may have arrived, or been deleted, since the listing.
             if self.pending_root(object.kind)?.is_none()
                 && matches!(object.read(&*self.store).await?, Content::Damaged(_))
@@ -150,8 +166,8 @@ impl LocalCopy {
 struct Progress {
     /// The hour, counted from 1970, of the last scrub.
     scrubbed_hour: u64,
-    /// The roster's `deleted_at` up to which tombstones have been applied.
-    swept_up_to: u64,
+    /// The Raft log index up to which tombstones have been applied.
+    tombstones_applied_up_to: u64,
     scanned_at: Instant,
     lost_retry_delay: Duration,
 }
@@ -160,15 +176,15 @@ struct Progress {
 pub(crate) async fn keep_complete(member: Arc<LocalMember>) {
     let mut progress = Progress {
         scrubbed_hour: member.catalog.now() / HOUR_MS,
-        swept_up_to: 0,
+        tombstones_applied_up_to: 0,
         scanned_at: Instant::now(),
         lost_retry_delay: LOST_RETRY_INTERVAL,
     };
     loop {
-        // Restore pending roots even without a quorum, so that `recover` finds every committed snapshot. A failure does
-        // not skip the pass, because a full store must still apply tombstones.
-        let roots = member.copy.restore_pending_roots().await;
-        let outcome = run_pass(&member, &mut progress).await.and(roots);
+        // Write the root objects that are only in the catalog even without a quorum, so that an offline restore finds
+        // every committed snapshot. A failure does not skip the pass, because a full store must still apply tombstones.
+        let roots_written = member.copy.restore_pending_roots().await;
+        let outcome = run_pass(&member, &mut progress).await.and(roots_written);
         let pause = if outcome.is_ok() {
             POLL_INTERVAL
         } else {
@@ -185,7 +201,7 @@ async fn run_pass(member: &LocalMember, progress: &mut Progress) -> Result<()> {
     let Some(roster) = member.roster() else {
         return Ok(());
     };
-    let Some(own) = roster.member(member.id()) else {
+    let Some(roster_entry) = roster.member(member.id()) else {
         return Ok(());
     };
 
@@ -198,15 +214,19 @@ async fn run_pass(member: &LocalMember, progress: &mut Progress) -> Result<()> {
         return Ok(());
     }
     let (state, hour) = (copy.state.lock().clone(), member.catalog.now() / HOUR_MS);
-    if !state.is_verified || state.missing > 0 || (!own.is_in_sync() && state.filled < own.missed) {
+    let has_missed_writes = !roster_entry.is_in_sync() && state.filled < roster_entry.missed;
+    if !state.is_verified || state.missing > 0 || has_missed_writes {
+        // Compare only the store's listing with the catalog, without hashing the listed objects.
         copy.scan(|_| false).await?;
-        (progress.scanned_at, progress.lost_retry_delay) = (Instant::now(), LOST_RETRY_INTERVAL);
+        progress.scanned_at = Instant::now();
+        progress.lost_retry_delay = LOST_RETRY_INTERVAL;
     } else if state.lost > 0 && progress.scanned_at.elapsed() > progress.lost_retry_delay {
-        (progress.scanned_at, progress.lost_retry_delay) =
-            (Instant::now(), progress.lost_retry_delay.saturating_mul(2));
+        // Search for the lost objects again, with exponential backoff.
+        progress.scanned_at = Instant::now();
+        progress.lost_retry_delay = progress.lost_retry_delay.saturating_mul(2);
         copy.scan(|_| false).await?;
     } else if hour != progress.scrubbed_hour {
-        // The active member's store is scrubbed by a duty.
+        // The hourly scan. Only a follower hashes this hour's share, because a duty scrubs the active member's store.
         let is_follower = !member.is_active();
         let share =
             |object: &Object| u64::from(u16::from_le_bytes([object.hash[0], object.hash[1]])) % SCRUB_SHARES;
@@ -217,17 +237,18 @@ async fn run_pass(member: &LocalMember, progress: &mut Progress) -> Result<()> {
     if !copy.is_in_sync()? {
         return Ok(());
     }
-    if let Ok(_follower) = copy.gate.try_read() {
+    if let Ok(_follower_guard) = copy.gate.try_read() {
         copy.update_index().await?;
     }
     // Apply tombstones only once per garbage collection, because that lists the whole store. Wait until the collection
-    // has finished, and until any forced failover (`Split`) is resolved.
-    if progress.swept_up_to < roster.deleted_at
+    // has finished, and until any forced failover (`Split`) is resolved. `deleted_at` is the Raft log index of the
+    // newest tombstone.
+    if progress.tombstones_applied_up_to < roster.deleted_at
         && Split::read(&copy.view)?.is_none()
         && copy.view.gc_run()?.is_none()
         && copy.apply_tombstones().await?
     {
-        progress.swept_up_to = roster.deleted_at;
+        progress.tombstones_applied_up_to = roster.deleted_at;
         if copy.index.blocking(ChunkIndex::needs_sweep).await? {
             copy.index.blocking(ChunkIndex::sweep).await?;
         }
@@ -248,7 +269,7 @@ pub(crate) async fn keep_tails_current(member: Arc<LocalMember>) {
         let is_verified = copy.state.lock().is_verified;
         let mut outcome = Ok(false);
         if is_verified && tenure.is_some() && (tenure != compared_tenure || copy.tails.has_damage()) {
-            // Pass index 0, because this comparison is no scan and must not let the member report an index as filled.
+            // Pass index 0, because this comparison is not a scan and must not advance the member's `filled` index.
             outcome = copy.fill_tails(0).await;
         }
         if matches!(outcome, Ok(true)) {
@@ -262,12 +283,12 @@ pub(crate) async fn keep_tails_current(member: Arc<LocalMember>) {
 /// do that.
 pub(crate) async fn keep_recoverable(member: Arc<LocalMember>) {
     const PROBLEM: &str = "cannot write keys and catalog backups to its store";
-    let is_follower = || member.copy.gate.try_read().is_ok();
+    let is_follower = || member.copy.is_follower();
     loop {
         if is_follower() && member.roster().is_some() {
             let writer =
                 CatalogBackupWriter::for_follower(member.catalog.clone(), Arc::clone(&member.copy.store));
-            let watch = async {
+            let report_errors = async {
                 while is_follower() {
                     member.set_problem(PROBLEM, writer.error());
                     sleep(POLL_INTERVAL).await;
@@ -275,7 +296,7 @@ pub(crate) async fn keep_recoverable(member: Arc<LocalMember>) {
             };
             tokio::select! {
                 () = Arc::clone(&writer).keep(CancellationToken::new()) => {}
-                () = watch => member.set_problem(PROBLEM, None::<String>),
+                () = report_errors => member.set_problem(PROBLEM, None::<String>),
             }
         }
         sleep(POLL_INTERVAL).await;

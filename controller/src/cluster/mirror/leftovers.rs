@@ -1,8 +1,8 @@
-//! Tracks and removes objects in a follower's store that are not in the catalog.
+//! Tracks and removes objects in a follower's store that are not in the catalog (*leftovers*).
 //!
-//! A pack is mirrored before it is registered, so an interrupted upload leaves a pack without a tombstone. The active
-//! member keeps every pack that it may still register, so a follower deletes those that the active member no longer
-//! has.
+//! A pack is mirrored before it is registered, so an interrupted upload leaves a pack that the catalog has
+//! neither registered nor recorded as deleted (with a *tombstone*). The active member keeps every pack that it may
+//! still register, so a periodic *sweep* on each follower deletes those that the active member no longer has.
 //!
 //! A root object is stored only after its commit, so an unknown root is a backup that the catalog has lost. While the
 //! store has such a root, nothing is deleted.
@@ -22,7 +22,7 @@ use tokio::{
     time::sleep,
 };
 
-/// The problem reported by a member with unknown roots.
+/// The problem reported by a member whose store has root objects that are not in the catalog.
 pub(crate) const UNKNOWN_ROOTS: &str = "its store has backups that the catalog lacks";
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of tracked objects. The hourly scan finds the others again.
@@ -31,11 +31,18 @@ const TRACKED_MAX: usize = 50_000;
 /// The objects that were unregistered when they were last written or listed.
 #[derive(Default)]
 pub(crate) struct Leftovers {
-    /// For each object, whether it is unchanged since the last sweep began. Only then does the active member's answer
-    /// in that sweep apply to it.
-    objects: Mutex<HashMap<ObjectKind, bool>>,
+    objects: Mutex<HashMap<ObjectKind, SinceSweep>>,
     /// Mirrored writes hold this lock shared; a deletion holds it exclusively.
     writes: RwLock<()>,
+}
+
+/// What has happened to a tracked object since the last sweep began.
+#[derive(PartialEq)]
+enum SinceSweep {
+    /// It was written or listed, so the active member's answer in that sweep may be out of date.
+    Touched,
+    /// Nothing, so the active member's answer in that sweep applies to it.
+    Unchanged,
 }
 
 impl Leftovers {
@@ -69,7 +76,7 @@ impl Leftovers {
             // An unknown root protects the packs from deletion, so roots are always tracked. The store's listing bounds
             // their number.
             if objects.len() < TRACKED_MAX || objects.contains_key(&kind) || is_root(kind) {
-                objects.insert(kind, false);
+                objects.insert(kind, SinceSweep::Touched);
             }
         }
     }
@@ -82,7 +89,7 @@ impl Leftovers {
             if is_known(view, kind)? {
                 self.objects.lock().remove(&kind);
             } else {
-                self.objects.lock().insert(kind, true);
+                self.objects.lock().insert(kind, SinceSweep::Unchanged);
                 unknown.push(kind);
             }
         }
@@ -134,6 +141,8 @@ impl LocalMember {
             return Ok(());
         };
         let state = copy.state.lock().clone();
+        // Also skip the sweep while this member's log has forked from the leader's, and until any forced failover
+        // (`Split`) is resolved.
         if !state.is_verified
             || !roster.is_in_sync(self.id())
             || self.is_forked()
@@ -141,6 +150,8 @@ impl LocalMember {
         {
             return Ok(());
         }
+
+        // Ask the active member which of the unknown objects it will never register.
         let (active, mut unused) = (self.peers.get(roster.active)?, Vec::new());
         for batch in unknown.chunks(limits::LIST_PAGE) {
             let names = batch.iter().map(|kind| ObjectName::from(*kind).to_string());
@@ -149,20 +160,23 @@ impl LocalMember {
                 unused.extend(name.parse::<ObjectName>()?.kind());
             }
         }
-        let roots = unused.iter().filter(|kind| is_root(**kind)).count();
-        let cause = (roots > 0).then(|| {
+
+        // Report unknown root objects as a problem, or clear that problem.
+        let unknown_roots = unused.iter().filter(|kind| is_root(**kind)).count();
+        let cause = (unknown_roots > 0).then(|| {
             format!(
                 "{}, probably because the other members were rolled back",
-                count_of(roots, "snapshot")
+                count_of(unknown_roots, "snapshot")
             )
         });
         self.set_problem(UNKNOWN_ROOTS, cause);
-        // An unregistered pack may contain blobs that a damaged pack has lost.
-        if unused.is_empty() || roots > 0 || !view.damaged_packs(None)?.is_empty() {
+        // Delete nothing while a pack is damaged, because an unregistered pack may contain the blobs that it has lost.
+        if unused.is_empty() || unknown_roots > 0 || !view.damaged_packs(None)?.is_empty() {
             return Ok(());
         }
         for kind in unused {
-            let Ok(_follower) = copy.gate.try_read() else {
+            // Stop if this member has become the leader, whose tenure holds `gate` exclusively.
+            let Ok(_follower_guard) = copy.gate.try_read() else {
                 break;
             };
             let _writes_blocked = copy.leftovers.writes.write().await;
@@ -170,7 +184,7 @@ impl LocalMember {
             let is_same_tenure = view
                 .roster()?
                 .is_some_and(|current| current.tenure == roster.tenure);
-            let is_unchanged = copy.leftovers.objects.lock().get(&kind) == Some(&true);
+            let is_unchanged = copy.leftovers.objects.lock().get(&kind) == Some(&SinceSweep::Unchanged);
             if is_same_tenure && is_unchanged && !is_known(&view, kind)? {
                 let name = ObjectName::from(kind);
                 tracing::info!(%name, "removing an unregistered pack");

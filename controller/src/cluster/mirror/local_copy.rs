@@ -1,4 +1,8 @@
 //! This member's store and chunk index, which hold a copy of every object that the catalog has registered.
+//!
+//! The objects are packs and root objects. A *pending root* is a committed root object that so far exists only in the
+//! catalog. A *tombstone* is the catalog's record that garbage collection has deleted an object. A *tenure* is a period
+//! in which this member is the leader and serves clients.
 
 use super::leftovers::Leftovers;
 use crate::{
@@ -29,12 +33,14 @@ use std::{
 /// first.
 pub(super) const RESERVE_DIVISOR: u64 = 4;
 
+/// This member's copy of the cluster's data, and the means to repair it from other members.
 pub(crate) struct LocalCopy {
     pub view: CatalogView,
     pub store: Arc<dyn Store>,
     pub index: Arc<ChunkIndex>,
     pub peers: Arc<Peers>,
     pub tails: StreamTails,
+    /// The configured number of bytes to keep free in the store; `None` selects the default.
     pub reserve: Option<u64>,
     /// Separates this member's work as the leader from its work as a follower. A tenure holds the lock exclusively
     /// until its last task has stopped; a follower's writes hold it shared.
@@ -47,13 +53,14 @@ pub(crate) struct LocalCopy {
     pub lost: Mutex<Vec<Object>>,
     /// Objects that the next scan must read again, because a corrupt one can have the right length. Locked during a scan.
     pub unrepaired: tokio::sync::Mutex<Vec<Object>>,
+    /// Objects in the store that the catalog has not registered.
     pub leftovers: Arc<Leftovers>,
-    /// Packs registered up to this log index are in the chunk index.
+    /// Packs registered up to this Raft log index are in the chunk index.
     indexed_up_to: AtomicU64,
     /// The value to which the next update lowers `indexed_up_to`, because an older pack has arrived; `u64::MAX` if none
     /// has.
     reindex_after: AtomicU64,
-    /// The roster's `deleted_at` when deleted packs were last dropped from the chunk index.
+    /// The Raft log index of the newest tombstone when deleted packs were last dropped from the chunk index.
     dropped_up_to: Mutex<Option<u64>>,
 }
 
@@ -104,9 +111,13 @@ impl LocalCopy {
     }
 
     /// Completes a mirrored write from the leader. On success, this member counts as a holder of the object.
-    pub(crate) async fn hold(&self, kind: ObjectKind, upload: Box<dyn Upload>) -> Result<()> {
+    pub(crate) async fn finish_mirrored_write(
+        &self,
+        kind: ObjectKind,
+        upload: Box<dyn Upload>,
+    ) -> Result<()> {
         let not_ready = |reason| Error::refused(ErrorKind::Unavailable, reason);
-        let _follower = self
+        let _follower_guard = self
             .gate
             .try_read()
             .map_err(|_| not_ready("it is still stepping down as leader"))?;
@@ -122,14 +133,14 @@ impl LocalCopy {
     /// Returns whether the object is registered, and if so schedules it for indexing.
     fn note_arrival(&self, kind: ObjectKind) -> Result<bool> {
         let object = Object::find(&self.view, kind)?;
-        if let Some(index) = object.and_then(|object| object.index) {
+        if let Some(registration_index) = object.and_then(|object| object.index) {
             self.reindex_after
-                .fetch_min(index.saturating_sub(1), Ordering::SeqCst);
+                .fetch_min(registration_index.saturating_sub(1), Ordering::SeqCst);
         }
         Ok(object.is_some())
     }
 
-    /// Writes a registered object.
+    /// Writes a registered object to this member's store, replacing any existing copy.
     pub(super) async fn restore(&self, kind: ObjectKind, bytes: Bytes) -> Result<()> {
         let mut upload = self.begin_write(bytes.len() as u64).await?;
         upload.write(bytes).await?;
@@ -141,7 +152,7 @@ impl LocalCopy {
         Ok(())
     }
 
-    /// Writes the committed roots that so far exist only in the catalog.
+    /// Writes the pending roots that this member's store lacks.
     pub(super) async fn restore_pending_roots(&self) -> Result<()> {
         for root in self.view.all::<PendingRoot>(&[keys::PENDING_ROOT])? {
             let kind = ObjectKind::Root(root.vault, root.id);
@@ -169,7 +180,9 @@ impl LocalCopy {
             return Ok(Some(root.bytes.into()));
         }
         let (name, leader) = (object.name(), self.peers.leader().map(|(id, _)| id));
-        let (mut lacking, mut corrupt) = (BTreeSet::from([self.peers.id]), None);
+        // The members that are known to lack an intact copy.
+        let mut lacking = BTreeSet::from([self.peers.id]);
+        let mut corrupt_copy = None;
         let mut peers = self.peers.others();
         // The leader is busy with backups, so it is asked last.
         peers.sort_by_key(|peer| Some(peer.id) == leader);
@@ -180,30 +193,34 @@ impl LocalCopy {
                 .await
             {
                 Ok(bytes) => {
-                    let copy = bytes.clone();
-                    if blocking(move || Ok(object.is_intact(&copy))).await? {
+                    let content = bytes.clone();
+                    if blocking(move || Ok(object.is_intact(&content))).await? {
                         return Ok(Some(bytes));
                     }
                     lacking.insert(peer.id);
-                    corrupt = corrupt.or(Some(bytes).filter(|bytes| !bytes.is_empty()));
+                    // An empty answer means that the member has no copy at all.
+                    if corrupt_copy.is_none() && !bytes.is_empty() {
+                        corrupt_copy = Some(bytes);
+                    }
                 }
                 Err(error) => tracing::debug!(%name, node = peer.id, %error, "cannot copy an object"),
             }
         }
         // A majority alone is not enough. A witness and a lagging member can form one, although neither was ever
         // required to have the object.
-        let is_majority = self.view.roster()?.is_some_and(|roster| {
+        let majority_lacks_it = self.view.roster()?.is_some_and(|roster| {
             (&roster.voters() & &lacking).len() >= roster.quorum()
                 && lacking.iter().any(|id| roster.is_in_sync(*id))
         });
-        if !is_majority || leader.is_some_and(|leader| !lacking.contains(&leader)) {
+        let leader_may_have_it = leader.is_some_and(|leader| !lacking.contains(&leader));
+        if !majority_lacks_it || leader_may_have_it {
             return Err(Error::refused(
                 ErrorKind::Unavailable,
                 format!("no reachable member has {name}"),
             ));
         }
         // Keep a corrupt copy rather than none, because most of its blobs are still readable.
-        if let Some(bytes) = corrupt
+        if let Some(bytes) = corrupt_copy
             && self.is_known_corrupt(&object)?
             && self.store.head(&name).await?.is_none()
         {
@@ -212,6 +229,7 @@ impl LocalCopy {
         Ok(None)
     }
 
+    /// Whether the object is a pack that the catalog records as damaged.
     pub(crate) fn is_known_corrupt(&self, object: &Object) -> Result<bool> {
         match object.kind {
             ObjectKind::Pack(id) => Ok(self.view.pack_damage(object.vault, id)?.is_some()),
@@ -222,19 +240,17 @@ impl LocalCopy {
     /// Brings the chunk index up to date. The caller holds `gate`.
     pub(crate) async fn update_index(&self) -> Result<()> {
         let applied = self.view.applied_index();
-        let deleted_at = self.view.roster()?.map(|roster| roster.deleted_at);
-        self.indexed_up_to.fetch_min(
-            self.reindex_after.swap(u64::MAX, Ordering::SeqCst),
-            Ordering::SeqCst,
-        );
+        let last_tombstone_index = self.view.roster()?.map(|roster| roster.deleted_at);
+        let reindex_after = self.reindex_after.swap(u64::MAX, Ordering::SeqCst);
+        self.indexed_up_to.fetch_min(reindex_after, Ordering::SeqCst);
         let since = self.indexed_up_to.load(Ordering::SeqCst);
         if since < applied {
             sync::add_since(&self.index, &self.view, &*self.store, since).await?;
             self.indexed_up_to.store(applied, Ordering::SeqCst);
         }
-        if *self.dropped_up_to.lock() != deleted_at {
+        if *self.dropped_up_to.lock() != last_tombstone_index {
             sync::drop_gone(&self.index, &self.view).await?;
-            *self.dropped_up_to.lock() = deleted_at;
+            *self.dropped_up_to.lock() = last_tombstone_index;
         }
         Ok(())
     }

@@ -1,5 +1,8 @@
 //! A follower's side of mirroring stream tails: accepts frames and files from the active member, and requests missing
 //! ones.
+//!
+//! A *stream tail* is a file with the newest frames of a stream, which are not yet stored in a journal page. A *tenure*
+//! is one leader's period of service; a later tenure has a higher number.
 
 use super::local_copy::{LocalCopy, RESERVE_DIVISOR};
 use crate::{
@@ -56,7 +59,7 @@ impl LocalCopy {
         expected: Version,
         frames: Vec<ByteBuf>,
     ) -> Result<bool> {
-        let _follower = self.accept_from(tenure)?;
+        let _follower_guard = self.accept_from(tenure)?;
         let Some(tail) = self.tails.get(&tail_id(name)?) else {
             return Ok(false);
         };
@@ -73,7 +76,7 @@ impl LocalCopy {
         copy: TailCopy,
         mut parts: Streaming<PeerFrame>,
     ) -> Result<()> {
-        // Refuse early, but do not hold the gate during the transfer. The check is repeated afterwards.
+        // Refuse early, but do not hold the `gate` lock during the transfer. The check is repeated afterwards.
         drop(self.accept_from(tenure)?);
         let _memory = self.tails.internal.take(copy.len).await?;
         let mut bytes = Vec::with_capacity(copy.len.min(limits::STREAM_TAIL_MAX as u64) as usize);
@@ -83,7 +86,7 @@ impl LocalCopy {
             }
             bytes.extend_from_slice(&payload);
         }
-        let _follower = self.accept_from(tenure)?;
+        let _follower_guard = self.accept_from(tenure)?;
         let (tail, reserve) = (self.tails.entry(&tail_id(&copy.name)?)?, self.tail_reserve());
         check_not_newer(&tail, tenure)?;
         tail.with_log(move |log| log.install(&bytes, copy.claim, reserve))
@@ -93,7 +96,7 @@ impl LocalCopy {
     /// Asks the active member to update all of this member's stream tails, and to include this member in every later
     /// append. Returns false if there is no active member that can do so now.
     ///
-    /// `index` is the highest log index up to which this member may afterwards report its data as complete (`filled`).
+    /// `index` is the highest Raft log index up to which this member may afterwards report its data as complete.
     pub(super) async fn fill_tails(&self, index: u64) -> Result<bool> {
         // The caller read `index` before this reads the roster, so `index` precedes every tenure after `roster.tenure`.
         let (Some(roster), Some((leader, report))) = (self.view.roster()?, self.peers.leader()) else {
@@ -124,7 +127,7 @@ impl LocalCopy {
     /// Refuses a deposed leader, and refuses any sender while this member's own tenure may still change the files.
     fn accept_from(&self, tenure: u64) -> Result<RwLockReadGuard<'_, ()>> {
         let refuse = |reason| Error::refused(ErrorKind::Unavailable, reason);
-        let follower = self
+        let follower_guard = self
             .gate
             .try_read()
             .map_err(|_| refuse("it is, or just was, the leader"))?;
@@ -136,7 +139,7 @@ impl LocalCopy {
         if self.view.roster()?.is_none_or(|roster| roster.tenure > tenure) {
             return Err(refuse("the leader has changed"));
         }
-        Ok(follower)
+        Ok(follower_guard)
     }
 
     fn tail_reserve(&self) -> Reserve {

@@ -1,12 +1,14 @@
 //! The active member's side of stream tails: writes frames to every member that could be in sync, and repairs copies.
 //!
-//! The roster has two log indexes for each member: `missed`, the last at which it did not receive data, and `filled`,
-//! up to which its data is complete. A member is in sync when `filled` has reached `missed`.
+//! A *stream tail* is a file with the newest frames of a stream, which are not yet stored in a journal page.
 //!
-//! **Architecture invariants.** A frame is acknowledged only when every member either has synced it or is *bypassed*. A
-//! member is bypassed by a committed entry that raises its `missed`, and it cannot report a later index as `filled`
-//! without calling [`StreamMirror::fill`] first. A deposed leader can neither write to its successor nor commit such an
-//! entry.
+//! The roster has two Raft log indexes for each member: `missed`, the last at which it did not receive data, and
+//! `filled`, up to which its data is complete. A member is in sync when `filled` has reached `missed`.
+//!
+//! **Architecture invariants.** A frame is acknowledged only when every member either has synced it or is *bypassed*, that
+//! is, skipped by writes. A member is bypassed by a committed entry that raises its `missed`, and it cannot report a
+//! later index as `filled` without calling [`StreamMirror::fill`] first. A deposed leader can neither write to its
+//! successor nor commit such an entry.
 
 use super::{local_copy::LocalCopy, stream_copy::tail_id};
 use crate::{
@@ -47,6 +49,19 @@ const RESERVE_DIVISOR: u64 = 2;
 /// A member, and whether it has the tail's current version. `Ok(false)` means that its copy must be replaced.
 type Answer<'a> = (&'a Member, Result<bool>);
 
+/// Another member's copy of a damaged stream tail.
+struct RepairCandidate<'a> {
+    member: &'a Member,
+    copy: TailCopy,
+}
+
+impl RepairCandidate<'_> {
+    /// Ranks a copy by whether its member is in sync, and then by version.
+    fn rank(&self) -> (bool, Version) {
+        (self.member.is_in_sync(), self.copy.version)
+    }
+}
+
 /// Mirrors stream tails to the other members. Exists for one tenure.
 pub(crate) struct StreamMirror {
     copy: Arc<LocalCopy>,
@@ -56,8 +71,9 @@ pub(crate) struct StreamMirror {
     /// A one-time signal, not a cancellation: it fires once this member has compared its tails with those of the
     /// others.
     compared: CancellationToken,
-    /// For each member, the highest log index that it has passed to `fill` in this tenure.
+    /// For each member, the highest Raft log index that it has passed to `fill` in this tenure.
     fill_requests: Mutex<BTreeMap<u64, u64>>,
+    /// The number last given to a writer. It is part of a tail's version.
     last_writer: Mutex<u64>,
 }
 
@@ -85,12 +101,11 @@ impl StreamMirror {
 
     /// Prepares a tail for a new writer. Afterwards, all members that are not bypassed have the same frames.
     ///
-    /// `claim` is the creation time of the source, which ties the tail to it. Each of `sites` must have an in-sync
-    /// copy.
+    /// `source_created_at` ties the tail to its source. Each of `sites` must have an in-sync copy.
     pub(crate) async fn open(
         &self,
         writer: &WriterSlot,
-        claim: UnixMillis,
+        source_created_at: UnixMillis,
         sites: &[Name],
     ) -> Result<Version> {
         let tail = &writer.tail;
@@ -103,7 +118,7 @@ impl StreamMirror {
         drop(permit);
         self.repair(tail).await?;
         let (permit, writer_number) = (memory.take(tail.bytes()).await?, self.next_writer(tail));
-        tail.with_log(move |log| log.begin(tenure, writer_number, claim))
+        tail.with_log(move |log| log.begin(tenure, writer_number, source_created_at))
             .await?;
         drop(permit);
         if let Some(roster) = self.copy.view.roster()? {
@@ -146,6 +161,7 @@ impl StreamMirror {
             ..expected
         };
         let Some(roster) = roster else {
+            // A single controller has no roster, and only appends locally.
             let written = tail.with_log(move |log| log.append(expected, &frames, reserve));
             return written.await?.then_some(next).ok_or_else(tail_changed_error);
         };
@@ -178,12 +194,11 @@ impl StreamMirror {
     /// Returns the frames of a tail, and a description of the damage if it cannot be repaired now.
     pub(crate) async fn read(&self, tail: &Arc<Tail>) -> Result<(Vec<Frame>, Option<String>)> {
         let read = || tail.with_log(|log| Ok((log.read()?, log.state().problem())));
-        let found = read().await?;
-        // The tail is undamaged.
-        if found.1.is_none() {
-            return Ok(found);
+        let (frames, damage) = read().await?;
+        if damage.is_none() {
+            return Ok((frames, None));
         }
-        drop(found);
+        drop((frames, damage));
         self.try_repair(tail).await;
         read().await
     }
@@ -248,7 +263,7 @@ impl StreamMirror {
     /// Whether writes skip this member: it has failed, or it has missed data and has not asked to be filled since.
     ///
     /// A miss from before this tenure does not count, because an earlier leader may already have filled the member. The
-    /// tenure number is the log index at which the tenure began.
+    /// tenure number is the Raft log index at which the tenure began.
     fn is_bypassed(&self, member: &Member) -> bool {
         let requested_index = self
             .fill_requests
@@ -390,8 +405,8 @@ impl StreamMirror {
         }
         let (name, roster) = (tail.id.file_name(), self.copy.view.roster()?);
         let members: Vec<&Member> = roster.iter().flat_map(Roster::data_members).collect();
-        // Find the best remote copy, ranked by whether its member is in sync and then by version.
-        let (mut best, mut unreachable_member) = (None::<((bool, Version), &Member, TailCopy)>, None);
+        let mut best: Option<RepairCandidate<'_>> = None;
+        let mut unreachable_member = None;
         for member in members {
             if member.peer.id == self.copy.peers.id || member.is_failed {
                 continue;
@@ -405,16 +420,18 @@ impl StreamMirror {
                     None
                 }
             };
-            if let Some(remote) = remote {
-                let rank = (member.is_in_sync(), remote.version);
-                if best.as_ref().is_none_or(|(best_rank, ..)| *best_rank < rank) {
-                    best = Some((rank, member, remote));
+            if let Some(copy) = remote {
+                let candidate = RepairCandidate { member, copy };
+                if best.as_ref().is_none_or(|best| best.rank() < candidate.rank()) {
+                    best = Some(candidate);
                 }
             }
         }
         // An in-sync member has every acknowledged frame.
-        if let Some(((true, _), member, remote)) = &best {
-            return self.adopt(tail, member, remote).await;
+        if let Some(best) = &best
+            && best.member.is_in_sync()
+        {
+            return self.adopt(tail, best.member, &best.copy).await;
         }
         if let Some(member) = unreachable_member {
             let text = format!(
@@ -424,17 +441,17 @@ impl StreamMirror {
             return Err(Error::refused(ErrorKind::Unavailable, text));
         }
         // No complete copy exists. Salvage the local file, using the best remote copy if that is newer.
-        let best = best.filter(|((_, version), ..)| *version > tail.version());
+        let newer = best.filter(|best| best.copy.version > tail.version());
         let len = tail
             .bytes()
-            .saturating_add(best.as_ref().map_or(0, |(.., remote)| remote.len));
+            .saturating_add(newer.as_ref().map_or(0, |newer| newer.copy.len));
         let _memory = self.copy.tails.internal.take(len).await?;
-        let outdated = match &best {
-            Some((_, member, remote)) => Some(self.pull(member, remote).await?),
+        let remote_bytes = match &newer {
+            Some(newer) => Some(self.pull(newer.member, &newer.copy).await?),
             None => None,
         };
         let (tenure, writer_number) = (self.tenure, self.next_writer(tail));
-        tail.with_log(move |log| log.salvage(tenure, writer_number, outdated.as_deref()))
+        tail.with_log(move |log| log.salvage(tenure, writer_number, remote_bytes.as_deref()))
             .await
     }
 
@@ -455,13 +472,13 @@ impl StreamMirror {
     /// Replaces the local tail with a member's copy.
     async fn adopt(&self, tail: &Arc<Tail>, member: &Member, remote: &TailCopy) -> Result<()> {
         let _memory = self.copy.tails.internal.take(remote.len).await?;
-        let (bytes, claim) = (self.pull(member, remote).await?, remote.claim);
+        let (bytes, source_created_at) = (self.pull(member, remote).await?, remote.claim);
         // Use no reserve, because the active member must be able to serve restores with a full store.
         let reserve = Reserve {
             configured: Some(0),
             divisor: 1,
         };
-        tail.with_log(move |log| log.install(&bytes, claim, reserve))
+        tail.with_log(move |log| log.install(&bytes, source_created_at, reserve))
             .await?;
         tracing::info!(source = %tail.id.source, member = %member.name, "copied a stream tail from another member");
         Ok(())

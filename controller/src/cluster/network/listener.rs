@@ -56,7 +56,7 @@ pub(crate) async fn serve_queue(
 /// Accepts connections until the future is dropped.
 pub(crate) async fn listen(member: Arc<LocalMember>, listener: TcpListener) -> Result<()> {
     let acceptor = Acceptor::for_peers(&member.peers.key, member.peers.clone()).map_err(from_net_error)?;
-    let (peers, queue) = mpsc::channel(ACCEPT_QUEUE);
+    let (peer_connections, queue) = mpsc::channel(ACCEPT_QUEUE);
     let mut tasks = JoinSet::new();
     tasks.spawn(serve_queue(
         acceptor,
@@ -66,9 +66,11 @@ pub(crate) async fn listen(member: Arc<LocalMember>, listener: TcpListener) -> R
     ));
     // Limits waiting and relayed connections. Peers need no slot, so clients cannot crowd them out.
     let slots = Arc::new(Semaphore::new(limits::CONNECTIONS_MAX));
+    // One token for each connection that has not sent a byte yet, oldest first. Cancelling it evicts the connection.
     let mut silent: VecDeque<CancellationToken> = VecDeque::new();
     loop {
         let mut socket = server::accept(&listener).await;
+        // Reap finished tasks.
         while tasks.try_join_next().is_some() {}
         let evicted = CancellationToken::new();
         silent.retain(|waiting| !waiting.is_cancelled());
@@ -79,7 +81,8 @@ pub(crate) async fn listen(member: Arc<LocalMember>, listener: TcpListener) -> R
             oldest.cancel();
         }
         silent.push_back(evicted.clone());
-        let (member, peers, slots) = (Arc::clone(&member), peers.clone(), Arc::clone(&slots));
+        let (member, peer_connections, slots) =
+            (Arc::clone(&member), peer_connections.clone(), Arc::clone(&slots));
         tasks.spawn(async move {
             let origin = evicted
                 .run_until_cancelled(timeout(limits::HANDSHAKE_TIMEOUT, relay::origin(&mut socket)))
@@ -89,7 +92,7 @@ pub(crate) async fn listen(member: Arc<LocalMember>, listener: TcpListener) -> R
             let routed = match origin {
                 Some(Ok(Ok(Origin::Peer))) => socket
                     .into_std()
-                    .and_then(|socket| peers.try_send(socket).map_err(io::Error::other)),
+                    .and_then(|socket| peer_connections.try_send(socket).map_err(io::Error::other)),
                 Some(Ok(Ok(origin))) => match slots.try_acquire() {
                     Ok(_slot) => route(&member, socket, origin).await,
                     Err(error) => Err(io::Error::other(error)),
@@ -130,11 +133,13 @@ async fn route(member: &Arc<LocalMember>, mut socket: TcpStream, origin: Origin)
             permit.send(socket.into_std()?);
             return Ok(());
         }
+        let leader_address = leader.borrow_and_update().clone();
         // A relayed connection is never relayed again, so there are no loops.
-        let address = leader
-            .borrow_and_update()
-            .clone()
-            .filter(|_| origin == Origin::Client);
+        let address = if origin == Origin::Client {
+            leader_address
+        } else {
+            None
+        };
         let upstream = tokio::select! {
             upstream = connect(address) => upstream,
             _ = local_queue.changed() => continue,

@@ -55,12 +55,14 @@ pub(crate) struct Peers {
     /// This member's node ID and peer key.
     pub id: u64,
     pub key: TlsIdentity,
+    /// The peer list: each member's address and key, and the keys of removed members.
     directory: RwLock<Directory>,
     channels: Mutex<BTreeMap<(u64, Route), Channel>>,
+    /// Each member's last report and when it arrived, by node ID.
     reports: Mutex<BTreeMap<u64, (Instant, Arc<Report>)>>,
     /// The [`clock_base`] of each member's last report. It is kept when the member becomes unreachable, so that two
     /// survivors can tell whose clock is right.
-    clocks: Mutex<BTreeMap<u64, i64>>,
+    clock_bases: Mutex<BTreeMap<u64, i64>>,
     /// Members that no longer have log entries which they acknowledged to this leader, because their disk was rolled
     /// back.
     pub reverted: Mutex<BTreeSet<u64>>,
@@ -76,7 +78,7 @@ impl Peers {
             directory: RwLock::new(directory),
             channels: Mutex::default(),
             reports: Mutex::default(),
-            clocks: Mutex::default(),
+            clock_bases: Mutex::default(),
             reverted: Mutex::default(),
             runtime: Handle::current(),
         })
@@ -98,7 +100,7 @@ impl Peers {
             let is_peer = |id: u64| directory.peers.iter().any(|peer| peer.id == id);
             self.channels.lock().retain(|(id, _), _| is_peer(*id));
             self.reports.lock().retain(|id, _| is_peer(*id));
-            self.clocks.lock().retain(|id, _| is_peer(*id));
+            self.clock_bases.lock().retain(|id, _| is_peer(*id));
         }
     }
 
@@ -152,10 +154,10 @@ impl Peers {
 
     /// Milliseconds by which each member's clock is ahead of this one's.
     pub(crate) fn clock_offsets(&self) -> BTreeMap<u64, i64> {
-        let (own, clocks) = (clock_base(), self.clocks.lock());
-        clocks
+        let (local_base, clock_bases) = (clock_base(), self.clock_bases.lock());
+        clock_bases
             .iter()
-            .map(|(id, base)| (*id, base.saturating_sub(own)))
+            .map(|(id, base)| (*id, base.saturating_sub(local_base)))
             .collect()
     }
 
@@ -169,7 +171,7 @@ impl Peers {
 
     /// Asks a member for its report.
     pub(crate) async fn poll(&self, peer: &Peer) -> Result<()> {
-        let asked_at = SystemClock.boot();
+        let uptime_at_request = SystemClock.boot();
         let report: Report = self
             .call_within(peer, &Request::Report, SILENCE_MAX)
             .await
@@ -180,9 +182,11 @@ impl Peers {
         self.learn(&report.directory);
         // If this machine was suspended during the call, the reply is useless for comparing clocks.
         if let Some(wall) = report.wall
-            && SystemClock.boot().saturating_sub(asked_at) <= SILENCE_MAX
+            && SystemClock.boot().saturating_sub(uptime_at_request) <= SILENCE_MAX
         {
-            self.clocks.lock().insert(peer.id, base_of(wall, asked_at));
+            self.clock_bases
+                .lock()
+                .insert(peer.id, base_of(wall, uptime_at_request));
         }
         self.reports
             .lock()
@@ -239,7 +243,7 @@ impl Peers {
         )
     }
 
-    /// Sends an encoded append, on its own connection if it is large.
+    /// Sends an encoded Raft append request, on its own connection if it is large.
     pub(super) async fn append<T: DeserializeOwned>(
         &self,
         id: u64,
@@ -350,9 +354,9 @@ pub(crate) fn clock_base() -> i64 {
     base_of(SystemClock.wall(), SystemClock.boot())
 }
 
-fn base_of(wall: UnixMillis, boot: Duration) -> i64 {
-    let boot = i64::try_from(boot.as_millis()).unwrap_or(i64::MAX);
-    i64::try_from(wall).unwrap_or(i64::MAX) - boot
+fn base_of(wall: UnixMillis, uptime: Duration) -> i64 {
+    let uptime_ms = i64::try_from(uptime.as_millis()).unwrap_or(i64::MAX);
+    i64::try_from(wall).unwrap_or(i64::MAX) - uptime_ms
 }
 
 /// Awaits a gRPC call or frame with a timeout.

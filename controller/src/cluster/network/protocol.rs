@@ -24,8 +24,9 @@ pub(crate) enum Request {
     Report,
     Append(AppendEntriesRequest<TypeConfig>),
     Vote(VoteRequest<u64>),
+    /// Writes a committed root object to the member's store.
     StoreRoot(PendingRoot),
-    /// Answered with a certificate request.
+    /// Answered with a certificate signing request for the member's issuing CA.
     PrepareCa,
     InstallCa(CaGrant),
     /// Succeeds if the member can open a TCP connection to the leader at this address.
@@ -84,8 +85,11 @@ impl TailCopy {
 /// The first frame of a push.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum PushHeader {
+    /// A mirrored pack follows.
     Pack { id: PackId, len: u64 },
+    /// A Raft snapshot of the catalog follows.
     Snapshot { vote: Vote },
+    /// The whole file of a stream tail follows.
     StreamTail { tenure: u64, copy: TailCopy },
 }
 
@@ -105,6 +109,7 @@ pub(crate) struct Report {
     pub version: String,
     /// The highest cluster level that its version implements.
     pub level: u8,
+    /// Its peer list.
     pub directory: Directory,
     /// Whether it is the Raft leader and has a working quorum.
     pub leads: bool,
@@ -114,7 +119,7 @@ pub(crate) struct Report {
     pub sees_leader: bool,
     /// The member to which it is handing over.
     pub successor: Option<u64>,
-    /// For a leader, an applied index that includes every entry of earlier leaders.
+    /// For a leader, an applied Raft log index that includes every entry of earlier leaders.
     pub confirmed_index: Option<u64>,
     /// The ID of its store.
     pub store: Option<StoreId>,
@@ -165,7 +170,7 @@ pub(crate) struct CopyState {
     pub missing: u64,
     /// The bytes that are left to copy.
     pub missing_bytes: u64,
-    /// The catalog's log index at the start of the last complete scan. The store is complete up to that index.
+    /// The catalog's Raft log index at the start of the last complete scan. The store is complete up to that index.
     pub filled: u64,
     /// The number of objects that the store should have held, but that had to be copied again, since the process
     /// started.

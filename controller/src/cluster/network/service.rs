@@ -100,12 +100,8 @@ impl Service {
             Request::StoreRoot(root) => {
                 let mut upload = member.copy.begin_write(root.bytes.len() as u64).await?;
                 upload.write(root.bytes.into()).await?;
-                encode(
-                    &member
-                        .copy
-                        .hold(ObjectKind::Root(root.vault, root.id), upload)
-                        .await?,
-                )
+                let kind = ObjectKind::Root(root.vault, root.id);
+                encode(&member.copy.finish_mirrored_write(kind, upload).await?)
             }
             Request::PrepareCa | Request::InstallCa(_) if member.is_witness() => Err(Error::refused(
                 ErrorKind::Conflict,
@@ -175,6 +171,7 @@ impl Service {
         match object.read(&*copy.store).await? {
             Content::Intact(bytes) => Ok(bytes),
             Content::Damaged(bytes) => {
+                // On the active member, queue a newly damaged pack for verification.
                 if let ObjectKind::Pack(id) = object.kind
                     && self.0.is_active()
                     && !copy.is_known_corrupt(&object)?
@@ -224,7 +221,10 @@ impl Service {
         if trailer != id.0 || hasher.finalize() != id.0 {
             return Err(corrupt());
         }
-        self.0.copy.hold(ObjectKind::Pack(id), upload).await
+        self.0
+            .copy
+            .finish_mirrored_write(ObjectKind::Pack(id), upload)
+            .await
     }
 
     async fn receive_snapshot(
@@ -233,7 +233,8 @@ impl Service {
         path: &Path,
         mut frames: Streaming<PeerFrame>,
     ) -> Result<PeerFrame> {
-        // A forked member refuses before the download. The snapshot's last entry is checked below.
+        // A member whose log has forked from the leader's refuses the catalog snapshot before the download. The
+        // snapshot's last Raft log entry is checked below.
         self.0.check_snapshot(vote, None).await?;
         let failed = |error| Error::io("write", path, error);
         let mut file = tokio::fs::File::create(path).await.map_err(failed)?;
@@ -244,8 +245,8 @@ impl Service {
         let (machine, path) = (self.0.machine.clone(), path.to_owned());
         // Check the snapshot before accepting it. Otherwise the next start would install it.
         let received = path.clone();
-        let last = blocking(move || Ok(DumpReader::open(&received)?.header().applied.last)).await?;
-        self.0.check_snapshot(vote, last).await?;
+        let last_entry = blocking(move || Ok(DumpReader::open(&received)?.header().applied.last)).await?;
+        self.0.check_snapshot(vote, last_entry).await?;
         let snapshot = blocking(move || machine.accept(&path)).await?;
         encode(
             &self

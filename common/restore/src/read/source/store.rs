@@ -1,5 +1,8 @@
 //! Fetches blobs directly from a store, without a controller. An index of one vault is built from pack directories as
 //! blobs are requested.
+//!
+//! A pack's *directory* lists the blobs in it. To *salvage* a pack is to read all of it and find its blobs without the
+//! directory.
 
 mod directory;
 
@@ -39,11 +42,12 @@ pub struct StoreSource {
     index: RwLock<Index>,
     /// Built by reading every pack in full, as a last resort: a flipped bit in a directory hides a blob that is still there.
     salvaged: OnceCell<Index>,
-    faults: Mutex<Faults>,
+    failures: Mutex<PackFailures>,
 }
 
+/// The problems with packs that were found so far.
 #[derive(Default)]
-struct Faults {
+struct PackFailures {
     /// The number of packs with a damaged directory.
     damaged: usize,
     /// A pack that this user may not read.
@@ -132,14 +136,14 @@ impl StoreSource {
             scanned: tokio::sync::Mutex::new(0),
             index: RwLock::default(),
             salvaged: OnceCell::new(),
-            faults: Mutex::default(),
+            failures: Mutex::default(),
         }
     }
 
     /// The number of packs whose directory was found to be damaged.
     #[must_use]
     pub fn damaged_packs(&self) -> usize {
-        self.faults.lock().damaged
+        self.failures.lock().damaged
     }
 
     /// The number of blobs indexed so far.
@@ -150,21 +154,21 @@ impl StoreSource {
 
     /// The packs that the storage service has refused, with its reason.
     pub(crate) fn unreadable(&self) -> BTreeMap<PackId, String> {
-        self.faults.lock().unreadable.clone()
+        self.failures.lock().unreadable.clone()
     }
 
     /// Whether a pack directory lists the blob. Fails if the blob could be in a pack that this user may not read.
     pub(crate) async fn has(&self, id: &ChunkId) -> Result<bool> {
         self.locate(&[*id]).await?;
-        let has = self.index.read().first.contains_key(id);
-        let denied = self.faults.lock().denied;
+        let is_listed = self.index.read().first.contains_key(id);
+        let denied = self.failures.lock().denied;
         // Repeat the denied read to obtain the store's error.
-        if let Some(pack) = denied.filter(|_| !has) {
+        if !is_listed && let Some(pack) = denied {
             self.store
                 .get_range(&ObjectName::pack(&pack), 0, HEADER_LEN)
                 .await?;
         }
-        Ok(has)
+        Ok(is_listed)
     }
 
     /// Indexes further packs until all of `ids` are found or no pack is left.
@@ -189,6 +193,7 @@ impl StoreSource {
         Ok(())
     }
 
+    /// Indexes a range of `packs`, and salvages those whose directory is damaged.
     async fn scan(&self, range: Range<usize>) -> Result<()> {
         let (memory, mut damaged) = (&Semaphore::new(directory::BYTES_IN_FLIGHT), Vec::new());
         let mut reads = stream::iter(range)
@@ -206,28 +211,29 @@ impl StoreSource {
                 Ok(None) => {}
                 Err(error) if error.is_outage() => return Err(error),
                 Err(RestoreError::Store(error)) if error.is_denied() => {
-                    self.faults.lock().denied = Some(pack.id)
+                    self.failures.lock().denied = Some(pack.id)
                 }
-                Err(RestoreError::Store(error)) if error.is_unreadable() => self.note_failure(pack, &error),
+                Err(RestoreError::Store(error)) if error.is_unreadable() => self.record_failure(pack, &error),
                 Err(error) => {
                     tracing::warn!(pack = %pack.id, %error, "a pack's directory is damaged; searching the whole pack");
                     damaged.push(at);
                 }
             }
         }
-        self.faults.lock().damaged += damaged.len();
+        self.failures.lock().damaged += damaged.len();
         self.salvage(damaged, |at, entries| self.index.write().add(at, entries))
             .await
     }
 
     /// Logs a failed read. A pack that the service refuses is remembered, and logged only once.
-    fn note_failure(&self, pack: Candidate, error: &StoreError) {
+    fn record_failure(&self, pack: Candidate, error: &StoreError) {
         if let StoreError::Unreadable { reason, .. } = error {
-            let unreadable = &mut self.faults.lock().unreadable;
-            if pack.vault.is_some_and(|vault| vault != self.vault)
-                || unreadable.insert(pack.id, reason.clone()).is_some()
-                || unreadable.len() > WARNINGS_MAX
-            {
+            let unreadable = &mut self.failures.lock().unreadable;
+            if pack.vault.is_some_and(|vault| vault != self.vault) {
+                return;
+            }
+            let is_repeated = unreadable.insert(pack.id, reason.clone()).is_some();
+            if is_repeated || unreadable.len() > WARNINGS_MAX {
                 return;
             }
         }
@@ -243,7 +249,7 @@ impl StoreSource {
             match outcome {
                 Ok(directory) => found(at, &directory.entries),
                 Err(RestoreError::Store(error)) if !error.is_outage() => {
-                    self.note_failure(self.packs[at], &error)
+                    self.record_failure(self.packs[at], &error)
                 }
                 Err(error) => return Err(error),
             }
@@ -251,7 +257,8 @@ impl StoreSource {
         Ok(())
     }
 
-    async fn salvaged(&self) -> Result<&Index> {
+    /// The index of all salvaged packs, which is built on first use.
+    async fn salvaged_index(&self) -> Result<&Index> {
         self.salvaged
             .get_or_try_init(|| async {
                 tracing::warn!("blobs are missing from the pack directories; searching every pack");
@@ -269,20 +276,20 @@ impl StoreSource {
     async fn fetch_one(&self, id: ChunkId, bad: &[PackId]) -> Result<Option<Fetched>> {
         self.scan_until(|_| false).await?;
         let locations = self.index.read().locations(&id).collect();
-        if let Some(found) = self.read_any(locations, bad).await? {
+        if let Some(found) = self.read_first_copy(locations, bad).await? {
             return Ok(Some(found));
         }
         // Fail rather than report a blob as missing if it could be in a pack that this user may not read.
         self.has(&id).await?;
         // The blob is most likely in a refused pack, which does not justify downloading the whole store.
-        if !self.faults.lock().unreadable.is_empty() {
+        if !self.failures.lock().unreadable.is_empty() {
             return Ok(None);
         }
-        let locations = self.salvaged().await?.locations(&id).collect();
-        self.read_any(locations, bad).await
+        let locations = self.salvaged_index().await?.locations(&id).collect();
+        self.read_first_copy(locations, bad).await
     }
 
-    async fn read_any(&self, locations: Vec<Location>, bad: &[PackId]) -> Result<Option<Fetched>> {
+    async fn read_first_copy(&self, locations: Vec<Location>, bad: &[PackId]) -> Result<Option<Fetched>> {
         for location in locations {
             let pack = self.packs[location.pack as usize];
             if bad.contains(&pack.id) {
@@ -296,7 +303,7 @@ impl StoreSource {
             {
                 Ok(blob) => return Ok(Some((blob, Some(pack.id)))),
                 Err(error) if error.is_outage() => return Err(error.into()),
-                Err(error) => self.note_failure(pack, &error),
+                Err(error) => self.record_failure(pack, &error),
             }
         }
         Ok(None)
@@ -330,17 +337,19 @@ impl BlobSource for StoreSource {
         let mut remaining = bytes;
         let mut over_limit = vec![false; ids.len()];
         // Select the blobs that fit into `bytes`. The others are answered with `None`.
-        let mut wanted: Run = ids
-            .iter()
-            .enumerate()
-            .filter_map(|(at, id)| self.index.read().first.get(id).map(|location| (at, *location)))
-            .filter(|(at, location)| {
-                let rest = remaining.checked_sub(location.len as usize);
-                over_limit[*at] = rest.is_none();
-                remaining = rest.unwrap_or(remaining);
-                rest.is_some()
-            })
-            .collect();
+        let mut wanted: Vec<(usize, Location)> = Vec::new();
+        for (at, id) in ids.iter().enumerate() {
+            let Some(location) = self.index.read().first.get(id).copied() else {
+                continue;
+            };
+            match remaining.checked_sub(location.len as usize) {
+                Some(rest) => {
+                    remaining = rest;
+                    wanted.push((at, location));
+                }
+                None => over_limit[at] = true,
+            }
+        }
         wanted.sort_unstable_by_key(|(_, location)| (location.pack, location.offset));
         // Group neighbouring blobs, so that each group takes one read.
         let mut runs: Vec<Run> = Vec::new();
@@ -358,6 +367,7 @@ impl BlobSource for StoreSource {
                 .for_each(|(at, fetched)| answers[at] = Some(fetched));
         }
         drop(reads);
+        // Search one by one for the blobs that no directory lists, or whose read failed.
         for (at, id) in ids.iter().enumerate() {
             if answers[at].is_none() && !over_limit[at] {
                 answers[at] = self.fetch_one(*id, &[]).await?;
@@ -375,11 +385,11 @@ impl BlobSource for StoreSource {
             .index
             .read()
             .locations(&id)
-            .map(|at| self.packs[at.pack as usize].id)
+            .map(|location| self.packs[location.pack as usize].id)
             .collect();
-        let faults = self.faults.lock();
+        let failures = self.failures.lock();
         // The directory of a refused pack is usually unknown, so any of them may hold a blob that no other pack lists.
-        let refused = faults
+        let refused = failures
             .unreadable
             .iter()
             .find(|(pack, _)| listed_in.is_empty() || listed_in.contains(pack));
@@ -416,7 +426,7 @@ impl StoreSource {
         let start = u64::from(first.offset);
         let end = run
             .iter()
-            .map(|(_, l)| u64::from(l.offset) + u64::from(l.len))
+            .map(|(_, location)| u64::from(location.offset) + u64::from(location.len))
             .max()
             .unwrap_or(start);
         let candidate = self.packs[first.pack as usize];
@@ -435,7 +445,7 @@ impl StoreSource {
                 .collect()),
             Err(error) if error.is_outage() => Err(error.into()),
             Err(error) => {
-                self.note_failure(candidate, &error);
+                self.record_failure(candidate, &error);
                 Ok(Vec::new())
             }
         }

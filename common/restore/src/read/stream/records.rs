@@ -30,10 +30,12 @@ impl StreamRecords {
         let is_inside =
             spans().any(|span| span.start <= from.offset) && spans().any(|span| span.end >= from.offset);
         let expired = reader.expired().filter(|expired| from < expired.before);
-        let pending = match expired {
-            _ if is_inside => None,
-            Some(expired) => Some(StreamError::Expired(expired.until)),
-            None => Some(StreamError::NotStored(from)),
+        let pending_error = if is_inside {
+            None
+        } else if let Some(expired) = expired {
+            Some(StreamError::Expired(expired.until))
+        } else {
+            Some(StreamError::NotStored(from))
         };
         Self {
             index: reader
@@ -46,7 +48,7 @@ impl StreamRecords {
             from_time: 0,
             until_time: UnixMillis::MAX,
             until_offset: u64::MAX,
-            pending_error: pending,
+            pending_error,
             is_finished: !is_inside,
         }
     }
@@ -84,12 +86,12 @@ impl StreamRecords {
     /// After [`StreamError::Gap`] or [`StreamError::Expired`], the next call continues with the data that exists. An error in
     /// reading an entry or a frame is repeated until [`Self::skip_unreadable`] is called.
     pub async fn next(&mut self) -> Result<Option<Batch>> {
-        let (mut this, chunks) = (self.clone(), self.reader.journal.reader().clone());
+        let (mut this, chunk_reader) = (self.clone(), self.reader.journal.reader().clone());
         let step = move |opener: &mut BlobOpener| {
             let outcome = this.next_blocking(opener);
             Ok((this, outcome))
         };
-        let (advanced, outcome) = chunks.blocking(step).await?;
+        let (advanced, outcome) = chunk_reader.blocking(step).await?;
         *self = advanced;
         outcome
     }
@@ -116,8 +118,8 @@ impl StreamRecords {
             } else if range.start > self.offset {
                 self.cross_gap(opener, range.start)?;
             } else {
-                let (batch, parts) = self.reader.load(opener, self.index)?;
-                self.index += parts;
+                let (batch, part_count) = self.reader.load(opener, self.index)?;
+                self.index += part_count;
                 if let Some(selected) = self.select(&batch)? {
                     return Ok(Some(selected));
                 }
@@ -131,13 +133,13 @@ impl StreamRecords {
         self.index += 1;
     }
 
-    fn has_reached_time(&self) -> bool {
+    fn has_reached_until_time(&self) -> bool {
         self.time >= Some(self.until_time)
     }
 
     /// Skips the gap from the current offset to `end`. Fails if the gap may contain requested records.
     fn cross_gap(&mut self, opener: &mut BlobOpener, end: u64) -> Result<()> {
-        if self.has_reached_time() {
+        if self.has_reached_until_time() {
             self.is_finished = true;
             return Ok(());
         }
@@ -164,7 +166,7 @@ impl StreamRecords {
     fn check_end(&self) -> Result<()> {
         match self.reader.tail_state() {
             TailState::Damaged(reason)
-                if !self.has_reached_time()
+                if !self.has_reached_until_time()
                     && self.reader.entries().all(|entry| entry.stream <= self.stream) =>
             {
                 Err(StreamError::TailDamaged(reason.clone()).into())

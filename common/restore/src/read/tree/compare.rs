@@ -1,7 +1,7 @@
 //! Compares two snapshots by walking their trees side by side.
 //!
 //! Nodes that both snapshots share are not read, so the cost depends on the size of the difference and not on the size
-//! of the trees.
+//! of the trees. A *node* is a blob that holds either some of a directory's entries or references to further nodes.
 
 use super::{Snapshot, TreeEntry, ordered};
 use crate::{BlobOpener, Fetched, RestoreError, Result, path::join_path};
@@ -95,13 +95,13 @@ struct Comparison<'c> {
 }
 
 /// A directory that exists in both snapshots with different content.
-struct DirPair {
+struct ChangedDir {
     path: Vec<u8>,
     nodes: [ChunkId; 2],
     depth: usize,
 }
 
-/// The remaining work for one directory.
+/// A stack frame of the depth-first comparison: the remaining work for one directory.
 struct Frame {
     /// Differences that were found but not yet reported.
     pending: vec::IntoIter<Pending>,
@@ -125,7 +125,7 @@ enum Pending {
     Difference(Box<Difference>),
     /// A subtree that exists on one side only.
     Subtree(TreeEntry, Side),
-    ChangedDir(DirPair),
+    ChangedDir(ChangedDir),
 }
 
 #[derive(Clone, Copy)]
@@ -138,13 +138,13 @@ type Flow = Result<ControlFlow<()>>;
 
 impl Comparison<'_> {
     fn compare_trees(&mut self, before: &Snapshot, after: &Snapshot) -> Flow {
-        let mut all: BTreeMap<&[u8], [Option<&RootTree>; 2]> = BTreeMap::new();
+        let mut trees_by_path: BTreeMap<&[u8], [Option<&RootTree>; 2]> = BTreeMap::new();
         for (side, snapshot) in [before, after].into_iter().enumerate() {
             for tree in &snapshot.root.sealed.trees {
-                all.entry(&tree.path).or_default()[side] = Some(tree);
+                trees_by_path.entry(&tree.path).or_default()[side] = Some(tree);
             }
         }
-        for (path, [before, after]) in all {
+        for (path, [before, after]) in trees_by_path {
             let mut found = Vec::new();
             let entry = |tree: &RootTree| tree.entry.clone();
             compare_entries(path.to_vec(), before.map(entry), after.map(entry), 0, &mut found);
@@ -164,21 +164,23 @@ impl Comparison<'_> {
         }];
         while let Some(frame) = stack.last_mut() {
             let Some(next) = frame.pending.next() else {
-                let Some(mut sides) = frame.cursors.take() else {
+                // The batch is reported. Compare the next one, or leave the directory if it is finished.
+                let Some(mut dir_cursors) = frame.cursors.take() else {
                     stack.pop();
                     continue;
                 };
-                let found = self.compare_batch(&mut sides);
-                let found = found.map_err(|error| error.at(&sides.path))?;
+                let found = self.compare_batch(&mut dir_cursors);
+                let found = found.map_err(|error| error.at(&dir_cursors.path))?;
                 frame.pending = found.into_iter();
                 frame.prefetched.clear();
-                frame.cursors = (!sides.is_exhausted()).then_some(sides);
+                frame.cursors = (!dir_cursors.is_exhausted()).then_some(dir_cursors);
                 continue;
             };
             let flow = match next {
                 Pending::Difference(difference) => (self.visit)(*difference),
                 Pending::Subtree(entry, side) => self.report_subtree(entry, side)?,
                 Pending::ChangedDir(pair) => {
+                    // Fetch the nodes of this directory together with those of the next changed directories.
                     if pair.nodes.iter().any(|node| !frame.prefetched.contains_key(node)) {
                         let siblings = frame.pending.as_slice().iter().filter_map(|found| match found {
                             Pending::ChangedDir(pair) => Some(pair.nodes),
@@ -191,7 +193,7 @@ impl Comparison<'_> {
                         return Err(RestoreError::BadTree("directories are nested too deeply").at(&pair.path));
                     }
                     let fetched = |node| Some((node, frame.prefetched.get(&node)?.clone()));
-                    let sides = DirCursors {
+                    let dir_cursors = DirCursors {
                         prefetched: pair.nodes.into_iter().filter_map(fetched).collect(),
                         cursors: pair.nodes.map(Cursor::new),
                         path: pair.path,
@@ -200,7 +202,7 @@ impl Comparison<'_> {
                     stack.push(Frame {
                         pending: Vec::new().into_iter(),
                         prefetched: HashMap::new(),
-                        cursors: Some(sides),
+                        cursors: Some(dir_cursors),
                     });
                     ControlFlow::Continue(())
                 }
@@ -222,14 +224,14 @@ impl Comparison<'_> {
     }
 
     /// Continues comparing one directory and returns the next batch of differences.
-    fn compare_batch(&mut self, sides: &mut DirCursors) -> Result<Vec<Pending>> {
+    fn compare_batch(&mut self, dir_cursors: &mut DirCursors) -> Result<Vec<Pending>> {
         let mut found = Vec::new();
         let DirCursors {
             path,
             cursors: [before, after],
             prefetched,
             depth,
-        } = sides;
+        } = dir_cursors;
         while found.len() < BUFFERED_DIFFERENCES_MAX {
             let order = match (before.head(), after.head()) {
                 (None, None) => break,
@@ -263,6 +265,7 @@ impl Comparison<'_> {
             if open_before || open_after {
                 continue;
             }
+            // The next name belongs to an entry. Take it from each side that has it.
             let old = if order == Ordering::Greater {
                 None
             } else {
@@ -295,7 +298,7 @@ fn compare_entries(
         (None, Some(entry)) => return found.push(Pending::Subtree(TreeEntry { path, entry }, Side::After)),
         (Some(before), Some(after)) => (before, after),
     };
-    let change = change(&before, &after);
+    let change = changed_attributes(&before, &after);
     let kinds = (before.kind.clone(), after.kind.clone());
     if change.kind && matches!(kinds, (EntryKind::Dir { .. }, _) | (_, EntryKind::Dir { .. })) {
         // The directory's children are added or removed with it.
@@ -318,7 +321,7 @@ fn compare_entries(
     if let (EntryKind::Dir { node: a, .. }, EntryKind::Dir { node: b, .. }) = kinds
         && a != b
     {
-        found.push(Pending::ChangedDir(DirPair {
+        found.push(Pending::ChangedDir(ChangedDir {
             path,
             nodes: [a, b],
             depth: depth + 1,
@@ -326,8 +329,8 @@ fn compare_entries(
     }
 }
 
-fn change(before: &Entry, after: &Entry) -> Change {
-    let (kind, content) = match (&before.kind, &after.kind) {
+fn changed_attributes(before: &Entry, after: &Entry) -> Change {
+    let (kind_differs, content_differs) = match (&before.kind, &after.kind) {
         (EntryKind::Dir { .. }, EntryKind::Dir { .. }) => (false, false),
         (
             EntryKind::File { size, content, .. },
@@ -340,8 +343,8 @@ fn change(before: &Entry, after: &Entry) -> Change {
         (a, b) => (std::mem::discriminant(a) != std::mem::discriminant(b), a != b),
     };
     Change {
-        kind,
-        content: content && !kind,
+        kind: kind_differs,
+        content: content_differs && !kind_differs,
         mode: before.mode != after.mode,
         owner: (before.uid, before.gid) != (after.uid, after.gid),
         mtime: before.mtime != after.mtime,

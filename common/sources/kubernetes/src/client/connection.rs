@@ -87,11 +87,13 @@ fn from_file(path: &Path, context: Option<&str>) -> Result<Config> {
         }
     });
     let mut clusters = file.clusters.iter().filter_map(|named| named.cluster.as_ref());
-    let names_proxy = clusters.any(|cluster| cluster.proxy_url.is_some());
+    let specifies_proxy = clusters.any(|cluster| cluster.proxy_url.is_some());
     let mut config = Config::try_from(file).map_err(describe)?;
     // Ignore a proxy that comes only from `HTTPS_PROXY`, which is usually set for other purposes. Proxies are not
     // supported, so one in the kubeconfig causes an error.
-    config.proxy_url = config.proxy_url.take().filter(|_| names_proxy);
+    if !specifies_proxy {
+        config.proxy_url = None;
+    }
     Ok(config)
 }
 

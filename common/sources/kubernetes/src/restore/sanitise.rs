@@ -1,4 +1,6 @@
-//! Decides which objects are restored, and removes the fields that belong to the original cluster.
+//! Decides which Kubernetes objects are restored, and removes the fields that belong to their original cluster.
+//!
+//! A *saved* object comes from the snapshot, and a *live* object exists in the target cluster.
 
 use crate::{
     backup::TRANSIENT,
@@ -6,6 +8,7 @@ use crate::{
 };
 use serde_json::Value;
 
+/// Metadata fields that are valid only in the original cluster.
 const SERVER_FIELDS: [&str; 9] = [
     "deletionTimestamp",
     "deletionGracePeriodSeconds",
@@ -17,11 +20,13 @@ const SERVER_FIELDS: [&str; 9] = [
     "managedFields",
     "ownerReferences",
 ];
+/// Annotations that record how a claim and its volume were bound.
 const BINDING_ANNOTATIONS: [&str; 3] = [
     "pv.kubernetes.io/bind-completed",
     "pv.kubernetes.io/bound-by-controller",
     "volume.kubernetes.io/selected-node",
 ];
+/// Labels that contain the UID of the original Job.
 const JOB_LABELS: [&str; 2] = ["controller-uid", "batch.kubernetes.io/controller-uid"];
 /// The resources of snapshot contents. Like volumes, they refer to storage that the original cluster may still use.
 pub(super) const SNAPSHOT_CONTENTS: [&str; 2] = [
@@ -197,11 +202,13 @@ pub(super) fn is_replaceable(resource: &str, object: &Value) -> bool {
 }
 
 /// Removes the node ports that the server refused, so that it assigns others. Returns their numbers.
+///
+/// `fields` and `message` are the invalid fields and the text of the server's error.
 pub(super) fn release_ports(service: &mut Value, fields: &[String], message: &str) -> Vec<Value> {
-    let is_named = |field: &str| fields.iter().any(|named| named == field);
+    let is_refused = |field: &str| fields.iter().any(|named| named == field);
     let mut released = Vec::new();
     for (index, port) in items_mut(service, "/spec/ports").enumerate() {
-        if is_named(&format!("spec.ports[{index}].nodePort")) {
+        if is_refused(&format!("spec.ports[{index}].nodePort")) {
             released.extend(port.as_object_mut().and_then(|port| port.remove("nodePort")));
         }
     }
@@ -213,7 +220,7 @@ pub(super) fn release_ports(service: &mut Value, fields: &[String], message: &st
     }
     released.dedup();
     // The server reports a taken health check port as an internal error, without a field.
-    if is_named("spec.healthCheckNodePort") || message.contains("HealthCheck NodePort") {
+    if is_refused("spec.healthCheckNodePort") || message.contains("HealthCheck NodePort") {
         released
             .extend(object::map_mut(service, "/spec").and_then(|spec| spec.remove("healthCheckNodePort")));
     }

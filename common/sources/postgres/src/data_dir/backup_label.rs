@@ -157,8 +157,8 @@ impl Key {
     fn find(name: &[u8]) -> Result<Self, PgError> {
         Self::ALL
             .iter()
-            .find(|row| row.1 == name)
-            .map(|row| row.0)
+            .find(|(_, text)| *text == name)
+            .map(|(key, _)| *key)
             .ok_or_else(|| malformed(FORMAT_NAME, "it has a line that supported versions do not write"))
     }
 }

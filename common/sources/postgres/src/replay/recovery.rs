@@ -227,12 +227,12 @@ impl Recovery {
 }
 
 fn target_setting(target: &RecoveryTarget) -> Result<Option<(&'static str, String)>, PgError> {
-    let bad = |text: &str, why| Err(invalid_text("a recovery target", text, why));
+    let invalid = |text: &str, why| Err(invalid_text("a recovery target", text, why));
     Ok(Some(match target {
         RecoveryTarget::Latest => return Ok(None),
         RecoveryTarget::Immediate => ("recovery_target", "immediate".to_owned()),
         RecoveryTarget::Time(time) if *time < Timestamp::UNIX_EPOCH => {
-            return bad(&time.to_string(), "the time must not be before 1970");
+            return invalid(&time.to_string(), "the time must not be before 1970");
         }
         // This format is parsed identically under every `DateStyle`.
         RecoveryTarget::Time(time) => (
@@ -240,18 +240,18 @@ fn target_setting(target: &RecoveryTarget) -> Result<Option<(&'static str, Strin
             time.strftime("%Y-%m-%d %H:%M:%S%.6f+00").to_string(),
         ),
         RecoveryTarget::Xid(xid) => match *xid as u32 {
-            0..FIRST_XID => return bad(&xid.to_string(), "the transaction ID is invalid"),
+            0..FIRST_XID => return invalid(&xid.to_string(), "the transaction ID is invalid"),
             lower_half => ("recovery_target_xid", lower_half.to_string()),
         },
         RecoveryTarget::Lsn(lsn) if lsn.is_zero() => {
-            return bad("0/0", "nothing was written before it");
+            return invalid("0/0", "nothing was written before it");
         }
         RecoveryTarget::Lsn(lsn) => ("recovery_target_lsn", lsn.to_string()),
         RecoveryTarget::Name(name) if name.is_empty() => {
-            return bad(name, "the restore point name must not be empty");
+            return invalid(name, "the restore point name must not be empty");
         }
         RecoveryTarget::Name(name) if name.len() > RESTORE_POINT_NAME_MAX => {
-            return bad(name, "a restore point name must not exceed 63 bytes");
+            return invalid(name, "a restore point name must not exceed 63 bytes");
         }
         RecoveryTarget::Name(name) => ("recovery_target_name", name.clone()),
     }))

@@ -1,4 +1,7 @@
 //! Maps the streams of a journal to WAL segments. A stream's ID is a timeline, and its offsets are WAL positions.
+//!
+//! A *span* is a contiguous range of streamed WAL. A *heartbeat* is an empty record which shows that the WAL still
+//! ended at its position at that time.
 
 use crate::{
     lsn::{Lsn, TimelineId},

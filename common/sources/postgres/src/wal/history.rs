@@ -162,6 +162,7 @@ impl TimelineHistory {
     /// PostgreSQL recoveries choose the same ID.
     #[must_use]
     pub fn conflicts_with(&self, other: &Self) -> bool {
+        // The start positions that `other` records for this timeline and its ancestors.
         let other_starts = || {
             other
                 .start_positions()
@@ -175,8 +176,8 @@ impl TimelineHistory {
     fn start_positions(&self) -> impl Iterator<Item = (TimelineId, Lsn)> {
         let older = self.branches.iter().rev();
         let timelines = std::iter::once(self.timeline).chain(older.clone().map(|branch| branch.timeline));
-        let begins = older.map(|branch| branch.left_at).chain([Lsn::ZERO]);
-        timelines.zip(begins)
+        let starts = older.map(|branch| branch.left_at).chain([Lsn::ZERO]);
+        timelines.zip(starts)
     }
 
     /// The switches that lead to this timeline, newest first.
@@ -191,7 +192,7 @@ impl TimelineHistory {
     #[must_use]
     pub fn timeline_at(&self, lsn: Lsn) -> TimelineId {
         self.start_positions()
-            .find(|(_, begin)| *begin <= lsn)
+            .find(|(_, start)| *start <= lsn)
             .map_or(self.timeline, |(timeline, _)| timeline)
     }
 
@@ -219,7 +220,7 @@ impl TimelineHistory {
                 at: from,
                 timeline,
                 target: self.timeline,
-                left: self.left_at(timeline),
+                left: self.switch_point(timeline),
             });
         }
         if to.is_some_and(|to| to < from) {
@@ -230,23 +231,24 @@ impl TimelineHistory {
         }
         let mut legs = Vec::new();
         let mut end = to;
-        for (timeline, begin) in self.start_positions() {
+        // Go from the newest timeline to the oldest. Each leg ends where the earliest newer timeline starts.
+        for (leg_timeline, start) in self.start_positions() {
             let leg = Leg {
-                timeline,
-                from: begin.max(from),
+                timeline: leg_timeline,
+                from: start.max(from),
                 to: end,
             };
             if end.is_none_or(|end| leg.from < end) {
                 legs.push(leg);
             }
-            end = Some(end.map_or(begin, |end| end.min(begin)));
+            end = Some(end.map_or(start, |end| end.min(start)));
         }
         legs.reverse();
         Ok(legs)
     }
 
     /// Returns where this history branches off `timeline`, or zero if it never included that timeline.
-    fn left_at(&self, timeline: TimelineId) -> Lsn {
+    fn switch_point(&self, timeline: TimelineId) -> Lsn {
         let newer = self
             .branches
             .iter()

@@ -1,4 +1,6 @@
 //! `plan drill`, `plan reports`, `plan report` and `plan verify-report`.
+//!
+//! A *drill* rehearses a recovery plan in scratch space. Its report can be exported as a signed file.
 
 use super::follow::follow;
 use crate::{
@@ -179,12 +181,12 @@ fn text(report: &Report) -> Result<String> {
     )];
     // A titled, indented list, or nothing if it has no items.
     let section = |title: &str, items: Vec<String>| {
-        let head = (!items.is_empty()).then(|| [String::new(), format!("{title}:")]);
-        Vec::from_iter(
-            head.into_iter()
-                .flatten()
-                .chain(items.iter().map(|item| format!("  {item}"))),
-        )
+        if items.is_empty() {
+            return Vec::new();
+        }
+        let mut section = vec![String::new(), format!("{title}:")];
+        section.extend(items.iter().map(|item| format!("  {item}")));
+        section
     };
     lines.extend(section("Not tested", report.skipped.clone()));
     lines.extend([

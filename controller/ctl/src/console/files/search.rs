@@ -123,11 +123,11 @@ impl SearchResult {
 
 async fn run(page: &Page, location: &Location, query: find::Query) -> Result<SearchResult> {
     let cluster = page.cluster().for_request();
-    let (source, number) = (location.source()?, location.page_number());
+    let (source, page_number) = (location.source()?, location.page_number());
     let mut all = cluster.snapshots(Some(&source), false).await?;
     all.retain(|row| row.is_visible());
     let total = all.len();
-    let skipped = (number as usize - 1).saturating_mul(SNAPSHOTS_PER_PAGE);
+    let skipped = (page_number as usize - 1).saturating_mul(SNAPSHOTS_PER_PAGE);
     let rows: Vec<SnapshotRow> = all.into_iter().skip(skipped).take(SNAPSHOTS_PER_PAGE).collect();
     let Some(newest) = rows.first() else {
         return Err(fault(
@@ -140,7 +140,7 @@ async fn run(page: &Page, location: &Location, query: find::Query) -> Result<Sea
     // A search cannot be cancelled, so its task holds the permit even if the browser leaves.
     let task = tokio::spawn(async move {
         let _permit = permit;
-        search_rows(&cluster, rows, &query, number, total).await
+        search_rows(&cluster, rows, &query, page_number, total).await
     });
     task.await
         .map_err(|error| fault(ErrorKind::Internal, format!("the search failed: {error}")))?
@@ -150,13 +150,13 @@ async fn search_rows(
     cluster: &Cluster,
     rows: Vec<SnapshotRow>,
     query: &find::Query,
-    number: u32,
+    page_number: u32,
     total: usize,
 ) -> Result<SearchResult> {
     let matches = search(cluster, &Opener::shared(cluster), &rows, query).await?;
     let extent = context! {
         extent => context! {
-            number,
+            number => page_number,
             pages => total.div_ceil(SNAPSHOTS_PER_PAGE),
             searched => rows.len(),
             total,
