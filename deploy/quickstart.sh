@@ -157,7 +157,9 @@ compile() {
     command -v cargo >/dev/null || fail "cargo is missing: install Rust (https://rustup.rs) and run this again"
     command -v cc >/dev/null || fail "a C compiler is missing (Debian: apt-get install gcc): install it and run this again"
     enough_space_to_build "$target"
-    (cd "$repo" && cargo build --profile demo --locked -p holdfast-controller -p holdfast-agent -p holdfastctl) ||
+    # The only default feature is the Kubernetes client, which the demo does not use.
+    (cd "$repo" && cargo build --profile demo --locked --no-default-features \
+        -p holdfast-controller -p holdfast-agent -p holdfastctl) ||
         fail "the build failed; see the errors above"
 }
 
