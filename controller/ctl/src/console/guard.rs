@@ -1,4 +1,4 @@
-//! The console's security layer: authenticates every request, and adds security headers to every response.
+//! The console's security layer: checks every request, and adds security headers to every response.
 
 use super::{
     failure::Failure,

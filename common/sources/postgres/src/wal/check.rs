@@ -5,7 +5,7 @@
 //! of the chain counts as corruption only if an intact record follows it.
 //!
 //! One case needs stronger evidence. After a power cut, the segment that was being written can contain an unwritten
-//! range followed by intact records. When all WAL is replayed (there is no recovery target), a later record in the same
+//! range followed by intact records. When all WAL is replayed, a later record in the same
 //! segment therefore proves corruption only if it ends a transaction.
 
 use crate::{
@@ -42,8 +42,8 @@ struct SavedPage {
 pub(crate) struct WalCheck {
     /// The position at which replay starts.
     replay_start: u64,
-    /// The recovery target, if any. Records that start after it are not needed.
-    target: Option<Lsn>,
+    /// Records that start after this position are not needed. `None` means that all are needed.
+    needed_until: Option<Lsn>,
     /// The segment that is being checked.
     segment: Option<Segment>,
     /// The last replayable record.
@@ -61,10 +61,10 @@ pub(crate) struct WalCheck {
 }
 
 impl WalCheck {
-    pub(crate) fn new(replay_start: u64, target: Option<Lsn>) -> Self {
+    pub(crate) fn new(replay_start: u64, needed_until: Option<Lsn>) -> Self {
         Self {
             replay_start,
-            target,
+            needed_until,
             ..Self::default()
         }
     }
@@ -92,11 +92,11 @@ impl WalCheck {
 
     /// Whether the rest of the segment cannot change the result.
     fn is_done(&self) -> bool {
-        let is_target_reached = self
+        let has_all_needed = self
             .last_record
-            .zip(self.target)
-            .is_some_and(|(last, target)| last.end > target.0);
-        is_target_reached || self.is_switched || self.has_later_wal
+            .zip(self.needed_until)
+            .is_some_and(|(last, needed_until)| last.end > needed_until.0);
+        has_all_needed || self.is_switched || self.has_later_wal
     }
 
     /// Records that the chain ends in the current segment, unless it has already ended.
@@ -162,7 +162,7 @@ impl WalCheck {
     fn has_later_record(&self, page: &[u8], position: u64) -> bool {
         let last_start = self.last_record_start();
         // The end of the chain may be the result of a power cut; see the module documentation.
-        let requires_transaction_end = self.target.is_none() && self.chain_ended_in == self.segment;
+        let requires_transaction_end = self.needed_until.is_none() && self.chain_ended_in == self.segment;
         // Record boundaries are unknown here, so try every aligned offset.
         (0..page.len()).step_by(8).any(|offset| {
             let candidate = &page[offset..];
