@@ -101,27 +101,27 @@ pub(crate) fn measure(source: &Source) -> Measure {
     }
 }
 
-/// The visible snapshots for which `fits` holds, newest first.
+/// The visible snapshots for which `is_eligible` holds, newest first.
 pub(crate) fn history(
     view: &impl Queries,
     source: &SourceRef,
-    fits: impl Fn(&Snapshot) -> bool,
+    is_eligible: impl Fn(&Snapshot) -> bool,
 ) -> Result<Vec<Snapshot>> {
     let mut found = Vec::new();
     view.find_snapshot(source, |snapshot| {
-        found.extend(fits(snapshot).then(|| snapshot.clone()));
+        found.extend(is_eligible(snapshot).then(|| snapshot.clone()));
         found.len() >= CONSIDERED_MAX
     })?;
     Ok(found)
 }
 
-/// Selects among the snapshots for which `fits` holds. This variant is cheap: it usually reads one snapshot, because it
-/// relies on the recorded anomalies instead of comparing sizes.
+/// Selects among the snapshots for which `is_eligible` holds. It usually reads only one snapshot, because it relies on
+/// the recorded anomalies instead of comparing sizes.
 pub(crate) fn newest_intact(
     view: &impl Queries,
     source: &SourceRef,
     rule: Rule,
-    fits: impl Fn(&Snapshot) -> bool,
+    is_eligible: impl Fn(&Snapshot) -> bool,
 ) -> Result<Option<Snapshot>> {
     let rule = Rule {
         measure: Measure::None,
@@ -134,7 +134,7 @@ pub(crate) fn newest_intact(
             damaged_root: damaged.iter().any(|damage| damage.id == snapshot.id),
             ..candidate_from_record(snapshot, None)
         };
-        if !fits(snapshot) || !candidate.is_usable(rule) {
+        if !is_eligible(snapshot) || !candidate.is_usable(rule) {
             return false;
         }
         found.push(snapshot.clone());
@@ -151,17 +151,18 @@ pub(crate) fn newest_intact(
 pub(crate) fn newest_base(
     view: &impl Queries,
     source: &SourceRef,
-    fits: impl Fn(&Snapshot) -> bool,
+    is_eligible: impl Fn(&Snapshot) -> bool,
 ) -> Result<Option<Snapshot>> {
     newest_intact(
         view,
         source,
         Rule::complete(Measure::None).accepting_loss(true),
-        fits,
+        is_eligible,
     )
 }
 
-/// The snapshot for a test restore. An earlier failure or an anomaly is no reason to skip it, unless its files are missing.
+/// The snapshot for a test restore. An earlier failure or an anomaly is no reason to skip it, unless its files are
+/// missing.
 pub(crate) fn snapshot_to_test(view: &impl Queries, source: &Source) -> Result<Option<Snapshot>> {
     let mut snapshots = history(view, &source.source, |_| true)?;
     let mut candidates = SnapshotFacts::read(view, &source.source)?.candidates(&snapshots);

@@ -1,4 +1,4 @@
-//! The state of all members as this one sees it, for `status`, `verify` and metrics.
+//! The state of all cluster members as this controller sees it, for `status`, `verify` and metrics.
 
 use super::{
     leadership::space::StoreSpace,
@@ -79,16 +79,19 @@ impl LocalMember {
     /// All members; a single controller lists itself.
     #[must_use]
     pub fn statuses(&self) -> Vec<MemberStatus> {
-        let own = self.report();
+        let own_report = self.report();
         if let Some(roster) = self.roster() {
             return roster
                 .members
                 .iter()
-                .map(|member| self.status_of(member, &own))
+                .map(|member| self.status_of(member, &own_report))
                 .collect();
         }
         // A member that has not been added yet has no roster, and lists nothing.
-        let (false, Ok(site)) = (self.is_clustered(), self.config.site()) else {
+        if self.is_clustered() {
+            return Vec::new();
+        }
+        let Ok(site) = self.config.site() else {
             return Vec::new();
         };
         let (applied_index, catalog_hash) = self.catalog.view().hash();
@@ -101,16 +104,16 @@ impl LocalMember {
             is_leader: true,
             is_voter: true,
             state: MemberState::InSync,
-            version: own.version,
+            version: own_report.version,
             applied_index,
             catalog_hash,
             lag_entries: 0,
             missing_bytes: 0,
-            log_sync_ms: own.log_sync_ms,
+            log_sync_ms: own_report.log_sync_ms,
             problems: Vec::new(),
             has_lost_backups: false,
             is_diverged: false,
-            space: own.space,
+            space: own_report.space,
             clock_offset_ms: Some(0),
         }]
     }
@@ -177,23 +180,25 @@ impl LocalMember {
     /// diverged.
     pub(super) fn is_diverged(&self, id: u64) -> bool {
         let (diverged, member_count) = (self.state.lock().diverged.clone(), self.peers.others().len() + 1);
-        let members = diverged.iter().filter(|id| self.peers.get(**id).is_ok());
-        let differing = members.filter_map(|id| self.peers.last_report(*id));
-        let hashes: Vec<_> = differing
+        let current_members = diverged.iter().filter(|other| self.peers.get(**other).is_ok());
+        let differing_reports = current_members.filter_map(|other| self.peers.last_report(*other));
+        let hashes: Vec<_> = differing_reports
             .map(|report| (report.applied_index, report.catalog_hash.clone()))
             .collect();
         // Two hashes can be compared only at the same applied index.
-        let agree = hashes
-            .iter()
-            .all(|one| hashes.iter().all(|other| one.0 != other.0 || one == other));
-        if 2 * hashes.len() > member_count && agree {
+        let all_agree = hashes.iter().all(|(index, hash)| {
+            hashes
+                .iter()
+                .all(|(other_index, other_hash)| index != other_index || hash == other_hash)
+        });
+        if 2 * hashes.len() > member_count && all_agree {
             id == self.id()
         } else {
             diverged.contains(&id)
         }
     }
 
-    fn problems_of(&self, id: u64, report: &Report, own: &Report) -> Vec<String> {
+    fn problems_of(&self, id: u64, report: &Report, own_report: &Report) -> Vec<String> {
         let mut problems = report.problems.clone();
         if self.is_diverged(id) {
             problems.push(if id == self.id() {
@@ -211,7 +216,7 @@ impl LocalMember {
                 report.copy.lost
             ));
         }
-        if report.channels != own.channels {
+        if report.channels != own_report.channels {
             problems.push(format!(
                 "its [notify] channels differ from those of {}; use the same ones in every controller.toml",
                 self.name

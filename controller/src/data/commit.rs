@@ -1,5 +1,5 @@
-//! Commits a snapshot: validates the root against its session, checks that everything it references is stored, then
-//! makes the snapshot visible.
+//! Commits a snapshot: validates the root object against its session, checks that every chunk that it references is
+//! stored (the *closure check*), then makes the snapshot visible.
 
 use super::{
     Data, access, comparison,
@@ -48,7 +48,7 @@ impl Data {
             measures,
         } = request;
         let session = self.referenced_session(peer, session.as_ref()).await?;
-        let guard = CommitGuard::begin(&self.commits, session.id)?;
+        let guard = CommitGuard::acquire(&self.commits, session.id)?;
         let mut snapshot = NewSnapshot {
             root_hash: Root::hash(&root),
             root_len: root.len() as u64,
@@ -73,8 +73,8 @@ impl Data {
             self.parts.leases.check(session.id)?;
             tracing::debug!(target: "holdfast::phase", phase = "commit-check");
             let view = self.parts.catalog.read().await?;
-            // Take the index before the check reads anything. The catalog refuses the commit if the vault loses data
-            // after this index, and the loop then checks again.
+            // Note the Raft log index before the closure check reads anything. The catalog refuses the commit if the
+            // vault loses data after this index, and the loop then checks again.
             let as_of_index = view.applied_index();
             let (root_header, missing) = self.check_closure(&view, &session, &root, partial).await?;
             if missing.count > 0 {
@@ -162,15 +162,12 @@ impl Data {
         let damage = view.damaged_packs(Some(session.vault))?;
         let checked_at = parent.map_or(0, |parent| parent.finished_at);
         let is_parent_intact = damage.iter().all(|damage| damage.noted_at < checked_at);
-        let missing = closure::check(
-            &self.link_reader(session.vault),
-            &root_header.links,
-            parent_root
-                .filter(|_| is_parent_intact)
-                .as_ref()
-                .map(|root| &root.links),
-        )
-        .await?;
+        let parent_links = match &parent_root {
+            Some(parent_root) if is_parent_intact => Some(&parent_root.links),
+            _ => None,
+        };
+        let missing =
+            closure::check(&self.link_reader(session.vault), &root_header.links, parent_links).await?;
         Ok((root_header, missing))
     }
 
@@ -244,7 +241,7 @@ impl Data {
         Ok(root_header)
     }
 
-    /// Proposes the commit. Returns `None` if the check is outdated and must be repeated.
+    /// Proposes the commit. Returns `None` if the closure check is outdated and must be repeated.
     async fn make_visible(
         &self,
         peer: &access::Agent,
@@ -296,7 +293,7 @@ struct CommitGuard {
 }
 
 impl CommitGuard {
-    fn begin(sessions: &Arc<Mutex<HashSet<SessionId>>>, session: SessionId) -> Result<Self> {
+    fn acquire(sessions: &Arc<Mutex<HashSet<SessionId>>>, session: SessionId) -> Result<Self> {
         if !sessions.lock().insert(session) {
             return Err(Error::Unavailable(format!(
                 "session {session} is already being committed"

@@ -1,4 +1,6 @@
 //! The `Fetch` RPC: reads blobs by ID, coalescing store reads, and streams them in request order.
+//!
+//! A *blob* is one encrypted chunk. It may be stored in several packs; the chunk index lists these *locations*.
 
 use super::{Data, access, wire};
 use crate::{
@@ -58,6 +60,7 @@ impl Data {
         let avoid = parse_avoid_list(&request.avoid)?;
         let suspects: HashSet<PackId> = avoid.iter().map(|(_, pack)| *pack).collect();
         let is_primary = request.only_store.is_empty();
+        let reads_store_directly = request.read_here[..] == self.parts.store.id().as_bytes()[..];
         let mut fetch = Fetch {
             is_primary,
             store: Arc::clone(&self.parts.store),
@@ -67,7 +70,7 @@ impl Data {
             avoid,
             only_headers: request.nodes_only_header,
             only_stored: request.only_stored,
-            only_locations: is_primary && request.read_here[..] == self.parts.store.id().as_bytes()[..],
+            only_locations: is_primary && reads_store_directly,
         };
         for pack in suspects {
             // The client has found a blob of this pack damaged. The controller cannot see that itself, because it
@@ -124,6 +127,7 @@ struct Fetch {
     ids: Vec<ChunkId>,
     /// Copies of blobs that the client has already found damaged.
     avoid: HashSet<(ChunkId, PackId)>,
+    /// Return only the header of each blob.
     only_headers: bool,
     /// Return only locations, because the caller reads the store directly.
     only_locations: bool,
@@ -158,7 +162,7 @@ impl Fetch {
         }
         let mut batch = ResponseBatch::default();
         if self.only_stored {
-            self.drop_absent(&mut located).await?;
+            self.remove_absent_locations(&mut located).await?;
         }
         if self.only_locations || self.only_stored {
             for locations in located {
@@ -194,7 +198,7 @@ impl Fetch {
     }
 
     /// Removes the locations that the store lacks. The index does not know about lost or truncated packs.
-    async fn drop_absent(&self, located: &mut [Vec<Location>]) -> Result<()> {
+    async fn remove_absent_locations(&self, located: &mut [Vec<Location>]) -> Result<()> {
         // Start with the length that each pack needs, then lower it to the stored length if the pack is too short.
         let mut usable_lens: HashMap<PackId, u64> = HashMap::new();
         for location in located.iter().flatten() {
@@ -204,9 +208,8 @@ impl Fetch {
         for (pack, len) in &mut usable_lens {
             let name = ObjectName::pack(pack);
             let stored_len = self.store.head(&name).await;
-            if !matches!(stored_len, Ok(Some(stored_len)) if stored_len >= *len)
-                && !self.store.heal(&name).await
-            {
+            let is_long_enough = matches!(stored_len, Ok(Some(stored_len)) if stored_len >= *len);
+            if !is_long_enough && !self.store.heal(&name).await {
                 *len = stored_len?.unwrap_or(0);
             }
         }
@@ -220,23 +223,23 @@ impl Fetch {
 
     /// Reads each ID from its first location, and falls back to the others if that blob is missing or damaged.
     async fn read_window(&self, ids: &[ChunkId], located: &[Vec<Location>]) -> Result<Vec<pb::FetchedBlob>> {
-        let firsts: Vec<(usize, Location)> = located
+        let first_locations: Vec<(usize, Location)> = located
             .iter()
             .enumerate()
             .filter_map(|(index, locations)| Some((index, *locations.first()?)))
             .collect();
-        let locations: Vec<Location> = firsts.iter().map(|(_, location)| *location).collect();
+        let locations: Vec<Location> = first_locations.iter().map(|(_, location)| *location).collect();
         let read = read_places(&*self.store, &locations).await?;
         let mut blobs = vec![pb::FetchedBlob::default(); ids.len()];
-        for ((index, location), bytes) in firsts.into_iter().zip(read) {
+        for ((index, location), bytes) in first_locations.into_iter().zip(read) {
             blobs[index] = match bytes.map(|bytes| self.check_header(ids[index], bytes)) {
                 Some((bytes, true)) => blob_to_wire(bytes, location),
-                first => {
+                damaged => {
                     self.suspect(location.pack);
                     self.read_fallback(
                         ids[index],
                         &located[index][1..],
-                        first.map(|(bytes, _)| (bytes, location)),
+                        damaged.map(|(bytes, _)| (bytes, location)),
                     )
                     .await?
                 }
@@ -301,6 +304,7 @@ fn location_to_wire(location: &Location) -> pb::FetchedBlob {
     }
 }
 
+/// The blobs of the next response message.
 #[derive(Default)]
 struct ResponseBatch {
     blobs: Vec<pb::FetchedBlob>,

@@ -1,5 +1,8 @@
 //! Implements `StreamService`, which appends frames to a journal's stream tail within a session, and reads stream
 //! tails.
+//!
+//! A *frame* is an encrypted piece of a stream, such as WAL. The *stream tail* holds the newest frames on the
+//! controllers until they are stored in a journal page. The agent that appends to a tail is its *writer*.
 
 use super::{Data, access, respond, segment_order::FrameCheck, wire};
 use crate::{
@@ -59,15 +62,16 @@ struct Appender {
     session_ref: pb::SessionRef,
     is_synchronous: bool,
     writer: WriterSlot,
+    /// The version of the stream tail after the last append.
     version: Version,
     /// Set only for WAL streams.
     frame_check: Option<FrameCheck>,
     /// The sites of cluster members that the source's policy requires to hold each frame.
-    sites: Vec<Name>,
+    required_sites: Vec<Name>,
     /// The key epoch of the last frame.
-    epoch: Option<u32>,
-    /// Shows whether the catalog has changed since `sites` and `epoch` were checked.
-    applied: watch::Receiver<u64>,
+    key_epoch: Option<u32>,
+    /// Shows whether the catalog has changed since `required_sites` and `key_epoch` were checked.
+    catalog_changes: watch::Receiver<u64>,
     /// The number of frames acknowledged in this call.
     acknowledged: u64,
 }
@@ -99,8 +103,9 @@ impl Streams {
             ));
         };
         let (catalog, tails) = (&self.data.parts.catalog, self.mirror.tails().await);
-        let (mut applied, view) = (catalog.subscribe(), catalog.view());
-        applied.mark_changed();
+        let (mut catalog_changes, view) = (catalog.subscribe(), catalog.view());
+        // Make the first call of `check_session` refresh its cached values.
+        catalog_changes.mark_changed();
         let session = self.data.writable_session(&peer, Some(&session_ref)).await?;
         let name = &session.source;
         let source = view.source(name)?;
@@ -112,8 +117,9 @@ impl Streams {
             generation: source.generation().0,
         };
         // The tail of a source that is no longer followed can still be opened, to move its frames into a page.
-        if !session.is_journal || !(source.is_followed() || tails.get(&id).is_some_and(|tail| tail.exists()))
-        {
+        let may_append =
+            session.is_journal && (source.is_followed() || tails.get(&id).is_some_and(|tail| tail.exists()));
+        if !may_append {
             return Err(invalid(format!(
                 "this session cannot append to a stream of {name}"
             )));
@@ -139,13 +145,14 @@ impl Streams {
             is_synchronous: first.is_synchronous,
             writer,
             version,
-            sites,
-            epoch: None,
-            applied,
+            required_sites: sites,
+            key_epoch: None,
+            catalog_changes,
             acknowledged: 0,
         })
     }
 
+    /// Streams the frames of a source's stream tail to a reader.
     async fn read(
         &self,
         reader: &access::Reader,
@@ -167,6 +174,7 @@ impl Streams {
         let tail = tails
             .get(&id)
             .filter(|tail| tail.state().claim.is_none_or(|claim| claim >= source.created_at));
+        // Reserve memory for the frames until they have been sent.
         let memory = tails
             .readers
             .take(tail.as_ref().map_or(0, |tail| tail.bytes()))
@@ -199,14 +207,14 @@ impl Streams {
             }
         });
         // An interrupted call must end with an error, so that it does not look complete.
-        let end = sending.into_stream().filter_map(|is_complete| async move {
+        let final_error = sending.into_stream().filter_map(|is_complete| async move {
             let error = Error::refused(
                 ErrorKind::Unavailable,
                 "the read of the stream tail was interrupted",
             );
             (!matches!(is_complete, Ok(true))).then(|| Err(to_status(&error)))
         });
-        Ok(ReceiverStream::new(receiver).chain(end).boxed())
+        Ok(ReceiverStream::new(receiver).chain(final_error).boxed())
     }
 }
 
@@ -232,7 +240,7 @@ impl Appender {
                         None => return Ok(()),
                     },
                     _ = idle.tick() => {
-                        self.check().await?;
+                        self.check_session().await?;
                     }
                 }
             }
@@ -261,14 +269,14 @@ impl Appender {
             self.wait_for_space(self.service.mirror.tails().await, &frames)
                 .await?;
         }
-        let session = self.check().await?;
+        let session = self.check_session().await?;
         for frame in &frames {
             let epoch = frame
                 .epoch()
                 .ok_or_else(|| invalid("a frame has an invalid header"))?;
-            if self.epoch != Some(epoch) {
+            if self.key_epoch != Some(epoch) {
                 key_epoch::check(&self.service.data.parts.catalog.view(), &session, epoch)?;
-                self.epoch = Some(epoch);
+                self.key_epoch = Some(epoch);
             }
         }
         let view = self.service.data.parts.catalog.view();
@@ -280,24 +288,24 @@ impl Appender {
         let appended = self
             .service
             .mirror
-            .append(&self.writer, self.version, frames, &self.sites);
+            .append(&self.writer, self.version, frames, &self.required_sites);
         self.version = appended.await?;
         self.acknowledged += count;
         Ok(())
     }
 
-    /// Checks the session and its lease, and refreshes `sites` and `epoch` if the catalog has changed.
+    /// Checks the session and its lease, and refreshes `required_sites` and `key_epoch` if the catalog has changed.
     ///
     /// The local catalog is sufficient: if it is outdated, this leader has been deposed, and the other members refuse
     /// its writes.
-    async fn check(&mut self) -> Result<Session> {
-        let has_changed = self.applied.borrow_and_update().has_changed();
+    async fn check_session(&mut self) -> Result<Session> {
+        let has_changed = self.catalog_changes.borrow_and_update().has_changed();
         let data = &self.service.data;
         let session = data.writable_session(&self.peer, Some(&self.session_ref)).await?;
         if has_changed {
-            self.sites =
+            self.required_sites =
                 replicas::stream_sites(&data.parts.catalog.view(), &session.source, self.is_synchronous)?;
-            self.epoch = None;
+            self.key_epoch = None;
         }
         Ok(session)
     }
@@ -342,26 +350,29 @@ impl StreamService for Streams {
     ) -> Result<Response<Self::AppendStreamStream>, Status> {
         let (peer, mut requests) = (access::agent(&request)?, request.into_inner());
         let mut appender = respond(self.open(peer, &mut requests).await)?.into_inner();
-        let ((responses, receiver), stop) = (mpsc::channel(RESPONSES_QUEUED), self.stop.clone());
+        let (responses, receiver) = mpsc::channel(RESPONSES_QUEUED);
+        let stop = self.stop.clone();
         let inactive_error = || Error::refused(ErrorKind::Unavailable, "this controller is no longer active");
         // Append in a separate task, so that a writer that stops reading responses does not keep a lock held.
         let appending = tokio::spawn(async move {
             // Cancelled when this writer loses its right to the tail.
-            let fenced = appender.writer.fenced.clone();
+            let revoked = appender.writer.fenced.clone();
             let outcome = tokio::select! {
                 biased;
                 outcome = appender.run(requests, &responses) => Some(outcome),
-                () = fenced.cancelled() => None,
+                () = revoked.cancelled() => None,
                 () = stop.cancelled() => Some(Err(inactive_error())),
             };
             outcome.unwrap_or_else(|| Err(appender.writer.fenced_error()))
         });
-        let end = appending.into_stream().filter_map(move |outcome| async move {
+        let final_error = appending.into_stream().filter_map(move |outcome| async move {
             let error = outcome.unwrap_or_else(|_| Err(inactive_error())).err()?;
             tracing::debug!(%error, "ended a stream");
             Some(Err(to_status(&error)))
         });
-        Ok(Response::new(ReceiverStream::new(receiver).chain(end).boxed()))
+        Ok(Response::new(
+            ReceiverStream::new(receiver).chain(final_error).boxed(),
+        ))
     }
 
     async fn read_stream_tail(

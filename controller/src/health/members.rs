@@ -42,19 +42,17 @@ pub(crate) fn full_in(
     let mut full_in = BTreeMap::new();
     for member in members {
         if let Some(space) = member.space
-            && let Some(left) = view.room(space.usable(), now)?
+            && let Some(remaining_ms) = view.room(space.usable(), now)?
         {
-            full_in.insert(member.id, left);
+            full_in.insert(member.id, remaining_ms);
         }
     }
     Ok(full_in)
 }
 
 pub(super) fn concerns(view: &CatalogView, local: &LocalMember, now: UnixMillis) -> Result<Vec<Concern>> {
-    let (members, min_copies) = (
-        local.statuses(),
-        view.roster()?.map_or(1, |roster| roster.min_copies()),
-    );
+    let members = local.statuses();
+    let min_copies = view.roster()?.map_or(1, |roster| roster.min_copies());
     let mut concerns = state_concerns(&members, min_copies);
     // Report a low tolerance only if no member has a critical concern, which would already be alerted.
     if !concerns.iter().any(|concern| concern.is_broken) {
@@ -110,6 +108,8 @@ fn space_concern(member: &MemberStatus, full_in: Option<u64>) -> Option<Concern>
     Some(concern.with_remedy("add storage to it"))
 }
 
+/// Reports each member that is not in sync, then checks that enough members store new data. `min_copies` is the number
+/// of primary stores that a write must reach.
 fn state_concerns(members: &[MemberStatus], min_copies: usize) -> Vec<Concern> {
     let mut concerns = Vec::new();
     for member in members {
@@ -129,7 +129,7 @@ fn state_concerns(members: &[MemberStatus], min_copies: usize) -> Vec<Concern> {
         }
         let remedy = format!("repair and start it, or replace it: holdfastctl cluster remove {name}");
         // One key for all states, so that the alert clears only when the member is in sync again.
-        let state = match member.state {
+        let state_concern = match member.state {
             MemberState::InSync => None,
             MemberState::CatchingUp => Some(concern(
                 "state",
@@ -144,24 +144,17 @@ fn state_concerns(members: &[MemberStatus], min_copies: usize) -> Vec<Concern> {
             MemberState::Failed => Some(concern("state", "failed".into()).with_remedy(remedy)),
         };
         let is_recovering = member.state == MemberState::CatchingUp && member.problems.is_empty();
-        concerns.extend(state.map(|state| {
-            if member.is_diverged || (member.is_voter && !is_recovering) {
-                state.broken()
-            } else {
-                state
-            }
-        }));
+        let is_critical = member.is_diverged || (member.is_voter && !is_recovering);
+        concerns.extend(state_concern.map(|concern| if is_critical { concern.broken() } else { concern }));
         if !member.problems.is_empty() {
             concerns.push(concern("problems", member.problems.join("; ")));
         }
     }
     let voters = members.iter().filter(|member| member.is_voter);
-    let (voter_count, in_sync) = (
-        voters.clone().count(),
-        voters
-            .filter(|member| member.state == MemberState::InSync && !member.is_witness)
-            .count(),
-    );
+    let voter_count = voters.clone().count();
+    let in_sync = voters
+        .filter(|member| member.state == MemberState::InSync && !member.is_witness)
+        .count();
     if voter_count > 1 && in_sync < min_copies {
         let text = format!(
             "only {in_sync} of {voter_count} controllers are in sync; backups and WAL archiving wait until {min_copies} hold all data"

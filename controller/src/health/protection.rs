@@ -1,4 +1,5 @@
-//! Decides from evidence whether a source is protected. `status`, `doctor`, metrics and notifications all report this verdict.
+//! Decides from evidence whether a source is protected. `status`, `doctor`, metrics and notifications all report this
+//! verdict.
 
 use crate::{
     catalog::{
@@ -99,12 +100,12 @@ impl Evidence {
         copies: Copies,
         defect: Option<String>,
     ) -> Result<Self> {
-        let (unresolved, assignment) = (view.shortfall(&source.source)?, view.source_plan(&source.source)?);
+        let (shortfall, assignment) = (view.shortfall(&source.source)?, view.source_plan(&source.source)?);
         let newest = newest_restorable(view, source)?;
         let job = source.active_job.map(|job| view.job(job)).transpose()?.flatten();
         // The loss of one directory's files is more specific than a loss in the source as a whole, and takes
         // precedence.
-        let directory_loss = unresolved
+        let directory_loss = shortfall
             .losses
             .first()
             .map(|loss| (loss.since, format!("most files of {:?}", loss.path)));
@@ -114,19 +115,23 @@ impl Evidence {
                 format!("most of its {} files", assignment.files?),
             ))
         });
+        // Without a forecast, only a recorded deadline applies, and an assigned policy is reported as invalid.
         let (overdue_at, obstacle) = match forecast {
             Some(forecast) => (forecast.overdue_at, forecast.obstacle.clone()),
             None => (
-                unresolved.deadline_after(newest.as_ref().map_or(0, |snapshot| snapshot.sequence)),
+                shortfall.deadline_after(newest.as_ref().map_or(0, |snapshot| snapshot.sequence)),
                 assignment
                     .as_ref()
                     .map(|assignment| format!("policy {} is invalid", assignment.policy)),
             ),
         };
-        let has_new_roots = unresolved
+        let has_new_roots = shortfall
             .new_roots
             .zip(newest.as_ref())
             .is_some_and(|(roots, newest)| !roots.are_in(newest.sequence, newest.job));
+        let scheduled_run_error = assignment
+            .map(|assignment| assignment.error)
+            .filter(|error| !error.is_empty());
         Ok(Self {
             has_new_roots,
             is_retired: view.is_retired(source)?,
@@ -138,9 +143,7 @@ impl Evidence {
             running_since: job
                 .filter(|job| job.state == JobState::Running)
                 .map(|job| job.started_at),
-            error: unresolved.error.or(assignment
-                .map(|assignment| assignment.error)
-                .filter(|error| !error.is_empty())),
+            error: shortfall.error.or(scheduled_run_error),
             loss: directory_loss.or(source_loss).map(|(since, files)| {
                 (
                     since,

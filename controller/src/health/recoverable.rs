@@ -1,5 +1,6 @@
 //! Checks whether the newest state of a PostgreSQL source can be restored. Gathers the facts that
-//! `holdfast_postgres::recoverable` evaluates.
+//! `holdfast_postgres::recoverable` evaluates: a base backup, the WAL in the journal and the stream tail, and the state
+//! of the server. The evaluation's `Limit` is the reason why recovery cannot go further.
 
 use super::{Concern, Health};
 use crate::{
@@ -45,7 +46,7 @@ impl Health {
         let (mut message, mut evaluation) = (None, None);
         if let Some(newest) = newest_base(&view, name, |_| true)? {
             if Generation::of_snapshot(newest.sequence) == source.generation() {
-                evaluation = evaluate(&view, &source, &newest, (&server, &tail), self.catalog.now())?;
+                evaluation = evaluate(&view, &source, &newest, &server, &tail, self.catalog.now())?;
                 message = evaluation.map(|evaluation| to_wire(name, &evaluation));
             } else {
                 message = Some(after_reset(&newest));
@@ -61,6 +62,7 @@ impl Health {
     /// The server state from the agents' latest reports. If there are several primaries, the one on the newest timeline
     /// is used.
     fn server_state(&self, source: &Source) -> ServerState {
+        // An agent's `Queue` report describes both its WAL spool and its PostgreSQL server.
         let queue = |agent| queue_of(self.fleet.queues(agent).as_ref(), agent, &source.source).cloned();
         let queues: Vec<v1::Queue> = source.agents().filter_map(queue).collect();
         let history = |queue: &v1::Queue| {
@@ -87,6 +89,8 @@ impl Health {
     }
 }
 
+/// Reports a limited recovery, two concurrent primaries and conflicting WAL files. `message` is the result for the
+/// client; after a journal reset it exists without an `evaluation`.
 fn add_concerns(
     source: &Source,
     message: Option<&v1::Recoverable>,
@@ -171,59 +175,84 @@ fn evaluate(
     view: &CatalogView,
     source: &Source,
     newest: &Snapshot,
-    (server, tail): (&ServerState, &[StreamRange]),
+    server: &ServerState,
+    tail: &[StreamRange],
     now: UnixMillis,
 ) -> Result<Option<Recoverable>> {
-    let evaluate_from = |snapshot: &Snapshot| -> Result<Option<Recoverable>> {
-        let Some(wal) = snapshot.wal.clone() else {
-            return Ok(None);
-        };
-        let journal = source.journal.as_ref().filter(|journal| journal.pages() > 0);
-        let files = files_from(view, source, &wal.first)?;
-        let entries = files
-            .iter()
-            .filter_map(|file| StreamRange::from_entry_name(&file.name));
-        let streamed = StreamedWal::new(entries.chain(tail.iter().copied()));
-        // A streamed source counts as having an archive even before its first page (`last_at` is then 0). Failures of
-        // the stream are reported by its follower.
-        let last_at = journal.map(|journal| journal.last_at);
-        let archive = ArchiveState {
-            files,
-            streamed,
-            last_at: last_at.or(source.streaming().map(|_| 0)),
-            refused: journal
-                .and_then(|journal| journal.refused.clone())
-                .map(|file| (file.name, file.at)),
-            server: server.clone(),
-        };
-        let backup = BaseBackup {
-            first: wal.first,
-            last: wal.last,
-            stop: Lsn(wal.stop_lsn),
-            finished_at: snapshot.finished_at,
-        };
-        Ok(recoverable(&backup, &archive, now))
+    let evaluation = evaluate_from(view, source, newest, server, tail, now)?;
+    let better_base = match evaluation.map(|evaluation| evaluation.limit) {
+        Some(Limit::Gap(gap)) => base_past_gap(view, source, gap)?,
+        Some(Limit::Forked(fork)) => base_before_fork(view, source, newest, server, fork)?,
+        _ => None,
     };
-    let evaluation = evaluate_from(newest)?;
-    // The newest snapshot may come from a lagging standby, while an earlier snapshot is already past the gap.
-    if let Some(Limit::Gap(gap)) = evaluation.map(|evaluation| evaluation.limit) {
-        let is_past_gap = |snapshot: &Snapshot| {
-            let last = snapshot
-                .wal
-                .as_ref()
-                .and_then(|wal| Segment::parse(&wal.last, gap.size()).ok());
-            Generation::of_snapshot(snapshot.sequence) == source.generation()
-                && last.is_some_and(|last| last.timeline() == gap.timeline() && last > gap)
-        };
-        return newest_base(view, &source.source, is_past_gap)?
-            .map_or(Ok(evaluation), |past_gap| evaluate_from(&past_gap));
+    match better_base {
+        Some(base) => evaluate_from(view, source, &base, server, tail, now),
+        None => Ok(evaluation),
     }
+}
 
-    // After a point-in-time recovery, the server's timeline may branch off before the newest snapshot. Use the newest
-    // snapshot before that fork.
-    let Some(Limit::Forked(fork)) = evaluation.map(|evaluation| evaluation.limit) else {
-        return Ok(evaluation);
+/// Evaluates recovery from one snapshot. Returns `None` if its WAL range is unknown.
+fn evaluate_from(
+    view: &CatalogView,
+    source: &Source,
+    snapshot: &Snapshot,
+    server: &ServerState,
+    tail: &[StreamRange],
+    now: UnixMillis,
+) -> Result<Option<Recoverable>> {
+    let Some(wal) = snapshot.wal.clone() else {
+        return Ok(None);
     };
+    let journal = source.journal.as_ref().filter(|journal| journal.pages() > 0);
+    let files = files_from(view, source, &wal.first)?;
+    let stored_ranges = files
+        .iter()
+        .filter_map(|file| StreamRange::from_entry_name(&file.name));
+    let streamed = StreamedWal::new(stored_ranges.chain(tail.iter().copied()));
+    // A streamed source counts as having an archive even before its first journal page (`last_at` is then 0). Failures
+    // of the stream are reported by the agent's follower task.
+    let last_at = journal.map(|journal| journal.last_at);
+    let archive = ArchiveState {
+        files,
+        streamed,
+        last_at: last_at.or(source.streaming().map(|_| 0)),
+        refused: journal
+            .and_then(|journal| journal.refused.clone())
+            .map(|file| (file.name, file.at)),
+        server: server.clone(),
+    };
+    let backup = BaseBackup {
+        first: wal.first,
+        last: wal.last,
+        stop: Lsn(wal.stop_lsn),
+        finished_at: snapshot.finished_at,
+    };
+    Ok(recoverable(&backup, &archive, now))
+}
+
+/// The newest snapshot that ends after the missing segment `gap`. The source's newest snapshot may come from a lagging
+/// standby, while an earlier snapshot is already past the gap.
+fn base_past_gap(view: &CatalogView, source: &Source, gap: Segment) -> Result<Option<Snapshot>> {
+    let is_past_gap = |snapshot: &Snapshot| {
+        let last = snapshot
+            .wal
+            .as_ref()
+            .and_then(|wal| Segment::parse(&wal.last, gap.size()).ok());
+        Generation::of_snapshot(snapshot.sequence) == source.generation()
+            && last.is_some_and(|last| last.timeline() == gap.timeline() && last > gap)
+    };
+    newest_base(view, &source.source, is_past_gap)
+}
+
+/// The newest snapshot before `fork`, the segment at which the server's timeline begins. After a point-in-time
+/// recovery, that timeline may branch off before the snapshot `newest`.
+fn base_before_fork(
+    view: &CatalogView,
+    source: &Source,
+    newest: &Snapshot,
+    server: &ServerState,
+    fork: Segment,
+) -> Result<Option<Snapshot>> {
     let history = server
         .histories
         .iter()
@@ -239,7 +268,7 @@ fn evaluate(
             && Generation::of_snapshot(snapshot.sequence) == source.generation()
             && snapshot.wal.as_ref().is_some_and(leads_to_fork)
     };
-    newest_base(view, &source.source, is_before_fork)?.map_or(Ok(evaluation), |older| evaluate_from(&older))
+    newest_base(view, &source.source, is_before_fork)
 }
 
 /// Lists the journal's files from `segment` on. Also includes the first file of that segment's timeline, and the files
@@ -247,14 +276,14 @@ fn evaluate(
 fn files_from(view: &CatalogView, source: &Source, segment: &str) -> Result<Vec<ArchivedFile>> {
     let key = |name: &str| keys::journal_file(&source.source, source.generation(), name);
     let mut files: Vec<JournalFile> = Vec::new();
-    let mut read = |prefix: &str, start: &str| -> Result<()> {
+    let mut append_files = |prefix: &str, start: &str| -> Result<()> {
         let list = paged(|after, limit| view.list::<JournalFile>(&key(prefix), after, limit));
         files.extend(list.after(Some(key(start))).into_vec()?);
         Ok(())
     };
-    read("", segment)?;
+    append_files("", segment)?;
     let timeline = Segment::parse(segment, SegmentSize::MIN).map_or(1, |segment| segment.timeline().get());
-    // A timeline's history file sorts before its segments.
+    // Find the timeline's first segment by listing from its history file, which sorts before the segments.
     let (prefix, history) = (
         key(&format!("{timeline:08X}")),
         key(&format!("{timeline:08X}.history")),
@@ -262,7 +291,7 @@ fn files_from(view: &CatalogView, source: &Source, segment: &str) -> Result<Vec<
     let first = view.list::<JournalFile>(&prefix, Some(&history), 1)?.items.pop();
     if let Some(position) = first.as_ref().and_then(|first| first.name.get(POSITION_OFFSET..)) {
         for earlier in timeline.saturating_sub(EARLIER_TIMELINES).max(1)..timeline {
-            read(&format!("{earlier:08X}"), &format!("{earlier:08X}{position}"))?;
+            append_files(&format!("{earlier:08X}"), &format!("{earlier:08X}{position}"))?;
         }
     }
     files.extend(first);

@@ -1,4 +1,7 @@
 //! Checks the secondary stores and their sites, and whether each source has the copies that its policy requires.
+//!
+//! A *site* is a named location of secondary stores or of cluster members. A store's *lag* is the age of the oldest
+//! object that it lacks.
 
 use super::{Concern, Health, Report, members, protection::Copies};
 use crate::{
@@ -22,7 +25,9 @@ pub(super) struct Storage {
     primary_fault: Option<String>,
     /// The number of objects of each vault that are missing from the primary store.
     missing_by_vault: HashMap<VaultId, u64>,
+    /// Which vaults each site must hold.
     placement: Placement,
+    /// The secondary stores.
     stores: Vec<ReplicaReport>,
     members: Vec<MemberStatus>,
 }
@@ -107,6 +112,7 @@ impl Storage {
         let Some(policy) = policy else {
             return Ok(copies);
         };
+        // First check the sites of cluster members, then those of secondary stores.
         for site in policy.all_sites() {
             match members::copies_at(&self.members, site) {
                 Copies::Complete => {}
@@ -163,10 +169,10 @@ impl Health {
             concerns.extend(site_concern(site, requirements, &stores));
         }
         concerns.extend(stores.iter().flat_map(store_concerns));
-        for copy in stores.iter().map(|store| &store.status) {
+        for status in stores.iter().map(|store| &store.status) {
             concerns.extend(super::cluster::store_filling_concern(
-                &copy.location,
-                copy.full_at,
+                &status.location,
+                status.full_at,
                 now,
             ));
         }
@@ -199,10 +205,10 @@ impl Health {
                     .with_remedy("the controller log lists them; check the affected disk"),
             );
         }
-        let is_sound = missing == 0
+        let is_primary_intact = missing == 0
             && view.damaged_packs(None)?.is_empty()
             && report.stores.iter().all(|store| store.state != "unreachable");
-        report.rule = rule::evaluate(view, &placement, &stores, is_sound, now)?;
+        report.rule = rule::evaluate(view, &placement, &stores, is_primary_intact, now)?;
         report.copies = stores.iter().map(|store| store.status.clone()).collect();
         report.healed = healed;
         let missing_by_vault = self.sites.primary_missing_by_vault();
@@ -271,7 +277,7 @@ fn store_concerns(store: &ReplicaReport) -> Vec<Concern> {
     if !status.error.is_empty() && !is_unplugged {
         concerns.push(concern("copy", &status.error).broken());
     }
-    if let Some(error) = store.last_failure.as_ref().filter(|_| is_unplugged) {
+    if is_unplugged && let Some(error) = &store.last_failure {
         concerns.push(concern(
             "copy",
             &format!("copying failed when the store was last connected: {error}"),
@@ -310,7 +316,9 @@ fn store_concerns(store: &ReplicaReport) -> Vec<Concern> {
             ..concern("contested", text).broken().with_remedy(remedy)
         });
     }
-    if let Some(error) = store.delete_error.as_ref().filter(|_| !store.is_offline) {
+    if !store.is_offline
+        && let Some(error) = &store.delete_error
+    {
         let text = format!("expired data cannot be deleted, so the store keeps growing: {error}");
         concerns.push(
             concern("delete", &text)

@@ -55,7 +55,7 @@ async fn offer_queued(catalog: &Catalog, hub: &Hub, repeat_offers: bool) -> Resu
     let now = catalog.now();
     let cloned_agents = hub.doubles();
     let active = catalog.view().active_jobs(None)?;
-    let held = held_back(&catalog.view(), &active, now)?;
+    let held_jobs = held_back(&catalog.view(), &active, now)?;
     for job in active {
         let is_due = match job.state {
             JobState::Queued => job.not_before <= now,
@@ -66,7 +66,7 @@ async fn offer_queued(catalog: &Catalog, hub: &Hub, repeat_offers: bool) -> Resu
             continue;
         }
         if is_due
-            && !held.contains(&job.id)
+            && !held_jobs.contains(&job.id)
             && hub.is_connected(&job.agent)
             && !cloned_agents.contains(&job.agent)
         {
@@ -79,10 +79,10 @@ async fn offer_queued(catalog: &Catalog, hub: &Hub, repeat_offers: bool) -> Resu
 /// Moves a waiting backup to another agent of its source, if that one is better suited. Returns whether `job` is now
 /// out of date.
 async fn move_backup(catalog: &Catalog, hub: &Hub, job: &Job) -> Result<bool> {
-    let source = catalog
-        .view()
-        .source(&job.source)?
-        .filter(|_| job.work == JobWork::Backup);
+    let source = catalog.view().source(&job.source)?;
+    if job.work != JobWork::Backup {
+        return Ok(false);
+    }
     let Some(agent) = source
         .as_ref()
         .and_then(|source| better_agent(job, source, hub, catalog.now()))

@@ -1,5 +1,8 @@
 //! Tracks the agents' open control streams and the latest state received on them: job progress, queue reports and
 //! address probes.
+//!
+//! A *control stream* is the long-lived call on which an agent receives jobs. A *queue report* describes the agent's
+//! WAL spools and PostgreSQL servers. A *clone*, or *double*, is a second machine with an agent's identity.
 
 use super::followed::FollowedLists;
 use crate::fleet::Fleet;
@@ -57,7 +60,7 @@ struct Progress {
 
 #[derive(Default)]
 struct State {
-    next_number: u64,
+    last_stream_number: u64,
     streams: BTreeMap<Name, Stream>,
     last_seen: BTreeMap<Name, UnixMillis>,
     /// When a second machine last connected with an agent's identity, by the boot clock.
@@ -65,8 +68,8 @@ struct State {
     /// The progress of running jobs. Finished jobs are removed.
     progress: BTreeMap<JobId, Progress>,
     /// The number of progress reports so far.
-    changes: u64,
-    next_request: u64,
+    progress_count: u64,
+    last_request_id: u64,
     /// Outstanding requests for queue reports, by number: the agent that was asked, and the channel for its reply.
     pending_requests: BTreeMap<u64, (Name, oneshot::Sender<QueueReport>)>,
 }
@@ -74,7 +77,8 @@ struct State {
 /// All control streams of this controller. The lock is held for map operations only.
 pub struct Hub {
     state: Mutex<State>,
-    changes: watch::Sender<u64>,
+    /// Publishes `State::progress_count`.
+    progress_changes: watch::Sender<u64>,
     clock: Arc<dyn Clock>,
     pub(crate) followed: FollowedLists,
 }
@@ -100,7 +104,7 @@ impl Hub {
     pub fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
         Arc::new(Self {
             state: Mutex::default(),
-            changes: watch::Sender::new(0),
+            progress_changes: watch::Sender::new(0),
             clock,
             followed: FollowedLists::default(),
         })
@@ -115,8 +119,8 @@ impl Hub {
         messages: mpsc::Sender<ControllerMessage>,
     ) -> Registration {
         let mut state = self.state.lock();
-        state.next_number += 1;
-        let number = state.next_number;
+        state.last_stream_number += 1;
+        let number = state.last_stream_number;
         let replaced = CancellationToken::new();
         let stream = Stream {
             number,
@@ -211,17 +215,20 @@ impl Hub {
                 seen_at,
             },
         );
-        state.changes += 1;
-        let changes = state.changes;
+        state.progress_count += 1;
+        let progress_count = state.progress_count;
         drop(state);
-        self.changes.send_replace(changes);
+        self.progress_changes.send_replace(progress_count);
     }
 
     /// Records an agent's queue report, and passes it to the request that is waiting for it, if any.
     pub fn queues_told(&self, agent: &Name, report: QueueReport) {
         let mut state = self.state.lock();
-        let is_asked = |asked: &(Name, oneshot::Sender<_>)| asked.0 == *agent;
-        if state.pending_requests.get(&report.question).is_some_and(is_asked)
+        let is_for_agent = |(asked, _): &(Name, oneshot::Sender<_>)| *asked == *agent;
+        if state
+            .pending_requests
+            .get(&report.question)
+            .is_some_and(is_for_agent)
             && let Some((_, answer)) = state.pending_requests.remove(&report.question)
         {
             // The requester may have timed out.
@@ -239,8 +246,8 @@ impl Hub {
             if state.pending_requests.len() >= PENDING_REQUESTS_MAX {
                 return None;
             }
-            state.next_request += 1;
-            let request_id = state.next_request;
+            state.last_request_id += 1;
+            let request_id = state.last_request_id;
             state.pending_requests.insert(request_id, (agent.clone(), sender));
             request_id
         };
@@ -347,7 +354,7 @@ impl Fleet for Hub {
     }
 
     fn progress_changes(&self) -> watch::Receiver<u64> {
-        self.changes.subscribe()
+        self.progress_changes.subscribe()
     }
 
     fn queues(&self, agent: &Name) -> Option<QueueReport> {

@@ -1,4 +1,7 @@
 //! Forecasts the next run of a source and the deadline for its next restorable snapshot.
+//!
+//! A policy with `run_after` backs up a source after another one, its *predecessor*, which may have a predecessor of
+//! its own. Only the last link of such a *chain* runs on a timetable.
 
 use super::adaptive::adapt;
 use crate::{
@@ -106,22 +109,25 @@ pub fn forecast_schedule<'p>(
     let newest = newest_restorable(view, source)?;
     let saved_at = newest.as_ref().map(|snapshot| snapshot.finished_at);
     let sequence = newest.map_or(0, |snapshot| snapshot.sequence);
-    // A snapshot that was committed after the caller read the clock is newer than `now`, but valid. So compare with the
-    // catalog's time first.
-    let since = saved_at.unwrap_or(source.created_at);
-    let since = if since <= view.catalog_time()? {
-        since
+    // Deadlines count from the newest restorable snapshot, or else from the creation of the source. A snapshot that was
+    // committed after the caller read the clock is newer than `now`, but valid. So compare with the catalog's time
+    // first.
+    let recorded_start = saved_at.unwrap_or(source.created_at);
+    let since = if recorded_start <= view.catalog_time()? {
+        recorded_start
     } else {
-        unless_future(since)
+        unless_future(recorded_start)
     };
     let fresh_until = chain.deadline(view, since)?;
+    // A schedule that changed after that snapshot gets time for its first run.
     let scheduled_deadline = match unless_future(chain.changed_at) {
         changed_at if changed_at > since => chain.deadline(view, changed_at)?,
         _ => fresh_until,
     };
     // A run that failed and has no retry left makes the source overdue at once.
-    let gave_up_at = (plan.failures > 0 && plan.failed_at > since && !run.is_some_and(|run| run.is_retry))
-        .then_some(plan.failed_at);
+    let has_failed = plan.failures > 0 && plan.failed_at > since;
+    let will_retry = run.is_some_and(|run| run.is_retry);
+    let gave_up_at = (has_failed && !will_retry).then_some(plan.failed_at);
     // A missed deadline that the catalog recorded while this snapshot was already the newest.
     let recorded_deadline = view.shortfall(name)?.deadline_after(sequence);
     let overdue_at = [scheduled_deadline, gave_up_at, recorded_deadline]
@@ -129,17 +135,21 @@ pub fn forecast_schedule<'p>(
         .flatten()
         .min();
     let is_behind = gave_up_at.is_some() || fresh_until.is_some_and(|at| at < now);
+    let deadline_to_record = match overdue_at {
+        Some(at) if is_behind && recorded_deadline != Some(at) => Some(Deadline { sequence, at }),
+        _ => None,
+    };
+    // With a predecessor, the chain's adaptive interval belongs to another source.
+    let has_predecessor = policy.policy.run_after.is_some();
     Ok(Some(ScheduleForecast {
         policy,
         plan,
         run,
-        adapted: chain.adapted.filter(|_| policy.policy.run_after.is_none()),
+        adapted: if has_predecessor { None } else { chain.adapted },
         saved_at,
         fresh_until,
         overdue_at,
-        deadline_to_fix: overdue_at
-            .filter(|at| is_behind && recorded_deadline != Some(*at))
-            .map(|at| Deadline { sequence, at }),
+        deadline_to_fix: deadline_to_record,
         obstacle: chain.obstacle,
     }))
 }
@@ -147,12 +157,14 @@ pub fn forecast_schedule<'p>(
 /// The newest snapshot that `restore` accepts. Only a file source can be restored from a partial one. While the source
 /// is marked as having lost its files (`lost_since`), snapshots after its last good backup (`saved_at`) are skipped.
 pub(crate) fn newest_restorable(view: &impl Queries, source: &Source) -> Result<Option<Snapshot>> {
-    let emptied = view
+    let plan_with_loss = view
         .source_plan(&source.source)?
         .filter(|plan| plan.lost_since.is_some());
     let rule = Rule::interactive(selection::measure(source));
     selection::newest_intact(view, &source.source, rule, |snapshot| {
-        (emptied.as_ref()).is_none_or(|plan| snapshot.finished_at <= plan.saved_at)
+        plan_with_loss
+            .as_ref()
+            .is_none_or(|plan| snapshot.finished_at <= plan.saved_at)
     })
 }
 
@@ -186,9 +198,11 @@ fn last_success(view: &impl Queries, name: &SourceRef) -> Result<UnixMillis> {
 /// A source and its predecessors by `run_after`, as far as they have policies.
 #[derive(Default)]
 struct Chain<'p> {
+    /// The source itself, then its predecessors in order.
     links: Vec<(SourceRef, &'p CompiledPolicy)>,
     /// When the schedule of any link was last changed.
     changed_at: UnixMillis,
+    /// Why the chain can never run.
     obstacle: Option<String>,
     /// The adaptive interval of the last link, which has no predecessor.
     adapted: Option<(Interval, Timetable)>,

@@ -225,8 +225,8 @@ impl Ingest {
             self.index.blocking(move |index| index.add(&[indexed])).await?;
         }
         if self.index.blocking(move |index| index.is_condemned(pack)).await? {
-            // Garbage collection found the pack unused, but this session now needs it.
-            let _verdict = self.index.verdict().await;
+            // Garbage collection has marked the pack for deletion, but this session now needs it. Remove the mark.
+            let _condemn_guard = self.index.verdict().await;
             self.register(session, announced).await?;
             self.index.blocking(move |index| index.spare(&[pack])).await?;
         }

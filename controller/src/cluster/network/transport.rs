@@ -1,4 +1,6 @@
-//! Implements openraft's network traits over the connections between members.
+//! Implements openraft's network traits over the connections between cluster members.
+//!
+//! An *append* is a request that replicates Raft log entries. A *vote* identifies the leader and its term.
 
 use super::{
     peers::{Peers, STALL_TIMEOUT},
@@ -38,6 +40,7 @@ pub(crate) struct Transport {
     acknowledged: Arc<Mutex<BTreeMap<u64, Acknowledged>>>,
 }
 
+/// A vote and the last Raft log entry that was acknowledged under it. Ordered by the vote first.
 type Acknowledged = (Vote, Option<LogId>);
 
 /// The Raft connection to one other member.
@@ -45,10 +48,10 @@ pub(crate) struct Link {
     transport: Transport,
     target: u64,
     /// A large append whose reply openraft has not received yet.
-    sending: Option<(Batch, AbortOnDropHandle<Result<AppendEntriesResponse<u64>>>)>,
+    large_append: Option<(Batch, AbortOnDropHandle<Result<AppendEntriesResponse<u64>>>)>,
 }
 
-/// The entries of an append.
+/// The range of Raft log entries in an append: those after `previous`, up to and including `last`.
 #[derive(Clone, Copy)]
 struct Batch {
     vote: Vote,
@@ -72,15 +75,16 @@ impl RaftNetworkFactory<TypeConfig> for Transport {
         Link {
             transport: self.clone(),
             target,
-            sending: None,
+            large_append: None,
         }
     }
 }
 
 impl Transport {
-    fn acknowledged(&self, target: u64, vote: Vote) -> Option<LogId> {
-        let known = *self.acknowledged.lock().get(&target)?;
-        known.1.filter(|_| known.0 == vote)
+    /// The last entry that member `target` has acknowledged under `vote`.
+    fn last_acknowledged(&self, target: u64, vote: Vote) -> Option<LogId> {
+        let (acknowledged_vote, last) = *self.acknowledged.lock().get(&target)?;
+        if acknowledged_vote == vote { last } else { None }
     }
 
     fn acknowledge(&self, target: u64, vote: Vote, last: Option<LogId>) {
@@ -99,9 +103,9 @@ impl Transport {
         frame: PeerFrame,
         is_large: bool,
     ) -> Result<AppendEntriesResponse<u64>> {
-        let acknowledged = self.acknowledged(target, batch.vote);
-        let limit = STALL_TIMEOUT + Duration::from_secs(frame.payload.len() as u64 / SLOWEST_RATE);
-        let response = self.peers.append(target, frame, is_large, limit).await?;
+        let acknowledged = self.last_acknowledged(target, batch.vote);
+        let timeout = STALL_TIMEOUT + Duration::from_secs(frame.payload.len() as u64 / SLOWEST_RATE);
+        let response = self.peers.append(target, frame, is_large, timeout).await?;
         match response {
             AppendEntriesResponse::Success => self.acknowledge(target, batch.vote, batch.last),
             // The member lacks an entry that it has acknowledged, so its disk was rolled back. Return an error instead
@@ -128,9 +132,9 @@ impl Link {
         let last = request.entries.last().map(|entry| entry.log_id).or(previous);
         let batch = Batch { vote, previous, last };
         let is_repeated = |sent: &Batch| (sent.vote, sent.previous) == (vote, previous) && sent.last <= last;
-        let (sent, task) = match &mut self.sending {
+        let (sent, task) = match &mut self.large_append {
             Some((sent, task)) if is_repeated(sent) => (*sent, task),
-            sending => {
+            large_append => {
                 let frame = encode(&Request::Append(request))?;
                 // An append to an unreachable member never counts as large. Its task would wait a long time on the dead
                 // connection, and delay replication once the member is back.
@@ -141,11 +145,11 @@ impl Link {
                     return append.await;
                 }
                 let task = AbortOnDropHandle::new(tokio::spawn(append));
-                (batch, &mut sending.insert((batch, task)).1)
+                (batch, &mut large_append.insert((batch, task)).1)
             }
         };
         let outcome = task.await;
-        self.sending = None;
+        self.large_append = None;
         match outcome.map_err(|error| Error::Internal(error.to_string()))?? {
             // The repeated request has more entries than the batch that the task has sent.
             AppendEntriesResponse::Success if sent.last < last => {

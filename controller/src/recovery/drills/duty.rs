@@ -1,5 +1,8 @@
 //! The leader's background task for drills: it starts scheduled ones, cleans up after every one, checks the real plan,
 //! and writes the reports.
+//!
+//! A *drill* rehearses a recovery plan in scratch space. It is *open* until its report is written. The *real plan* is
+//! the plan with its production targets, which a drill only checks.
 
 use super::{
     report,
@@ -22,8 +25,10 @@ use holdfast_core::{JobId, Name, UnixMillis};
 use holdfast_recovery::{Run, RunId, RunState};
 use std::{collections::BTreeMap, time::Duration};
 
-/// Poll intervals: while no drill is open, and while one is.
-const POLL_INTERVALS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_millis(200));
+/// The poll interval while no drill is open.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The poll interval while a drill is open.
+const ACTIVE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The pause after the catalog refused to start a scheduled drill, for example during a real recovery.
 const REFUSED_PAUSE_MS: u64 = 60_000;
 /// How long a report waits for an offline agent. Its cleanup job stays queued afterwards.
@@ -38,7 +43,7 @@ pub(crate) struct Drills {
     refused_at: BTreeMap<Name, UnixMillis>,
 }
 
-/// The next action for an open drill, that is, one whose report has not been written yet.
+/// The next action for an open drill.
 enum NextAction {
     /// Propose these catalog changes. An empty list means that the drill has to wait.
     Changes(Vec<DrillChange>),
@@ -65,6 +70,7 @@ impl Duty for Drills {
         let (view, now) = (leader.view(), leader.now());
         let open: Vec<OpenDrill> = view.all(&[keys::DRILL_OPEN])?;
         let mut changes = Vec::new();
+        // Advance the open drills.
         for drill in &open {
             let action_needed = next_action(&self.checks.check_context(&view, now), drill)?;
             match action_needed {
@@ -80,6 +86,7 @@ impl Duty for Drills {
                 },
             }
         }
+        // Start the scheduled drills that are due.
         self.refused_at
             .retain(|_, at| now.abs_diff(*at) < REFUSED_PAUSE_MS);
         for status in drill_statuses(&view, now)? {
@@ -92,6 +99,7 @@ impl Duty for Drills {
                 changes.push(DrillChange::Start(Box::new(run)));
             }
         }
+        // Propose the collected changes.
         let mut done = None;
         for change in changes {
             let (action, object) = change.describe();
@@ -109,9 +117,9 @@ impl Duty for Drills {
             }
         }
         let pause = if open.is_empty() {
-            POLL_INTERVALS.0
+            IDLE_POLL_INTERVAL
         } else {
-            POLL_INTERVALS.1
+            ACTIVE_POLL_INTERVAL
         };
         Ok(Next { pause, done })
     }
@@ -126,6 +134,7 @@ fn next_action(context: &PlanCheckContext<'_>, drill: &OpenDrill) -> Result<Next
     if run.as_ref().is_some_and(|run| !run.state.is_over()) {
         return Ok(NextAction::Changes(Vec::new()));
     }
+    // Clean up the scratch space on each agent that still exists.
     let (mut changes, mut jobs, mut is_waiting) = (Vec::new(), Vec::<Job>::new(), false);
     for cleanup in &drill.cleanup {
         if view.agent(&cleanup.agent)?.is_none() {
@@ -151,6 +160,7 @@ fn next_action(context: &PlanCheckContext<'_>, drill: &OpenDrill) -> Result<Next
     if is_waiting || !changes.is_empty() {
         return Ok(NextAction::Changes(changes));
     }
+    // Check the real plan, unless the drill was abandoned.
     let id = check_id(drill.run);
     let check = view.recovery_run(id)?;
     match (&run, &check) {
@@ -160,10 +170,11 @@ fn next_action(context: &PlanCheckContext<'_>, drill: &OpenDrill) -> Result<Next
         (_, Some(check)) if !check.state.is_over() => return Ok(NextAction::Changes(Vec::new())),
         _ => {}
     }
-    let earlier = view.drill_records(&drill.plan)?;
+    // Write the report.
+    let earlier_drills = view.drill_records(&drill.plan)?;
     let report = run
         .zip(view.meta()?)
-        .map(|(run, meta)| report::build(meta.cluster, &run, check.as_ref(), &jobs, &earlier, now));
+        .map(|(run, meta)| report::build(meta.cluster, &run, check.as_ref(), &jobs, &earlier_drills, now));
     let supports_options = level::in_force(view)? >= level::DRILL_OPTIONS;
     // Omit the fields that controllers with a lower feature level cannot store.
     let report = report.map(|report| {

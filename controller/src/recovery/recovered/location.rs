@@ -1,7 +1,8 @@
-//! Decides which sources include recovered data, and derives such a source from the original one.
+//! Decides whether a source backs up the data that a recovery plan's restore step has restored, and proposes a source
+//! document if none does. The *original* is the source whose snapshot was restored.
 //!
-//! Directories are compared by their paths. The address of a server is known only to its agent, so servers are compared by
-//! kind, section name and PostgreSQL system identifier.
+//! Directories are compared by their paths. The address of a server is known only to its agent, so servers are compared
+//! by kind, PostgreSQL system identifier and *section*: the name under which `agent.toml` configures the server.
 
 use crate::catalog::model::{RestoreStep, Snapshot, Source};
 use holdfast_core::{Name, UnixMillis};
@@ -16,9 +17,11 @@ use std::{
 pub(super) struct Location<'a> {
     /// The source that was recovered; `None` if it is unknown or was deleted.
     pub original: Option<&'a Source>,
+    /// The step's settings. It restores to the directory `to`, or to the server whose section is `into`.
     pub target: &'a RestoreStep,
+    /// The agent that received the data.
     pub agent: &'a Name,
-    // When the step finished.
+    /// When the step finished.
     pub since: UnixMillis,
 }
 
@@ -32,21 +35,25 @@ impl Location<'_> {
         // Without the original source, accept a source that was created after the recovery or has the original's name.
         // If even the name is unknown, the step promoted a standby, so accept any PostgreSQL source.
         let Some(original) = self.original else {
-            let name = self.target.source.as_ref().map(|original| &original.source);
-            return is_new || name.map_or(source.postgres.is_some(), |name| *name == source.source.source);
+            let resembles_original = match &self.target.source {
+                Some(original) => original.source == source.source.source,
+                None => source.postgres.is_some(),
+            };
+            return is_new || resembles_original;
         };
         if let Some(dirs) = self.directories() {
             let has_matching_kind = source.files.is_some() || kind(source) == kind(original);
             return has_matching_kind && dirs.iter().all(|dir| includes_path(source, dir));
         }
-        let has_same_section = section(source) == self.section(original);
+        let has_same_section = section(source) == self.target_section(original);
         match (kind(original), kind(source)) {
-            ("postgres", "postgres") => source.system_id.map_or(has_same_section || is_new, |id| {
-                original.system_id.is_none_or(|original_id| original_id == id)
-            }),
+            ("postgres", "postgres") => match source.system_id {
+                Some(id) => original.system_id.is_none_or(|original_id| original_id == id),
+                None => has_same_section || is_new,
+            },
             // A physical backup of the server includes the databases that were loaded from a dump.
             ("postgres_dump", "postgres") => has_same_section || is_new,
-            (old, new) if old != new => false,
+            (original_kind, source_kind) if original_kind != source_kind => false,
             _ => {
                 has_same_section
                     || (self.target.into.is_none() && source.source.source == original.source.source)
@@ -61,8 +68,10 @@ impl Location<'_> {
             root.starts_with(self.prefix())
                 && (step.paths.is_empty() || step.paths.iter().any(|path| root.starts_with(path)))
         };
-        let files = self.original.filter(|original| kind(original) == "files");
-        files.is_some_and(|original| !roots(original).iter().all(is_selected))
+        let omits_root = self
+            .original
+            .is_some_and(|original| kind(original) == "files" && !roots(original).iter().all(is_selected));
+        omits_root
             || step.keys.as_ref().is_some_and(|pattern| pattern != "*")
             || step.database.is_some()
             || step.repository.is_some()
@@ -87,7 +96,7 @@ impl Location<'_> {
         let mut document: Value = serde_json::from_str(&original.document).ok()?;
         let settings = document.get_mut(kind)?.as_object_mut()?;
         let mut name = original.source.source.as_str();
-        let section = self.section(original);
+        let section = self.target_section(original);
         match (kind, self.directories()) {
             ("git", Some(dirs)) => {
                 settings.retain(|key, _| key != "remotes" && key != "exclude");
@@ -96,8 +105,8 @@ impl Location<'_> {
             (_, Some(dirs)) => {
                 // Exclude patterns are relative to a root, so they are dropped unless the new roots correspond to the
                 // old ones.
-                if Some(&dirs) != self.restored_paths(&roots(original)).as_ref() || self.splits_root(original)
-                {
+                let has_same_roots = Some(&dirs) == self.restored_paths(&roots(original)).as_ref();
+                if !has_same_roots || self.splits_root(original) {
                     settings.remove("exclude");
                 }
                 settings.insert("roots".into(), json!(dirs));
@@ -127,16 +136,22 @@ impl Location<'_> {
                 }
             }
         }
-        let names = [name.to_owned(), format!("{}-{name}", original.source.agent)];
-        let mut names = names.into_iter().map(|name| format!("{}/{name}", self.agent));
-        let name = names.find(|name| existing.iter().all(|source| source.source.to_string() != *name))?;
-        document.as_object_mut()?.insert("name".into(), name.into());
+        // Prefer the plain name. If that is taken, prefix it with the original's agent.
+        let short_names = [name.to_owned(), format!("{}-{name}", original.source.agent)];
+        let mut full_names = short_names
+            .into_iter()
+            .map(|name| format!("{}/{name}", self.agent));
+        let unused_name =
+            full_names.find(|name| existing.iter().all(|source| source.source.to_string() != *name))?;
+        document
+            .as_object_mut()?
+            .insert("name".into(), unused_name.into());
         Some(document.to_string())
     }
 
     /// The `agent.toml` section of the server that received the data: the step's `into`, or else the original's
     /// section.
-    fn section(&self, original: &Source) -> String {
+    fn target_section(&self, original: &Source) -> String {
         (self.target.into.as_ref()).map_or_else(|| section(original), ToString::to_string)
     }
 
@@ -170,6 +185,7 @@ impl Location<'_> {
             .any(|root| prefix != root && prefix.starts_with(root))
     }
 
+    /// The leading part that the restore removed from each path.
     fn prefix(&self) -> &Path {
         Path::new(self.target.strip_prefix.as_deref().unwrap_or("/"))
     }

@@ -1,4 +1,7 @@
 //! Applies the shared selection rules to the snapshots that a restore step may use, and formats the warnings.
+//!
+//! A *flaw* is a reason to avoid a snapshot, such as damage or a sudden drop in size. `Selection::reasons` lists the
+//! flaws of skipped snapshots, and `Selection::doubts` those of the chosen one.
 
 use super::{Bounds, not_found};
 use crate::{
@@ -86,7 +89,7 @@ impl SnapshotChoice {
         }
         for flaw in &selection.doubts {
             let consequence = match flaw {
-                // `prediction::findings` already reports a gap, with a remedy.
+                // Skip a gap in the WAL, because `prediction::findings` already reports it with a remedy.
                 Flaw::Gap => continue,
                 Flaw::Shrunk => "the smaller snapshot is restored",
                 _ => "it is restored nevertheless",
@@ -104,6 +107,7 @@ impl SnapshotChoice {
         Ok(self.snapshots.swap_remove(index))
     }
 
+    /// Describes a flaw of the snapshot at `index`.
     fn describe(&self, selection: &Selection, index: usize, flaw: Flaw) -> String {
         let (snapshot, source) = (&self.snapshots[index], &self.source);
         let predicate = match (flaw, selection.baseline, snapshot.anomaly) {
@@ -159,16 +163,20 @@ pub(super) fn warn_about_member(
         return Ok(());
     };
     let selection = select(&choice.candidates, choice.rule);
-    let skipped = selection.skipped.iter().filter(|(skipped, _)| *skipped == index);
-    let doubts = selection
-        .doubts
-        .iter()
-        .filter(|_| selection.chosen == Some(index));
-    // Damaged packs are already reported in the condition of the group's run.
-    for flaw in (skipped.map(|(_, flaw)| flaw).chain(doubts)).filter(|flaw| **flaw != Flaw::DamagedPacks) {
+    let mut flaws = Vec::new();
+    for (skipped, flaw) in &selection.skipped {
+        if *skipped == index {
+            flaws.push(*flaw);
+        }
+    }
+    if selection.chosen == Some(index) {
+        flaws.extend_from_slice(&selection.doubts);
+    }
+    // Omit damaged packs, which are already reported in the condition of the group's run.
+    for flaw in flaws.into_iter().filter(|flaw| *flaw != Flaw::DamagedPacks) {
         warnings.push(format!(
             "{}; to restore an earlier run of the group, use --at",
-            choice.describe(&selection, index, *flaw)
+            choice.describe(&selection, index, flaw)
         ));
     }
     Ok(())

@@ -1,4 +1,6 @@
 //! The content of a catalog backup, and the fingerprints that show when a new one is due.
+//!
+//! A *fingerprint* is a set of hashes over the catalog's records, grouped by how soon a change must be backed up.
 
 use crate::{
     catalog::{
@@ -61,7 +63,7 @@ pub struct CatalogCopy {
     pub groups: Vec<GroupSpec>,
     /// The runs of all groups, including deleted groups.
     pub group_runs: Vec<GroupRun>,
-    /// The pages that hold the archived WAL of each source.
+    /// The journal pages that hold the archived WAL of each source.
     pages: Vec<(SourceRef, Vec<SnapshotId>)>,
     contents: Vec<VaultContent>,
 }
@@ -101,8 +103,12 @@ impl CatalogCopy {
                 .extend(plan.as_ref().map(|plan| (source.clone(), plan.policy.clone())));
             copy.findings.push((source.clone(), Findings { shortfall, plan }));
             if let Some(current) = journal {
-                let (closed, mut pages) = (view.closed_journals(source)?, Vec::new());
-                for journal in closed.iter().map(|closed| &closed.journal).chain([current]) {
+                let (closed_journals, mut pages) = (view.closed_journals(source)?, Vec::new());
+                for journal in closed_journals
+                    .iter()
+                    .map(|closed| &closed.journal)
+                    .chain([current])
+                {
                     let files =
                         paged(|after, limit| view.journal_files(source, journal.generation(), after, limit));
                     pages.extend(files.select(|file| Some(file.page))?);
@@ -112,7 +118,7 @@ impl CatalogCopy {
                 copy.pages.push((source.clone(), pages));
             }
         }
-        // Read the packs last, because every pack that the roots above need was registered before those roots.
+        // Read the packs last, because every pack that the snapshots and pages above need was registered before them.
         for vault in &copy.vaults {
             copy.contents.push(VaultContent {
                 vault: vault.id,
@@ -170,16 +176,16 @@ pub(super) struct Fingerprint {
 }
 
 impl Fingerprint {
-    pub(super) fn of(view: &CatalogView, before: &Self) -> Result<Self> {
+    pub(super) fn of(view: &CatalogView, previous: &Self) -> Result<Self> {
         let (mut urgent, mut routine) = (DefaultHasher::new(), DefaultHasher::new());
         let audit = view.audit(None, AUDIT_SEARCHED)?.items;
-        let audited = audit.iter().find(|record| {
+        let relevant_record = audit.iter().find(|record| {
             ["snapshot.", "retention.", "journal.", "user.", "approval."]
                 .iter()
                 .any(|kind| record.action.starts_with(kind))
         });
         // Only recent records are searched, so keep the previous value if none of them matches.
-        let audited = audited.map_or(before.audited, |record| record.sequence);
+        let audited = relevant_record.map_or(previous.audited, |record| record.sequence);
         audited.hash(&mut urgent);
         audit.first().map(|record| record.sequence).hash(&mut routine);
         for vault in view.vaults()? {

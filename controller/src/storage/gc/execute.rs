@@ -1,4 +1,7 @@
 //! Executes a garbage collection plan: deletes dead packs first to free space, then rewrites sparse packs in groups.
+//!
+//! A *dead* pack has no blob that is still referenced (*live*), and a *sparse* pack has few. The `fence` parameter is
+//! the token of the current run, with which the catalog rejects the commands of any other run.
 
 use super::{BATCH, Gc, PackPlan, Plan, mark::LiveSet};
 use crate::{
@@ -24,7 +27,7 @@ pub(super) struct RewriteOutcome {
     pub written: u64,
 }
 
-/// Writers for a group's new packs. Nodes and data go into separate packs.
+/// Writers for a group's new packs. Tree nodes and file data go into separate packs.
 struct Writers {
     nodes: PackWriter,
     data: PackWriter,
@@ -51,16 +54,16 @@ impl Gc {
             group.push(pack.clone());
             if group.iter().map(|pack| pack.live).sum::<u64>() >= GROUP_BYTES || group.len() >= BATCH {
                 freed += self
-                    .replace(fence, vault, &std::mem::take(&mut group), plan, live)
+                    .replace_packs(fence, vault, &std::mem::take(&mut group), plan, live)
                     .await?;
             }
         }
-        freed += self.replace(fence, vault, &group, plan, live).await?;
+        freed += self.replace_packs(fence, vault, &group, plan, live).await?;
         Ok(freed)
     }
 
     /// Copies the live blobs out of these packs, then deletes the packs.
-    async fn replace(
+    async fn replace_packs(
         &self,
         fence: u64,
         vault: VaultId,
@@ -121,7 +124,8 @@ impl Gc {
                 .filter(|entry| live.has(&entry.id))
                 .filter(|entry| plan.duplicates.is_kept(&entry.id, entry.check, pack.number))
                 .collect();
-            self.copy(fence, vault, pack.id, &wanted, &mut writers).await?;
+            self.copy_blobs(fence, vault, pack.id, &wanted, &mut writers)
+                .await?;
         }
         for is_node in [true, false] {
             self.finish_pack(fence, vault, &mut writers, is_node).await?;
@@ -135,7 +139,7 @@ impl Gc {
     }
 
     /// Copies the `wanted` blobs of `pack` to the writers, and stores each new pack that becomes full.
-    async fn copy(
+    async fn copy_blobs(
         &self,
         fence: u64,
         vault: VaultId,
@@ -232,7 +236,8 @@ impl Gc {
         }
         let indexed = sync::indexed(id, vault, &directory);
         self.index.blocking(move |index| index.add(&[indexed])).await?;
-        // The new pack may be identical to a condemned one, and then has the same ID.
+        // The new pack may be identical to one that is marked for deletion (*condemned*), and then has the same ID.
+        // Remove that mark.
         if self.index.blocking(move |index| index.is_condemned(id)).await? {
             self.index.blocking(move |index| index.spare(&[id])).await?;
         }

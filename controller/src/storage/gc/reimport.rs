@@ -1,8 +1,8 @@
 //! Imports snapshots and packs that exist in the store but not in the catalog. A controller restored from an older copy
 //! of its state lacks the later backups, and the packs into which a later collection moved older content.
 //!
-//! **Architecture invariant.** A root is imported only if an agent of its source signed it and everything it references
-//! is stored. There are no concurrent writes, because this runs before the controller starts serving.
+//! **Architecture invariant.** A root object is imported only if an agent of its source signed it and everything it
+//! references is stored. There are no concurrent writes, because this runs before the controller starts serving.
 
 use super::{
     Gc,
@@ -63,25 +63,27 @@ impl Gc {
         if unknown.is_empty() {
             return Ok(());
         }
-        let mut found = self.read_roots(&view, &unknown).await?;
-        found.sort_by(|a, b| (&a.root.source, a.root.sequence).cmp(&(&b.root.source, b.root.sequence)));
+        let mut stored_roots = self.read_roots(&view, &unknown).await?;
+        // In this order, the check of each snapshot can skip the subtrees that it shares with the previous import.
+        stored_roots
+            .sort_by(|a, b| (&a.root.source, a.root.sequence).cmp(&(&b.root.source, b.root.sequence)));
         let mut unimported = BTreeSet::new();
         let mut previous: Option<StoredRoot> = None;
-        for found in found {
+        for stored in stored_roots {
             let parent = previous
                 .as_ref()
-                .filter(|previous| previous.root.source == found.root.source);
-            let links = parent.map(|parent| &parent.root.links);
-            let mut is_complete = self.is_complete(&found.root, links).await?;
+                .filter(|previous| previous.root.source == stored.root.source);
+            let parent_links = parent.map(|parent| &parent.root.links);
+            let mut is_complete = self.is_complete(&stored.root, parent_links).await?;
             if !is_complete && !has_registered_packs {
                 self.register_found_packs(&view).await?;
                 has_registered_packs = true;
-                is_complete = self.is_complete(&found.root, links).await?;
+                is_complete = self.is_complete(&stored.root, parent_links).await?;
             }
-            if is_complete && !found.root.is_journal && self.propose_import(&found).await? {
-                previous = Some(found);
+            if is_complete && !stored.root.is_journal && self.propose_import(&stored).await? {
+                previous = Some(stored);
             } else {
-                unimported.insert(found.root.source.clone());
+                unimported.insert(stored.root.source.clone());
             }
         }
         self.record_unknown(&view, &unknown, unimported).await
@@ -94,7 +96,7 @@ impl Gc {
         unknown: &[RootId],
         unimported: BTreeSet<SourceRef>,
     ) -> Result<()> {
-        let mut vaults: BTreeSet<VaultId> = unknown.iter().map(|root| root.0).collect();
+        let mut vaults: BTreeSet<VaultId> = unknown.iter().map(|(vault, _)| *vault).collect();
         for known in view.vaults()? {
             vaults.remove(&known.id);
         }
@@ -166,7 +168,7 @@ impl Gc {
     async fn read_roots(&self, view: &CatalogView, roots: &[RootId]) -> Result<Vec<StoredRoot>> {
         let mut found = Vec::new();
         for id in roots {
-            // Roots of unknown vaults need a takeover.
+            // Skip the roots of unknown vaults, which only a takeover can import.
             if view.vault(id.0)?.is_none() {
                 continue;
             }

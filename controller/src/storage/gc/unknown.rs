@@ -1,9 +1,10 @@
-//! Decides which roots that are in the store but not in the catalog can be deleted.
+//! Decides which *unknown* root objects, those in the store but not in the catalog, can be deleted (are *dead*).
 //!
 //! Such a root was either left by an interrupted commit or append, or was committed by a newer catalog before this one
 //! was restored from a copy. Sequence numbers cannot distinguish the two, because they are reused after a rollback. A
-//! root is therefore deleted only with proof: the catalog forgot its snapshot, its agent abandoned it, or known pages
-//! hold all its content. Any other root is retained, with everything it references, until an operator decides.
+//! root is therefore deleted only with proof: the catalog removed (*forgot*) its snapshot, its agent abandoned it, or
+//! known journal pages hold all its content. Any other root is retained, with everything it references, until an
+//! operator decides.
 
 use super::{Gc, GcOptions};
 use crate::{
@@ -62,8 +63,9 @@ impl Gc {
                 }
             }
         }
-        // In a concurrent run, an apparently duplicate page may be about to enter the catalog.
-        let duplicates = if options.beside {
+        // Do not search for duplicates while backups run: such a page may be about to enter the catalog.
+        let is_concurrent = options.beside;
+        let duplicates = if is_concurrent {
             HashSet::new()
         } else {
             self.duplicate_pages(view, &roots).await?
@@ -130,9 +132,10 @@ impl Gc {
     /// Returns the unknown pages whose content is entirely in known pages of the same journal. An agent resubmits the
     /// same files after an interrupted or refused append. A page that was not resubmitted may be the only copy.
     async fn duplicate_pages(&self, view: &CatalogView, roots: &BTreeSet<RootId>) -> Result<HashSet<RootId>> {
+        // Collect the chunks of all unknown pages, remove those of known pages, and return the pages with none left.
         let mut unmatched = PageChunks::new();
         for root in roots {
-            if let Some(page) = self.unknown_page(root).await? {
+            if let Some(page) = self.read_page(root).await? {
                 let chunks = unmatched.entry((page.vault, page.source)).or_default();
                 chunks.extend(page.links.0.iter().map(|link| link.id));
             }
@@ -143,7 +146,7 @@ impl Gc {
         }
         self.remove_known_chunks(view, &mut unmatched).await?;
         for root in roots {
-            if let Some(page) = self.unknown_page(root).await?
+            if let Some(page) = self.read_page(root).await?
                 && let Some(unmatched) = unmatched.get(&(page.vault, page.source))
                 && !page.links.0.is_empty()
                 && !page.links.0.iter().any(|link| unmatched.contains(&link.id))
@@ -164,7 +167,7 @@ impl Gc {
             if chunks.is_empty() {
                 continue;
             }
-            // An unreadable page proves nothing. Marking reports it.
+            // Skip an unreadable page, which proves nothing. The mark phase of garbage collection reports it.
             let root = page_object(&*self.store, page).await;
             if let Ok(root) = root.and_then(|bytes| Ok(RootClear::decode(&bytes)?)) {
                 for link in &root.links.0 {
@@ -175,7 +178,8 @@ impl Gc {
         Ok(())
     }
 
-    async fn unknown_page(&self, root: &RootId) -> Result<Option<RootClear>> {
+    /// Reads a root object. Returns `None` unless it exists and is a valid journal page.
+    async fn read_page(&self, root: &RootId) -> Result<Option<RootClear>> {
         match self.store.get(&root_name(root), limits::ROOT_MAX).await {
             Ok(bytes) => Ok(RootClear::decode(&bytes).ok().filter(|root| root.is_journal)),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -184,6 +188,7 @@ impl Gc {
     }
 }
 
+/// Whether the catalog has a snapshot or a journal page with this ID.
 pub(super) fn has_record(view: &CatalogView, id: SnapshotId) -> Result<bool> {
     Ok(view.snapshot(id)?.is_some() || view.journal_page(id)?.is_some())
 }
@@ -207,10 +212,14 @@ pub(super) fn take_dead(
         // If the session committed, its snapshot existed and has since been forgotten.
         let is_dead = session.given_up || session.state == SessionState::Committed;
         // The root of a running session is stored just before its commit, so it is neither dead nor unknown.
-        let is_decided = is_dead || (session.state == SessionState::Open && !all_sessions_ended);
+        let is_running = session.state == SessionState::Open && !all_sessions_ended;
+        if !is_dead && !is_running {
+            continue;
+        }
+        let was_listed = roots.remove(&root);
         // Check the catalog after reading the session, because a commit may have been applied since the store was
         // listed.
-        if is_decided && roots.remove(&root) && is_dead && !has_record(view, root.1)? {
+        if was_listed && is_dead && !has_record(view, session.snapshot)? {
             dead.push(root);
         }
     }

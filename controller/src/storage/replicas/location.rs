@@ -105,14 +105,15 @@ impl Sites {
                 document.site
             )));
         }
+        // For a known store, validate only the settings that have changed.
         if let Some(existing) = self
             .replicas()
             .iter()
             .find(|replica| replica.document.name == *name)
         {
-            if (&existing.document.location, &existing.document.credentials)
-                != (&document.location, &document.credentials)
-            {
+            let old = &existing.document;
+            let has_moved = old.location != document.location;
+            if has_moved || old.credentials != document.credentials {
                 open_unlocked(document, existing.id).await.map_err(|error| {
                     invalid(format!(
                         "{error}. To create a new store there, first run: holdfastctl delete store {name}"
@@ -120,11 +121,8 @@ impl Sites {
                 })?;
                 probe(document, existing.id, existing.cluster).await?;
             }
-            if let (Some(file), true) = (
-                &document.credentials,
-                document.object_lock
-                    && (!existing.document.object_lock || existing.document.location != document.location),
-            ) {
+            let needs_lock_check = document.object_lock && (!old.object_lock || has_moved);
+            if needs_lock_check && let Some(file) = &document.credentials {
                 let checked = async {
                     Ok::<_, Error>(
                         open_bucket(document, file, existing.id)
@@ -137,6 +135,7 @@ impl Sites {
             }
             return Ok(existing.id);
         }
+        // For a new store, make sure that its location is not already in use.
         let store = create_or_open(document).await?;
         let conflict = |reason: &str| {
             Error::refused(

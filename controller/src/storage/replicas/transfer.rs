@@ -1,5 +1,8 @@
 //! Copies a vault to a secondary store (`Replica`) in the order that keeps the store restorable: key objects, then
 //! packs, then root objects.
+//!
+//! Packs are ordered by the Raft log index at which they were registered. A vault's *cursor* is the index up to which
+//! the store has all its packs. An object is *lost* if no store has an intact copy.
 
 use super::{
     Sites, TRANSFERS_MAX, blocking,
@@ -106,7 +109,7 @@ impl<'a> Transfer<'a> {
         self.copy_vault_as_of(vault, roots, checked_at, u64::MAX).await
     }
 
-    /// Like `copy_vault`, for roots that need only the packs registered up to log index `as_of`.
+    /// Like `copy_vault`, for roots that need only the packs registered up to Raft log index `as_of`.
     pub async fn copy_vault_as_of(
         &self,
         vault: VaultId,
@@ -117,21 +120,21 @@ impl<'a> Transfer<'a> {
         self.copy_keys().await?;
         let lost = self.copy_packs(vault, as_of).await?;
         let view = self.sites.catalog.view();
-        let mut unexpected = Vec::new();
+        let mut possibly_needed = Vec::new();
         for pack in &lost {
             if let ObjectKind::Pack(id) = pack.kind
                 && view
                     .pack_damage(vault, id)?
                     .is_none_or(|damage| damage.noted_at >= checked_at)
             {
-                unexpected.push(id);
+                possibly_needed.push(id);
             }
         }
-        if let Some(first) = unexpected.first() {
+        if let Some(first) = possibly_needed.first() {
             self.sites
                 .suspects
                 .lock()
-                .extend(unexpected.iter().take(limits::SUSPECTED_PACKS_MAX));
+                .extend(possibly_needed.iter().take(limits::SUSPECTED_PACKS_MAX));
             return Err(Error::corrupt(
                 format!("pack {first}"),
                 "no store has an intact copy; see `holdfastctl verify`",
@@ -152,34 +155,34 @@ impl<'a> Transfer<'a> {
         Ok(())
     }
 
-    /// Copies the vault's missing packs that were registered up to log index `as_of`. Returns those with no intact copy
-    /// in any store.
+    /// Copies the vault's missing packs that were registered up to Raft log index `as_of`. Returns the lost ones.
     async fn copy_packs(&self, vault: VaultId, as_of: u64) -> Result<Vec<Object>> {
         for _ in 0..ATTEMPTS_MAX {
             let (view, replica) = (self.sites.catalog.view(), Arc::clone(self.replica));
             let (applied, last_loss_index) = (view.applied_index(), view.vault_use(vault)?.last_loss_index);
-            // If the vault has lost packs after `as_of`, garbage collection may have moved data of earlier roots to
-            // later packs. All current packs are then copied.
-            let through_index = if last_loss_index <= as_of {
-                as_of.min(applied)
-            } else {
+            // If packs of the vault were deleted or damaged after `as_of`, garbage collection may have moved data of
+            // earlier roots to later packs. All current packs are then copied.
+            let needs_all_packs = last_loss_index > as_of;
+            let through_index = if needs_all_packs {
                 applied
+            } else {
+                as_of.min(applied)
             };
-            let (epoch, cursor) = {
+            // The store's `epoch` is incremented whenever the store may have lost objects.
+            let (start_epoch, cursor) = {
                 let state = replica.state.lock();
                 (state.epoch, state.cursors.get(&vault).copied().unwrap_or(0))
             };
-            let is_wanted = move |pack: &Object| {
-                (last_loss_index > as_of || pack.index <= Some(as_of)) && !replica.has(pack)
-            };
+            let is_wanted =
+                move |pack: &Object| (needs_all_packs || pack.index <= Some(as_of)) && !replica.has(pack);
             let missing = blocking(move || objects::packs(&view, vault, cursor, is_wanted)).await?;
             let skipped = self.copy_all(missing.into_iter()).await?;
-            let is_outdated = last_loss_index <= as_of
-                && self.sites.catalog.view().vault_use(vault)?.last_loss_index > as_of;
+            let is_outdated =
+                !needs_all_packs && self.sites.catalog.view().vault_use(vault)?.last_loss_index > as_of;
             let mut state = self.replica.state.lock();
             // Start again if packs were deleted, because their live data has moved to newer packs, or if the store may
             // have lost objects meanwhile.
-            if skipped.has_deleted || is_outdated || state.epoch != epoch {
+            if skipped.has_deleted || is_outdated || state.epoch != start_epoch {
                 continue;
             }
             // The cursor stops before the first lost pack, so that the next transfer tries that pack again.

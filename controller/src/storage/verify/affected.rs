@@ -28,6 +28,7 @@ const WALKED_SNAPSHOTS_MAX: usize = 200;
 pub(super) struct DamageTracer<'a> {
     verify: &'a Verify,
     view: &'a CatalogView,
+    /// Each damaged pack, with the affected snapshots that have been found so far.
     packs: Vec<(DamagedPack, BTreeSet<SnapshotId>)>,
     /// The total number of lost blobs listed in `packs`.
     lost_blob_count: usize,
@@ -110,7 +111,7 @@ impl<'a> DamageTracer<'a> {
             {
                 return Ok(());
             }
-            // An unreadable root is reported as a separate finding.
+            // Skip an unreadable root object, which is reported as a separate finding.
             let Ok(bytes) = root_object(&*self.verify.store, snapshot).await else {
                 continue;
             };
@@ -146,14 +147,16 @@ async fn walk(reader: &LinkReader, losses: &VaultLosses, links: Vec<Link>) -> Re
                 .await?;
             for (link, locations) in part.iter().zip(locations) {
                 let empty = Vec::new();
-                let damaged_packs = losses.chunks.get(&link.id).unwrap_or(&empty);
-                let lost_packs: Vec<usize> = locations
+                let partly_lost_packs = losses.chunks.get(&link.id).unwrap_or(&empty);
+                let entirely_lost_packs: Vec<usize> = locations
                     .iter()
                     .filter_map(|location| losses.packs.get(&location.pack).copied())
                     .collect();
                 // A chunk is lost only if none of its locations is intact.
-                if !locations.is_empty() && damaged_packs.len() + lost_packs.len() >= locations.len() {
-                    needed.extend(damaged_packs.iter().chain(&lost_packs));
+                if !locations.is_empty()
+                    && partly_lost_packs.len() + entirely_lost_packs.len() >= locations.len()
+                {
+                    needed.extend(partly_lost_packs.iter().chain(&entirely_lost_packs));
                 }
             }
         }

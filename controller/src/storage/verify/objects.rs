@@ -1,4 +1,4 @@
-//! Verifies roots, key objects and catalog backups, and reports files that do not belong in a store.
+//! Verifies root objects, key objects and catalog backups, and reports files that do not belong in a store.
 
 use super::{Report, Verify};
 use crate::{
@@ -46,6 +46,7 @@ impl Verify {
     pub(super) async fn check_roots(&self, view: &CatalogView, report: &mut Report) -> Result<()> {
         let mut list = paged(|after, limit| view.snapshots(after, limit));
         while let Some(snapshots) = list.next_page()? {
+            // The snapshots whose state differs from the damage that the catalog records.
             let mut changed = Vec::new();
             for snapshot in &snapshots {
                 report.summary.objects += 1;
@@ -86,6 +87,7 @@ impl Verify {
     async fn check_pages(&self, view: &CatalogView, report: &mut Report) -> Result<()> {
         let mut list = paged(|after, limit| view.journal_pages(after, limit));
         while let Some(pages) = list.next_page()? {
+            // The pages whose state differs from the damage that the catalog records.
             let mut changed = Vec::new();
             for page in &pages {
                 report.summary.objects += 1;
