@@ -69,8 +69,8 @@ impl Membership {
     }
 }
 
-/// The highest sequence number of a root object seen for each source, keyed by `local_name`. It is used to detect
-/// controllers that present an older snapshot as the newest.
+/// The *head* of each source, keyed by `local_name`: the highest sequence number seen in its root objects. It is used
+/// to detect controllers that present an older snapshot as the newest.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Heads(pub BTreeMap<String, u64>);
 
@@ -217,23 +217,24 @@ impl State {
     /// # Errors
     /// `Invalid` before `join` or if the state is damaged.
     pub fn read(dir: &Path) -> Result<Self> {
-        let (layout, membership) = (Layout(dir), Layout(dir).membership());
-        let has_joined = membership.try_exists();
-        if !has_joined.map_err(AgentError::io("inspect", &membership))? {
+        let layout = Layout(dir);
+        let membership_file = layout.membership();
+        let has_joined = membership_file.try_exists();
+        if !has_joined.map_err(AgentError::io("inspect", &membership_file))? {
             return Err(AgentError::Invalid(format!(
                 "{} contains no identity: run `holdfast-agent join --token-file FILE --state-dir {0}` first",
                 dir.display()
             )));
         }
-        let membership: Membership = serde_json::from_slice(&durable::read(&membership, FILE_MAX)?)
-            .map_err(|error| AgentError::Invalid(format!("{}: {error}", membership.display())))?;
+        let membership: Membership = serde_json::from_slice(&durable::read(&membership_file, FILE_MAX)?)
+            .map_err(|error| AgentError::Invalid(format!("{}: {error}", membership_file.display())))?;
         let known_addresses = KnownAddresses {
             configured: Vec::new(),
             learned: membership.addresses.clone(),
         };
-        let root =
+        let root_pem =
             String::from_utf8_lossy(&durable::read(&layout.root_certificate(), FILE_MAX)?).into_owned();
-        let root = pem::certificates(&root)?.into_iter().next().ok_or_else(|| {
+        let root = pem::certificates(&root_pem)?.into_iter().next().ok_or_else(|| {
             AgentError::Invalid(format!(
                 "{} contains no certificate",
                 layout.root_certificate().display()
@@ -241,8 +242,8 @@ impl State {
         })?;
         let vault = zeroize::Zeroizing::new(durable::read(&layout.vault_keys(), FILE_MAX)?);
         let signing = zeroize::Zeroizing::new(durable::read(&layout.signing_key(), FILE_MAX)?);
-        let sealing = zeroize::Zeroizing::new(durable::read(&layout.sealing_key(), FILE_MAX)?);
-        let sealing = std::str::from_utf8(&sealing)
+        let sealing_bytes = zeroize::Zeroizing::new(durable::read(&layout.sealing_key(), FILE_MAX)?);
+        let sealing = std::str::from_utf8(&sealing_bytes)
             .ok()
             .and_then(|text| text.trim().parse().ok())
             .ok_or_else(|| AgentError::Invalid(format!("{} is damaged", layout.sealing_key().display())))?;
@@ -290,11 +291,10 @@ impl State {
             ..self.membership.clone()
         };
         addresses.learned = known;
-        let written = serde_json::to_vec_pretty(&membership).map_err(|error| error.to_string());
-        let file = Layout(&self.dir).membership();
-        let written = written.and_then(|bytes| {
-            durable::write(&file, &bytes, durable::PRIVATE_FILE).map_err(|error| error.to_string())
-        });
+        let written = write_json(
+            &Layout(&self.dir).membership(),
+            serde_json::to_vec_pretty(&membership),
+        );
         let replaced = self.addresses.replace(&addresses.all());
         if let Err(error) = written.and(replaced.map_err(|error| error.to_string())) {
             tracing::warn!(%error, "cannot save the controller addresses; after a restart, the agent will use the old ones");
@@ -345,11 +345,7 @@ impl State {
         }
         started.push(entry);
         let skip = started.len().saturating_sub(REMEMBERED_RESTORES_MAX);
-        let written = serde_json::to_vec(&started[skip..]).map_err(|error| error.to_string());
-        let written = written.and_then(|bytes| {
-            durable::write(&file, &bytes, durable::PRIVATE_FILE).map_err(|error| error.to_string())
-        });
-        if let Err(error) = written {
+        if let Err(error) = write_json(&file, serde_json::to_vec(&started[skip..])) {
             tracing::warn!(%job, %error, "cannot record that this restore has run");
         }
         true
@@ -364,8 +360,8 @@ impl State {
         Layout(&self.dir).cache().join(format!("{source}.cache"))
     }
 
-    /// The base path of the caches for a second pass. They are separate, because a pass retains only the cache entries
-    /// that it used.
+    /// The base path of the caches for the second pass of a backup, such as the one that reads PostgreSQL's WAL. They
+    /// are separate, because a pass retains only the cache entries that it used.
     #[must_use]
     pub fn end_caches(&self, source: &SourceRef) -> PathBuf {
         let source = self.local_name(source);
@@ -383,12 +379,8 @@ impl State {
     /// backup.
     pub fn remember_head(&self, source: &SourceRef, sequence: u64) {
         self.seen_heads.lock().raise(self.local_name(source), sequence);
-        let written = serde_json::to_vec(&self.heads()).map_err(|error| error.to_string());
         let file = Layout(&self.dir).heads();
-        let written = written.and_then(|bytes| {
-            durable::write(&file, &bytes, durable::PRIVATE_FILE).map_err(|error| error.to_string())
-        });
-        if let Err(error) = written {
+        if let Err(error) = write_json(&file, serde_json::to_vec(&self.heads())) {
             tracing::warn!(%source, %error, "cannot save the latest snapshot; after a restart, the agent will not detect a controller rollback");
         }
     }
@@ -413,6 +405,7 @@ impl State {
         Arc::clone(head)
     }
 
+    /// The saved heads, merged with those that this process has seen.
     fn heads(&self) -> Heads {
         let bytes = durable::read(&Layout(&self.dir).heads(), FILE_MAX).unwrap_or_default();
         let mut heads: Heads = serde_json::from_slice(&bytes).unwrap_or_default();
@@ -434,6 +427,12 @@ impl KnownAddresses {
         );
         all
     }
+}
+
+/// Durably writes encoded JSON to a state file. An encoding or write error is returned as text for the log.
+fn write_json(file: &Path, encoded: serde_json::Result<Vec<u8>>) -> std::result::Result<(), String> {
+    let bytes = encoded.map_err(|error| error.to_string())?;
+    durable::write(file, &bytes, durable::PRIVATE_FILE).map_err(|error| error.to_string())
 }
 
 /// Acquires the lock file. The kernel releases the lock when the process exits, for any reason.

@@ -1,7 +1,8 @@
 //! Keeps one task for each source that the controllers tell this agent to follow, and collects their reports.
 //!
-//! Each source's settings are saved under `followers/` before its follower first runs. Followers therefore start without the
-//! controllers, and a source that was deleted while the agent was stopped is still cleaned up.
+//! A *follower* reads a source's changes continuously and stores them in its journal. Each source's settings are saved
+//! under `followers/` before its follower first runs. Followers therefore start without the controllers, and a source
+//! that was deleted while the agent was stopped is still cleaned up.
 
 mod metrics;
 mod task;
@@ -48,13 +49,13 @@ impl Supervisor {
     /// Starts the followers that were running when the agent last stopped.
     pub fn start(
         journals: Journals,
-        settings: watch::Receiver<Arc<Config>>,
+        config: watch::Receiver<Arc<Config>>,
         metrics: &Metrics,
         stop: CancellationToken,
     ) -> Self {
         let this = Self(Arc::new(Inner {
             journals,
-            config: settings,
+            config,
             stop,
             sources: Mutex::default(),
             metrics: StreamMetrics::register(metrics),
@@ -116,11 +117,11 @@ impl Supervisor {
     }
 
     fn saved_sources(&self) -> Vec<(SourceRef, FollowedSource)> {
-        let own = &self.0.journals.state.membership.name;
+        let agent_name = &self.0.journals.state.membership.name;
         let entries = std::fs::read_dir(self.dir()).into_iter().flatten().flatten();
         entries
             .filter_map(|entry| {
-                let source = parse_local_name(own, entry.file_name().to_str()?)?;
+                let source = parse_local_name(agent_name, entry.file_name().to_str()?)?;
                 Some((source, task::saved_settings(&entry.path())?))
             })
             .collect()
@@ -132,10 +133,10 @@ impl Supervisor {
         let dir = self.dir().join(inner.journals.state.local_name(source));
         let journal = inner.journals.of(source);
         journal.note_follower();
-        let followed = SharedFollower::new(journal, &dir);
+        let shared = SharedFollower::new(journal, &dir);
         let (wanted, receiver) = watch::channel(Some(settings.clone()));
         let mut task = Task {
-            followed: Arc::clone(&followed),
+            shared: Arc::clone(&shared),
             dir,
             wanted: receiver,
             settings,
@@ -144,7 +145,7 @@ impl Supervisor {
             failures: inner.metrics.failures(&self.label(source)),
         };
         let (this, source) = (self.clone(), source.clone());
-        let task = tokio::spawn(async move {
+        let handle = tokio::spawn(async move {
             while task.run_until_removed().await {
                 if this.forget(&source) {
                     break;
@@ -153,8 +154,8 @@ impl Supervisor {
         });
         Entry {
             wanted,
-            shared: followed,
-            task: Some(task),
+            shared,
+            task: Some(handle),
         }
     }
 
@@ -183,7 +184,7 @@ impl Supervisor {
         let inner = &self.0;
         let mut tick = tokio::time::interval(REPORT_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut announced = Vec::new();
+        let mut last_reports = Vec::new();
         loop {
             tokio::select! {
                 () = inner.stop.cancelled() => return,
@@ -197,8 +198,8 @@ impl Supervisor {
                 inner.metrics.set(&self.label(source), &report, now);
                 reports.push(report);
             }
-            if reports != announced {
-                announced = reports;
+            if reports != last_reports {
+                last_reports = reports;
                 inner.changes.send_replace(());
             }
         }

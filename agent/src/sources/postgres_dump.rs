@@ -56,6 +56,7 @@ impl SourceKind for PostgresDump {
     }
 }
 
+/// One backup of a server's databases.
 #[derive(Clone)]
 struct Backup {
     server: Server,
@@ -91,7 +92,10 @@ impl Backup {
                     DumpError::cancelled()
                 })
         });
-        engine_error.map_or_else(|| Ok((notes?, closed_databases, lines)), Err)
+        if let Some(error) = engine_error {
+            return Err(error);
+        }
+        Ok((notes?, closed_databases, lines))
     }
 }
 
@@ -147,12 +151,12 @@ pub(super) fn restorer(
 ) -> Result<DumpRestorer> {
     let config = &context.config;
     // A restore runs the dump's SQL, so a controller must not be able to choose arbitrary snapshots.
-    let accepts = |section: &ServerConfig| match &section.restore_from {
+    let accepts_source = |section: &ServerConfig| match &section.restore_from {
         Some(sources) => sources.contains(source),
         None => source.agent == context.state.membership.name,
     };
     let target_server = server.map(|name| match section(config, name)? {
-        section if section.allow_restore && !accepts(section) => Err(AgentError::NotAllowed(format!(
+        section if section.allow_restore && !accepts_source(section) => Err(AgentError::NotAllowed(format!(
             "[postgres_dump.{name}] does not accept dumps of {source}; add it to `restore_from` in agent.toml and reload the agent"
         ))),
         section if section.allow_restore => Ok(Server::new(section)?),
@@ -165,7 +169,7 @@ pub(super) fn restorer(
     if let (Some(server), Some(_)) = (&mut target_server, &options.table) {
         server.database = None;
     }
-    let configured = config
+    let configured_bin_dirs = config
         .postgres_dump
         .values()
         .filter_map(|section| section.bin_dir.clone());
@@ -173,7 +177,7 @@ pub(super) fn restorer(
         options,
         condition: None,
         into: target_server,
-        bin_dirs: bin_dirs().into_iter().chain(configured).collect(),
+        bin_dirs: bin_dirs().into_iter().chain(configured_bin_dirs).collect(),
     })
 }
 

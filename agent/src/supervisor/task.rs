@@ -45,7 +45,8 @@ pub(super) fn saved_settings(dir: &Path) -> Option<FollowedSource> {
 }
 
 pub(super) struct Task {
-    pub followed: Arc<SharedFollower>,
+    /// The follower's journal and status, which the supervisor also reads.
+    pub shared: Arc<SharedFollower>,
     pub dir: PathBuf,
     /// The settings with which to follow the source, or `None` once it is no longer followed.
     pub wanted: watch::Receiver<Option<FollowedSource>>,
@@ -74,11 +75,11 @@ impl Task {
                 self.settings = settings;
             }
             let stop = self.shutdown.child_token();
-            let (mut wanted, mut reloaded) = (self.wanted.clone(), self.config.clone());
+            let (mut settings_changes, mut config_changes) = (self.wanted.clone(), self.config.clone());
             let restart_on_change = async {
                 tokio::select! {
-                    Ok(()) = wanted.changed() => {}
-                    Ok(()) = reloaded.changed() => {}
+                    Ok(()) = settings_changes.changed() => {}
+                    Ok(()) = config_changes.changed() => {}
                     () = stop.cancelled() => {}
                 }
                 stop.cancel();
@@ -104,10 +105,10 @@ impl Task {
 
     /// Runs the follower, restarting it until `stop` is cancelled.
     async fn follow(&self, config: &Arc<Config>, stop: &CancellationToken) {
-        let runs = async {
+        let restart_loop = async {
             let mut pause = RESTART_PAUSE.0;
             while !stop.is_cancelled() {
-                let began = Instant::now();
+                let started_at = Instant::now();
                 let result = self.attempt(Step::Follow, self.context(config, stop)).await;
                 if self.is_synchronous() && result.as_ref().is_err_and(|error| error.kind().is_transient()) {
                     pause = pause.min(SYNCHRONOUS_PAUSE_MAX);
@@ -117,10 +118,10 @@ impl Task {
                 {
                     self.report_failure(&error, "cannot follow the source; will retry");
                 }
-                // Seal the stream tail into a page only when stopping. Otherwise, a follower that keeps failing would
-                // store a page every few seconds.
-                self.followed.end_writer(stop.is_cancelled()).await;
-                if began.elapsed() >= STABLE_RUN_TIME {
+                // Store the latest records (the stream tail) in a journal page only when stopping. Otherwise, a
+                // follower that keeps failing would store a page every few seconds.
+                self.shared.end_writer(stop.is_cancelled()).await;
+                if started_at.elapsed() >= STABLE_RUN_TIME {
                     pause = RESTART_PAUSE.0;
                 }
                 let _ = tokio::time::timeout(jittered(pause), stop.cancelled()).await;
@@ -129,10 +130,10 @@ impl Task {
         };
         let context = self.context(config, stop);
         tokio::select! {
-            () = runs => {}
+            () = restart_loop => {}
             () = context.seal_abandoned_tails() => {}
         }
-        self.followed.end_sealer();
+        self.shared.end_sealer();
     }
 
     /// Releases the source's resources and removes its directory, retrying on errors. Returns false if it was stopped
@@ -156,9 +157,9 @@ impl Task {
             };
             match removed.await {
                 Ok(()) => {
-                    tracing::info!(source = %self.followed.journal.source, "the source is no longer followed");
-                    self.followed.saved.forget();
-                    self.followed.status.lock().forget_position();
+                    tracing::info!(source = %self.shared.journal.source, "the source is no longer followed");
+                    self.shared.saved.forget();
+                    self.shared.status.lock().forget_position();
                     return true;
                 }
                 Err(_) if stop.is_cancelled() => break,
@@ -174,7 +175,7 @@ impl Task {
 
     /// Calls the follower once, in a task of its own, so that it can be aborted and a panic becomes an error.
     async fn attempt(&self, step: Step, context: FollowerContext) -> Result<()> {
-        self.followed.status.lock().begin(step == Step::CleanUp);
+        self.shared.status.lock().begin(step == Step::CleanUp);
         let follower = self.follower()?;
         self.prepare(context.dir.clone()).await?;
         let stop = context.stop.clone();
@@ -184,34 +185,30 @@ impl Task {
                 Step::CleanUp => follower.clean_up(&context).await,
             }
         });
-        let overdue = async {
+        let stop_timeout = async {
             stop.cancelled().await;
             tokio::time::sleep(STOP_TIMEOUT).await;
         };
         let result = tokio::select! {
             ended = &mut call => ended,
-            () = overdue => {
+            () = stop_timeout => {
                 call.abort();
                 call.await
             }
         };
         stop.cancel();
-        let journal = &self.followed.journal;
+        let journal = &self.shared.journal;
         journal.state.followers.remove(&journal.source);
         result.map_err(|error| AgentError::Internal(error.to_string()))?
     }
 
-    /// Creates the follower's directory `data` and saves the settings, so that a later process can clean up what the
-    /// follower creates.
-    async fn prepare(&self, data: PathBuf) -> Result<()> {
-        let (dir, settings, followed) = (
-            self.dir.clone(),
-            self.settings.clone(),
-            Arc::clone(&self.followed),
-        );
+    /// Creates the follower's `data_dir` and saves the settings, so that a later process can clean up what the follower
+    /// creates.
+    async fn prepare(&self, data_dir: PathBuf) -> Result<()> {
+        let (dir, settings, shared) = (self.dir.clone(), self.settings.clone(), Arc::clone(&self.shared));
         blocking(move || {
-            if !data.exists() {
-                durable::create_private_dir(&data)?;
+            if !data_dir.exists() {
+                durable::create_private_dir(&data_dir)?;
             }
             if saved_settings(&dir).as_ref() != Some(&settings) {
                 durable::write(
@@ -221,8 +218,8 @@ impl Task {
                 )?;
             }
             // A new journal generation means that the journal was reset, so the old position no longer applies.
-            if followed.saved.use_generation(settings.generation) {
-                followed.status.lock().forget_position();
+            if shared.saved.use_generation(settings.generation) {
+                shared.status.lock().forget_position();
             }
             Ok(())
         })
@@ -247,8 +244,7 @@ impl Task {
             .spec
             .as_ref()
             .and_then(|spec| spec.kind.parse::<Name>().ok());
-        self.followed
-            .context(kind, Arc::clone(config), stop.child_token())
+        self.shared.context(kind, Arc::clone(config), stop.child_token())
     }
 
     /// Reports an error, and logs it unless it repeats the previous one.
@@ -257,8 +253,8 @@ impl Task {
         let text = error
             .hint()
             .map_or_else(|| error.to_string(), |hint| format!("{error}; {hint}"));
-        if self.followed.status.lock().fail(text) {
-            tracing::warn!(%error, source = %self.followed.journal.source, "{message}");
+        if self.shared.status.lock().fail(text) {
+            tracing::warn!(%error, source = %self.shared.journal.source, "{message}");
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Restore planning: from a [`RestoreRequest`] to a [`RestorePlan`] and the work that executes it.
 //!
-//! [`select`] chooses the snapshot and the WAL. [`prepare`] validates the options against that snapshot. Between the two, a caller
-//! may hand the snapshot to the restorer of its source kind. Neither step changes the target.
+//! [`select`] chooses the snapshot and the WAL. [`prepare`] validates the options against that snapshot. Between the
+//! two, a caller may hand the snapshot to the restorer of its source kind. Neither step changes the target.
 
 mod agent;
 mod archive;
@@ -151,7 +151,11 @@ pub async fn prepare(cluster: &Cluster, request: &RestoreRequest, chosen: Chosen
         agent: request.agent.clone(),
         target: shown(request.to.as_os_str().as_bytes()),
         is_postgres: backup.is_some(),
-        recovery: spec.filter(|_| backup.is_some()).map(RecoveryPlan::from),
+        recovery: if backup.is_some() {
+            spec.map(RecoveryPlan::from)
+        } else {
+            None
+        },
         notices: cluster.notices.recorded(),
     };
     Ok(Prepared {
@@ -167,10 +171,10 @@ pub async fn prepare_without_keys(
     cluster: &Cluster,
     request: &RestoreRequest,
 ) -> Result<Option<(RestorePlan, AgentRestore)>> {
-    let Some(agent) = request.agent.as_ref().filter(|_| cluster.context.is_user()) else {
+    let Some(agent) = &request.agent else {
         return Ok(None);
     };
-    if !cluster.has_files(&request.address.source).await? {
+    if !cluster.context.is_user() || !cluster.has_files(&request.address.source).await? {
         return Ok(None);
     }
     let mut request = request.clone();

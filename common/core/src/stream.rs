@@ -1,4 +1,6 @@
 //! Streams in a journal: IDs, positions, ranges, and the names of range entries.
+//!
+//! A *stream* is a sequence of bytes that an agent reads continuously, such as WAL, and stores in a source's journal.
 
 use crate::{UnixMillis, limits::STREAM_TIME_MAX};
 use serde::{Deserialize, Serialize};
@@ -72,7 +74,10 @@ impl StreamRange {
             let is_hex = field
                 .bytes()
                 .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
-            u64::from_str_radix(field, 16).ok().filter(|_| is_hex)
+            if !is_hex {
+                return None;
+            }
+            u64::from_str_radix(field, 16).ok()
         };
         let range = Self {
             stream: StreamId(number(16)?),

@@ -236,9 +236,9 @@ async fn open(addresses: Addresses, config: ClientConfig, options: &ConnectOptio
     let first = Arc::new(parking_lot::Mutex::new(Some(dialer.dial().await?)));
     let connector = tower::service_fn(move |_| {
         let dialer = dialer.clone();
-        let ready = first.lock().take();
+        let dialed = first.lock().take();
         async move {
-            match ready {
+            match dialed {
                 Some(stream) => Ok(TokioIo::new(stream)),
                 None => dialer.dial().await.map(TokioIo::new),
             }
@@ -291,9 +291,9 @@ impl Dialer {
             .map(|address| self.clone().dial_one(address.clone()))
             .collect();
         match race(attempts).await {
-            Ok((at, stream)) => {
-                self.addresses.move_to_front(&order[at]);
-                Ok((order[at].clone(), stream))
+            Ok((index, stream)) => {
+                self.addresses.move_to_front(&order[index]);
+                Ok((order[index].clone(), stream))
             }
             Err(failures) => Err(connect_error::combined_error(
                 order.iter().zip(failures).collect(),

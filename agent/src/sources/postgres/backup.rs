@@ -1,4 +1,7 @@
 //! Takes one physical backup of a PostgreSQL cluster, from opening the session to storing the last file.
+//!
+//! Files are stored in two *passes*; see [`Part`]. Files that the server returns or the agent generates are *staged*:
+//! written to the agent's state directory, where the second pass reads them.
 
 mod backup_mode;
 mod configuration;
@@ -100,6 +103,7 @@ struct StartedBackup {
     /// The control file as it was just after the start.
     control: ControlFile,
     tablespaces: Vec<Tablespace>,
+    /// Checks the data pages as they are read, and records the damaged ones.
     watch: Arc<PageWatch>,
 }
 
@@ -136,21 +140,21 @@ pub async fn identify_server(request: &BackupRequest) -> Result<ServerIdentity> 
 /// the run is cancelled. In each case, the server has left backup mode.
 pub async fn take(request: &BackupRequest, capture: &impl FileCapture) -> Result<StoredBackup> {
     let backup = start_backup(request).await?;
-    let data = directories::select_data(
+    let data_files = directories::select_data(
         request,
         &backup.dirs,
         &backup.control,
         &backup.watch,
         &backup.tablespaces,
     )?;
-    let mut outcome = run_pass(request, &backup, capture, data, Part::Data).await?;
+    let mut outcome = run_pass(request, &backup, capture, data_files, Part::Data).await?;
     let (wal, staging) = stop_backup(request, &backup, &mut outcome).await?;
     let expected_file_counts = [wal.len(), staging.names()?.len()];
-    let end = directories::select_wal_and_staged(request, &backup.dirs, wal, &staging)?;
-    let end = run_pass(request, &backup, capture, end, Part::End).await?;
-    check_all_read(&end, expected_file_counts)?;
+    let end_files = directories::select_wal_and_staged(request, &backup.dirs, wal, &staging)?;
+    let end_outcome = run_pass(request, &backup, capture, end_files, Part::End).await?;
+    check_all_read(&end_outcome, expected_file_counts)?;
     Ok(StoredBackup {
-        outcome: merge_outcomes(outcome, end),
+        outcome: merge_outcomes(outcome, end_outcome),
         held: BackupResources {
             _session: backup.session,
             _staging: staging,

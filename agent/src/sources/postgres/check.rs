@@ -90,10 +90,11 @@ pub async fn check(backup_request: &BackupRequest, request: CheckRequest<'_>) ->
 async fn collect_facts(session: &Session, server: &Server, request: CheckRequest<'_>) -> Result<Facts> {
     let action = "query the PostgreSQL server's settings";
     let row = session.row(action, SETTINGS_QUERY, &[]).await?;
-    let library = session.row(action, ARCHIVE_LIBRARY_QUERY, &[]).await?;
+    let library_row = session.row(action, ARCHIVE_LIBRARY_QUERY, &[]).await?;
     let archiver = session.row(action, ARCHIVER_QUERY, &[]).await?;
     let is_on = |index| Ok::<_, AgentError>(column::<&str>(&row, index)? == "on");
-    let (library, last_failed): (Option<&str>, Option<&str>) = (column(&library, 0)?, column(&archiver, 0)?);
+    let library: Option<&str> = column(&library_row, 0)?;
+    let last_failed: Option<&str> = column(&archiver, 0)?;
     let command = column::<&str>(&row, 1)?;
     let config = request.config;
     let wal = server.data_directory.join("pg_wal");
@@ -129,7 +130,7 @@ async fn collect_facts(session: &Session, server: &Server, request: CheckRequest
         allow: config.allow.clone(),
         not_allowed,
         unreadable,
-        moved_parts: moved_directories(server),
+        moved_parts: symlinked_directories(server),
     })
 }
 
@@ -182,7 +183,7 @@ fn unauthorised_server_user(data: &Path, request: CheckRequest<'_>) -> Option<St
 
 /// Returns the symbolic links that replace directories or databases of the cluster. Links for individual relation files
 /// are detected by backups instead.
-fn moved_directories(server: &Server) -> Vec<PathBuf> {
+fn symlinked_directories(server: &Server) -> Vec<PathBuf> {
     let (layout, data) = (Layout::new(server.version), &server.data_directory);
     let mut found = Vec::new();
     for dir in ["", "base"].map(Path::new) {

@@ -54,9 +54,7 @@ impl Session {
                 let is_wrong_password = error
                     .code()
                     .is_some_and(|code| *code == SqlState::INVALID_PASSWORD);
-                if let Some(mistake) =
-                    password_file_mistake(settings.get_password()).filter(|_| is_wrong_password)
-                {
+                if is_wrong_password && let Some(mistake) = password_file_mistake(settings.get_password()) {
                     message.push_str(&format!("; check password_file: {mistake}"));
                 }
                 let wants_tls = settings.get_ssl_mode() == SslMode::Require;
@@ -84,11 +82,11 @@ impl Session {
             closed,
             cancel: Arc::clone(cancel),
         };
-        // Check this before changing any setting, because in a pool the settings would persist for other clients.
-        if session
+        // Detect a pooler before changing any setting, because in a pool the settings would persist for other clients.
+        let is_pooled = session
             .cancellable("set up the session", login::is_pooled(&session.client))
-            .await?
-        {
+            .await?;
+        if is_pooled {
             return Err(AgentError::Invalid(format!(
                 "{} is a connection pooler such as pgbouncer, but a backup needs a dedicated session; set \
                  `connection` in agent.toml to the server's own port and socket directory (lines 4 and 5 of its \

@@ -1,7 +1,8 @@
 //! WAL streaming: follows a source's primary through a physical replication slot.
 //!
 //! This file watches the server and manages the slot. `stream/transfer.rs` decides which WAL to request, and
-//! `stream/receiver.rs` stores it. Every run resumes from the journal.
+//! `stream/receiver.rs` stores it. A *run* is one attempt to stream, which lasts until an error or a stop. Every run
+//! resumes from the end of the source's journal.
 
 mod concerns;
 mod connection;
@@ -20,7 +21,10 @@ use crate::{
     journal::{Resume, StreamWriter, WriterOptions},
     selection::check_allowed,
 };
-use concerns::{Concerns, advice, concerns, finding, is_filling_disk, leftovers, summary};
+use concerns::{
+    Findings, finding, format_finding, is_filling_disk, leftover_findings, settings_findings,
+    streaming_findings,
+};
 use connection::{ReplicationConnection, unavailable};
 use fork::Fork;
 use holdfast_core::{ErrorKind, HasKind as _, SourceRef};
@@ -28,7 +32,7 @@ use holdfast_net::durable;
 use holdfast_postgres::{Lsn, ServerIdentity, StandbyNames};
 use holdfast_proto::v1::PostgresSpec;
 use parking_lot::Mutex;
-use slot::{AUXILIARY_NAME, ServerView, Slot, drop_slot, slot_name};
+use slot::{AUXILIARY_NAME, ServerView, SlotState, drop_slot, slot_name};
 use std::{convert::Infallible, path::Path, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 use tokio_postgres::Config;
@@ -79,7 +83,7 @@ struct FollowerRun<'a> {
     follower: &'a WalFollower,
     context: &'a FollowerContext,
     settings: Config,
-    slot: String,
+    slot_name: String,
 }
 
 impl WalFollower {
@@ -108,7 +112,7 @@ impl WalFollower {
             };
             if result.is_err()
                 && is_filling_disk(&view)
-                && let Err(error) = run.release_stuck_slot(view.slot).await
+                && let Err(error) = run.release_stuck_slot(view.slot_state).await
             {
                 tracing::warn!(source = %context.source, %error, "cannot release the replication slot");
             }
@@ -124,6 +128,7 @@ impl WalFollower {
     /// stays visible.
     pub async fn remove(&self, context: &FollowerContext) -> Result<()> {
         let run = match self.prepare(context) {
+            // Without a marker file, the server has no slot to drop.
             Err(_) if !context.dir.join(SLOT_MARKER).exists() => return Ok(()),
             Err(error @ AgentError::NotAllowed(_)) => {
                 let slot = slot_name(&context.source);
@@ -132,14 +137,15 @@ impl WalFollower {
             }
             run => run?,
         };
-        drop_slot(&run.settings, &run.slot).await?;
-        let view = ServerView::by_any_connection(&run.settings, &run.slot).await?;
-        match leftovers(&view, &run.slot).first() {
-            Some(leftover) => Err(AgentError::Invalid(summary(leftover))),
+        drop_slot(&run.settings, &run.slot_name).await?;
+        let view = ServerView::query_with_fallback(&run.settings, &run.slot_name).await?;
+        match leftover_findings(&view, &run.slot_name).first() {
+            Some(leftover) => Err(AgentError::Invalid(format_finding(leftover))),
             None => Ok(()),
         }
     }
 
+    /// Creates a run with the connection settings from `agent.toml`.
     fn prepare<'a>(&'a self, context: &'a FollowerContext) -> Result<FollowerRun<'a>> {
         let this_agent = &context.state.membership.name;
         let section = cluster_of(&context.config, this_agent, &context.source, &self.cluster)?;
@@ -147,7 +153,7 @@ impl WalFollower {
             follower: self,
             context,
             settings: section.settings_with_password()?,
-            slot: slot_name(&context.source),
+            slot_name: slot_name(&context.source),
         })
     }
 }
@@ -158,12 +164,12 @@ impl FollowerRun<'_> {
     async fn wait_for_primary(&self) -> Result<ServerView> {
         let mut last_reached = Instant::now();
         loop {
-            match ServerView::by_any_connection(&self.settings, &self.slot).await {
+            match ServerView::query_with_fallback(&self.settings, &self.slot_name).await {
                 Ok(view) if view.is_standby => {
-                    if view.slot != Slot::Missing {
+                    if view.slot_state != SlotState::Missing {
                         self.drop_slot().await?;
                     }
-                    self.record_concerns(Concerns::default(), 0);
+                    self.record_findings(Findings::default(), 0);
                     self.context
                         .report(|report| report.state = FollowerState::Standby);
                     last_reached = Instant::now();
@@ -172,13 +178,13 @@ impl FollowerRun<'_> {
                 // A restored copy may be only a trial. Streaming it would switch the journal to its timeline and
                 // supersede the original server.
                 Ok(view) if view.is_restored => {
-                    self.assess(&view);
+                    self.report_server_state(&view);
                     self.context.report(|report| report.state = FollowerState::Failed);
                     last_reached = Instant::now();
                     sleep(STANDBY_POLL).await;
                 }
                 Ok(view) => {
-                    self.assess(&view);
+                    self.report_server_state(&view);
                     self.context
                         .report(|report| report.state = FollowerState::Starting);
                     return Ok(view);
@@ -197,13 +203,13 @@ impl FollowerRun<'_> {
 
     /// Drops a slot that is about to fill the disk, unless it has advanced from `before`, its state when the failed run
     /// started. The next run creates a new slot.
-    async fn release_stuck_slot(&self, before: Slot) -> Result<()> {
-        let view = ServerView::by_any_connection(&self.settings, &self.slot).await?;
-        if view.slot != before || !is_filling_disk(&view) {
+    async fn release_stuck_slot(&self, before: SlotState) -> Result<()> {
+        let view = ServerView::query_with_fallback(&self.settings, &self.slot_name).await?;
+        if view.slot_state != before || !is_filling_disk(&view) {
             return Ok(());
         }
         tracing::error!(
-            source = %self.context.source, retained = view.retained, free = view.free,
+            source = %self.context.source, retained = view.retained_bytes, free = view.free_bytes,
             "dropping the replication slot before it fills the server's disk; WAL that was not stored may be lost"
         );
         self.drop_slot().await
@@ -219,8 +225,8 @@ impl FollowerRun<'_> {
                 ASYNCHRONOUS_POLL
             })
             .await;
-            match ServerView::of(&self.settings, &self.slot).await {
-                Ok(view) => self.assess(&view),
+            match ServerView::query(&self.settings, &self.slot_name).await {
+                Ok(view) => self.report_server_state(&view),
                 Err(error) => {
                     self.update_report();
                     self.context.report(|report| {
@@ -240,31 +246,31 @@ impl FollowerRun<'_> {
     }
 
     /// Derives the current warnings and problems from the server's state, and reports them.
-    fn assess(&self, view: &ServerView) {
-        self.record_concerns(
-            concerns(view, &self.slot, self.follower.is_synchronous),
-            view.retained,
+    fn report_server_state(&self, view: &ServerView) {
+        self.record_findings(
+            streaming_findings(view, &self.slot_name, self.follower.is_synchronous),
+            view.retained_bytes,
         );
     }
 
-    /// Logs new concerns, saves them for later runs and updates the report.
-    fn record_concerns(&self, found: Concerns, retained: u64) {
+    /// Logs new findings, saves them for later runs and updates the report.
+    fn record_findings(&self, found: Findings, retained_bytes: u64) {
         {
             let mut state = self.follower.saved_state.lock();
             // The texts contain sizes that change with every poll, so log them only when their number grows.
             if found.warnings.len() > state.warnings.len() || found.problems.len() > state.problems.len() {
                 for finding in found.problems.iter().chain(&found.warnings) {
-                    tracing::warn!(source = %self.context.source, "{}", summary(finding));
+                    tracing::warn!(source = %self.context.source, "{}", format_finding(finding));
                 }
             }
-            state.warnings = found.warnings.iter().map(summary).collect();
-            state.problems = found.problems.iter().map(summary).collect();
-            state.retained_bytes = retained;
+            state.warnings = found.warnings.iter().map(format_finding).collect();
+            state.problems = found.problems.iter().map(format_finding).collect();
+            state.retained_bytes = retained_bytes;
         }
         self.update_report();
     }
 
-    /// Copies the saved concerns into the follower's report.
+    /// Copies the saved findings into the follower's report.
     fn update_report(&self) {
         let (state, now) = (self.follower.saved_state.lock(), self.context.now());
         let fork = state.fork.as_ref().and_then(|fork| fork.warning(now));
@@ -275,37 +281,44 @@ impl FollowerRun<'_> {
         });
     }
 
+    /// Connects to the primary, sets up the slot and the journal's writer, and transfers WAL.
     async fn stream(&self, view: &ServerView) -> Result<()> {
-        let data = resolve_data_dir(&view.data_directory)?;
-        check_allowed(&data, &self.context.config.allow)?;
-        let mut connection = ReplicationConnection::connect(&self.settings, &self.slot).await?;
+        let data_dir = resolve_data_dir(&view.data_directory)?;
+        check_allowed(&data_dir, &self.context.config.allow)?;
+        let mut connection = ReplicationConnection::connect(&self.settings, &self.slot_name).await?;
         let identity = connection.identify().await?;
         let history = connection.history(identity.timeline).await?;
         // Create the slot before opening the journal, so that it retains WAL while the controllers are unreachable. If
         // the journal refused this server last time, open the journal first.
         let was_refused = self.follower.saved_state.lock().is_refused;
-        let reserved = if was_refused {
+        let early_slot_start = if was_refused {
             None
         } else {
-            Some(self.ensure_slot(&mut connection, view.slot, &identity).await?)
+            Some(
+                self.ensure_slot(&mut connection, view.slot_state, &identity)
+                    .await?,
+            )
         };
-        let (writer, resume) = self.open_journal(&identity, view.slot).await?;
+        let (writer, resume) = self.open_journal(&identity, view.slot_state).await?;
         self.follower.saved_state.lock().is_refused = false;
-        let slot_start = match reserved {
+        let slot_start = match early_slot_start {
             Some(start) => start,
-            None => self.ensure_slot(&mut connection, view.slot, &identity).await?,
+            None => {
+                self.ensure_slot(&mut connection, view.slot_state, &identity)
+                    .await?
+            }
         };
         let transfer = Transfer {
             context: self.context,
             settings: &self.settings,
-            slot: &self.slot,
+            slot: &self.slot_name,
             slot_start,
             writer,
             resume,
             identity,
             history,
             segment_size: view.segment_size,
-            wal_dir: data.join("pg_wal"),
+            wal_dir: data_dir.join("pg_wal"),
         };
         // Save the warning before streaming: once the new timeline is in the journal, the fork can no longer be
         // detected.
@@ -327,7 +340,7 @@ impl FollowerRun<'_> {
     async fn open_journal(
         &self,
         identity: &ServerIdentity,
-        slot: Slot,
+        slot_state: SlotState,
     ) -> Result<(StreamWriter, Option<Resume>)> {
         let timeline = u64::from(identity.timeline.get());
         let journal_timeline = self.context.journal_end().await?.map(|end| end.stream.0);
@@ -347,7 +360,7 @@ impl FollowerRun<'_> {
             // keep one that existed before, because its WAL may still be needed.
             Err(error) if error.kind() == ErrorKind::Conflict => {
                 self.follower.saved_state.lock().is_refused = true;
-                if !matches!(slot, Slot::Retains(_)) {
+                if !matches!(slot_state, SlotState::Retains(_)) {
                     self.drop_slot().await?;
                 }
                 Err(error)
@@ -360,34 +373,34 @@ impl FollowerRun<'_> {
     async fn ensure_slot(
         &self,
         connection: &mut ReplicationConnection,
-        mut slot: Slot,
+        mut slot_state: SlotState,
         identity: &ServerIdentity,
     ) -> Result<Lsn> {
         let expected_marker = format!("{} {}", identity.system_id, identity.timeline);
         let marker = durable::read(&self.context.dir.join(SLOT_MARKER), SLOT_MARKER_MAX);
-        let mut is_marked = marker.is_ok_and(|marker| marker == expected_marker.as_bytes());
-        if !matches!(slot, Slot::Retains(_)) {
-            if slot == Slot::Missing && is_marked {
+        let mut marker_matches = marker.is_ok_and(|marker| marker == expected_marker.as_bytes());
+        if !matches!(slot_state, SlotState::Retains(_)) {
+            if slot_state == SlotState::Missing && marker_matches {
                 // The slot has disappeared, so the server may have run with `wal_level = minimal` in the meantime. WAL
                 // replay cannot pass such a period, so a new backup is needed.
                 tracing::warn!(source = %self.context.source, "the replication slot was dropped; requesting a backup");
                 self.context.request_backup();
             }
             self.write_marker("")?;
-            if slot == Slot::Invalid {
-                connection.drop_slot(&self.slot).await?;
+            if slot_state == SlotState::Invalid {
+                connection.drop_slot(&self.slot_name).await?;
             }
-            is_marked = false;
-            connection.create_slot(&self.slot).await?;
-            tracing::info!(source = %self.context.source, slot = self.slot, "created the replication slot");
-            slot = ServerView::by_any_connection(&self.settings, &self.slot)
+            marker_matches = false;
+            connection.create_slot(&self.slot_name).await?;
+            tracing::info!(source = %self.context.source, slot = self.slot_name, "created the replication slot");
+            slot_state = ServerView::query_with_fallback(&self.settings, &self.slot_name)
                 .await?
-                .slot;
+                .slot_state;
         }
-        let Slot::Retains(start) = slot else {
+        let SlotState::Retains(start) = slot_state else {
             return Err(unavailable("the new replication slot was dropped or invalidated"));
         };
-        if !is_marked {
+        if !marker_matches {
             self.write_marker(&expected_marker)?;
         }
         Ok(start)
@@ -395,7 +408,7 @@ impl FollowerRun<'_> {
 
     async fn drop_slot(&self) -> Result<()> {
         self.write_marker("")?;
-        drop_slot(&self.settings, &self.slot).await
+        drop_slot(&self.settings, &self.slot_name).await
     }
 
     fn write_marker(&self, text: &str) -> Result<()> {
@@ -447,14 +460,14 @@ pub(super) async fn check(
     let slot = slot_name(source);
     let view = ServerView::in_session(session, &slot).await?;
     if streaming.is_empty() {
-        return Ok(leftovers(&view, &slot));
+        return Ok(leftover_findings(&view, &slot));
     }
-    let Concerns {
+    let Findings {
         warnings,
         mut problems,
-    } = concerns(&view, &slot, streaming == "sync");
+    } = streaming_findings(&view, &slot, streaming == "sync");
     problems.extend(warnings);
-    problems.extend(advice(&view));
+    problems.extend(settings_findings(&view));
     match ReplicationConnection::connect(settings, AUXILIARY_NAME).await {
         Ok(mut connection) => connection.close().await,
         Err(error) => {

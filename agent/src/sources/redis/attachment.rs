@@ -1,4 +1,5 @@
-//! One attachment to a Redis server: threads that read its replication link, sample its state and watch Sentinel.
+//! The threads that follow one Redis server, together called an *attachment*. They read the server's replication link,
+//! sample its state and watch Sentinel, and send their results to the follower as events.
 
 use super::modules::ModuleCheck;
 use holdfast_core::{ErrorKind, UnixMillis};
@@ -83,8 +84,8 @@ impl Attachment {
         })
     }
 
-    /// Renews the server's backlog periodically. Without a link, the server would discard the backlog and its
-    /// replication ID after `repl-backlog-ttl`.
+    /// Renews the server's replication backlog periodically. Without a link, the server would discard the backlog and
+    /// its replication ID after `repl-backlog-ttl`.
     pub fn keep_backlog(&self, client: Client, address: Address, id: String) -> Result<(), RedisError> {
         let (mut renewed_at, mut interval) = (Instant::now(), Duration::ZERO);
         self.spawn_loop(move || {
@@ -128,19 +129,23 @@ impl Attachment {
         address: Address,
         check: ModuleCheck,
     ) -> Result<(), RedisError> {
-        let (cancel, mut known, mut due) = (self.cancel_flag(), BTreeSet::new(), Instant::now());
+        let (cancel, mut known_modules, mut next_check) =
+            (self.cancel_flag(), BTreeSet::new(), Instant::now());
         self.spawn_loop(move || {
-            if Instant::now() < due {
+            if Instant::now() < next_check {
                 park_timeout(SAMPLE_INTERVAL);
                 return Ok(None);
             }
-            due = Instant::now() + MODULES_INTERVAL;
+            next_check = Instant::now() + MODULES_INTERVAL;
             // Errors are ignored, because the sampling thread reports a server that does not respond.
             let info = client.connect(&address).and_then(|mut server| server.info());
-            Ok(info.ok().filter(|info| info.modules() != known).map(|info| {
-                known = info.modules();
-                Event::Modules(check.problem(&info, &cancel))
-            }))
+            Ok(info
+                .ok()
+                .filter(|info| info.modules() != known_modules)
+                .map(|info| {
+                    known_modules = info.modules();
+                    Event::Modules(check.problem(&info, &cancel))
+                }))
         })
     }
 

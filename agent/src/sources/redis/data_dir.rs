@@ -1,4 +1,5 @@
-//! Reads the files of a server on this host, for the methods `bgsave` and `aof`.
+//! Reads the files of a Redis server on this host: the RDB snapshot for the backup method `bgsave`, and the append-only
+//! file (AOF) for the method `aof`. An AOF consists of several files, its *parts*, which a manifest lists.
 
 use crate::{
     error::{AgentError, Result},
@@ -45,14 +46,13 @@ pub(super) struct DataDir {
 impl DataDir {
     pub fn open(mut connection: Connection, allow: &[PathBuf]) -> Result<Self> {
         let config = connection.config()?.unwrap_or_default();
-        let Some(path) = config
-            .get("dir")
-            .filter(|_| connection.address().is_local())
-            .map(PathBuf::from)
-        else {
-            return Err(AgentError::Invalid(
-                "the methods bgsave and aof require a Unix socket or loopback address, and permission for CONFIG GET".into(),
-            ));
+        let path = match config.get("dir") {
+            Some(dir) if connection.address().is_local() => PathBuf::from(dir),
+            _ => {
+                return Err(AgentError::Invalid(
+                    "the methods bgsave and aof require a Unix socket or loopback address, and permission for CONFIG GET".into(),
+                ));
+            }
         };
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let dir =
@@ -75,7 +75,7 @@ impl DataDir {
             )
             && (server_dir.st_dev, server_dir.st_ino) != (agent_dir.st_dev, agent_dir.st_ino)
         {
-            return Err(this.mismatch("the server sees another directory at this path"));
+            return Err(this.wrong_directory("the server sees another directory at this path"));
         }
         check_allowed(
             &place_of(&this.dir).map_err(AgentError::io("resolve", &this.path))?,
@@ -96,9 +96,13 @@ impl DataDir {
             return Ok(());
         }
         let file = open_file(&self.dir, self.setting("dbfilename").as_bytes());
-        match file.and_then(|file| file.metadata()).map(|metadata| metadata.mtime().unsigned_abs()) {
-            Ok(time) if !has_saved || time.abs_diff(info.number("rdb_last_save_time")) <= SAVE_TIME_TOLERANCE => Ok(()),
-            _ => Err(self.mismatch(
+        let modified_at = file
+            .and_then(|file| file.metadata())
+            .map(|metadata| metadata.mtime().unsigned_abs());
+        let saved_at = info.number("rdb_last_save_time");
+        match modified_at {
+            Ok(time) if !has_saved || time.abs_diff(saved_at) <= SAVE_TIME_TOLERANCE => Ok(()),
+            _ => Err(self.wrong_directory(
                 "the server's current RDB file was not found, so this may not be its directory (run BGSAVE and check again)",
             )),
         }
@@ -123,7 +127,7 @@ impl DataDir {
         self.connection.save()?;
         let current = self.file(&name)?;
         if previous.is_some_and(|previous| inode(&previous) == inode(&current)) {
-            return Err(self.mismatch("BGSAVE did not replace the RDB file"));
+            return Err(self.wrong_directory("BGSAVE did not replace the RDB file"));
         }
         Ok(rdb::VerifyingReader::new(current))
     }
@@ -176,7 +180,7 @@ impl DataDir {
                 .saturating_add(AOF_SIZE_TOLERANCE);
         let size: u64 = parts.iter().map(Take::limit).sum();
         if !expected.contains(&size) {
-            return Err(self.mismatch(
+            return Err(self.wrong_directory(
                 "the AOF does not have the size that the server reports (BGREWRITEAOF resets it)",
             ));
         }
@@ -207,7 +211,8 @@ impl DataDir {
         open_file(&self.dir, name.as_bytes()).map_err(|error| open_error(&self.path.join(name), error))
     }
 
-    fn mismatch(&self, reason: &str) -> AgentError {
+    /// The error for a directory that does not appear to be the server's.
+    fn wrong_directory(&self, reason: &str) -> AgentError {
         let message = format!("{}: {reason}; {CONTAINER_ADVICE}", self.path.display());
         RedisError::new(ErrorKind::Conflict, message).into()
     }

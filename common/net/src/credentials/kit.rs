@@ -119,13 +119,13 @@ impl RecoveryKit {
     /// # Errors
     /// `Corrupt` if the checksum is wrong or parts are missing; `Unsupported` for a newer format.
     pub fn from_text(text: &str) -> Result<Self> {
-        let broken = |problem: &str| NetError::Corrupt(format!("the recovery kit is damaged: {problem}"));
+        let damaged = |problem: &str| NetError::Corrupt(format!("the recovery kit is damaged: {problem}"));
         if text.len() > KIT_MAX {
-            return Err(broken("it is too long"));
+            return Err(damaged("it is too long"));
         }
         let parsed = ParsedKit::read(text);
-        let lines = parsed.fields();
-        match lines.first() {
+        let fields = parsed.fields();
+        match fields.first() {
             None => {
                 return Err(NetError::Invalid(
                     "this file is not a recovery kit: it has no line `holdfast-recovery-kit: 1`".into(),
@@ -144,23 +144,23 @@ impl RecoveryKit {
             return Err(NetError::Corrupt(format!("the recovery kit is mistyped or incomplete: {mistake}")).with_hint("compare it with the printout or another copy; root-certificate and root-key are case-sensitive"));
         }
         let single_value = |key: &str| {
-            let mut values = lines.iter().filter(|(k, _)| *k == key).map(|(_, v)| v.as_str());
+            let mut values = fields.iter().filter(|(k, _)| *k == key).map(|(_, v)| v.as_str());
             match (values.next(), values.next()) {
                 (Some(value), None) => Ok(value),
-                _ => Err(broken(&format!("{key} must appear exactly once"))),
+                _ => Err(damaged(&format!("{key} must appear exactly once"))),
             }
         };
         let binary = |key: &str| {
             STANDARD
                 .decode(single_value(key)?)
                 .map(Zeroizing::new)
-                .map_err(|_| broken(&format!("{key} is not base64")))
+                .map_err(|_| damaged(&format!("{key} is not base64")))
         };
         let root = RootCa::from_parts(
             CertificateDer::from(binary("root-certificate")?.to_vec()),
             TlsKey::from_pkcs8(&binary("root-key")?)?,
         )?;
-        let admin_keys = lines
+        let admin_keys = fields
             .iter()
             .filter(|(k, _)| *k == "admin-public-key")
             .map(|(_, v)| v.parse())
@@ -168,19 +168,19 @@ impl RecoveryKit {
         let kit = Self {
             cluster: single_value("cluster")?
                 .parse()
-                .map_err(|_| broken("the cluster id"))?,
+                .map_err(|_| damaged("the cluster id"))?,
             cluster_name: single_value("cluster-name")?
                 .parse()
-                .map_err(|_| broken("the cluster's name"))?,
+                .map_err(|_| damaged("the cluster's name"))?,
             recovery_key: single_value("recovery-key")?.parse()?,
             admin_keys,
             root,
         };
         if kit.admin_keys.is_empty() {
-            return Err(broken("it lists no admin"));
+            return Err(damaged("it lists no admin"));
         }
         if kit.ca_fingerprint() != single_value("ca-fingerprint")?.parse()? {
-            return Err(broken("the root certificate does not match the fingerprint"));
+            return Err(damaged("the root certificate does not match the fingerprint"));
         }
         Ok(kit)
     }

@@ -96,7 +96,8 @@ pub fn seal_and_sign_epoch(
     signer: &SigningKey,
     header: SealedHeader,
 ) -> Result<Vec<u8>> {
-    let sealed = age_seal_with(plaintext, recipients, Some(&NameStanza(vault_name, epoch)))?;
+    let stanza = NameStanza { vault_name, epoch };
+    let sealed = age_seal_with(plaintext, recipients, Some(&stanza))?;
     let mut bytes = Vec::with_capacity(HEADER_LEN + sealed.len() + SIGNATURE_LEN);
     bytes.extend_from_slice(MAGIC);
     bytes.push(VERSION);
@@ -143,7 +144,7 @@ pub fn newest_keys<'a, O: AsRef<[u8]>>(
     trusted: &[PublicKey],
     vault: VaultId,
 ) -> Option<(SealedHeader, Option<Name>, &'a [u8])> {
-    let genuine = objects.iter().filter_map(|object| {
+    let verified = objects.iter().filter_map(|object| {
         let (header, sealed) = parse(object.as_ref(), trusted, vault).ok()?;
         (header.kind == SealedKind::VaultKeys).then(|| {
             (
@@ -153,7 +154,7 @@ pub fn newest_keys<'a, O: AsRef<[u8]>>(
             )
         })
     });
-    genuine.max_by_key(|(header, _, object)| (epoch(object), header.number))
+    verified.max_by_key(|(header, _, object)| (epoch(object), header.number))
 }
 
 /// The newest key epoch that an object claims to contain. The signature is not checked.
@@ -173,15 +174,20 @@ pub fn newest_epoch<O: AsRef<[u8]>>(objects: &[O]) -> u32 {
 }
 
 /// An age recipient that writes the stanza with the vault's name and epoch. It wraps no key.
-struct NameStanza<'a>(&'a Name, u32);
+struct NameStanza<'a> {
+    vault_name: &'a Name,
+    epoch: u32,
+}
 
 impl age::Recipient for NameStanza<'_> {
     fn wrap_file_key(
         &self,
         _: &FileKey,
     ) -> std::result::Result<(Vec<Stanza>, HashSet<String>), age::EncryptError> {
-        let mut args = vec![self.0.to_string()];
-        args.extend((self.1 != FIRST_EPOCH).then(|| self.1.to_string()));
+        let mut args = vec![self.vault_name.to_string()];
+        if self.epoch != FIRST_EPOCH {
+            args.push(self.epoch.to_string());
+        }
         let stanza = Stanza {
             tag: NAME_TAG.into(),
             args,

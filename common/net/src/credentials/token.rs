@@ -172,12 +172,12 @@ impl JoinToken {
         }
         let mut stripped = Zeroizing::new(String::with_capacity(text.len()));
         stripped.extend(text.chars().filter(|char| !text::is_blank(*char)));
-        let Some(begin) = stripped.find(PREFIX) else {
+        let Some(token_start) = stripped.find(PREFIX) else {
             return Err(NetError::Invalid(format!(
                 "this is not a join token: it must start with {PREFIX}"
             )));
         };
-        let text = &stripped[begin..];
+        let text = &stripped[token_start..];
         if let Some(misprint) = text::misprint_in(text) {
             return Err(NetError::Corrupt(format!(
                 "the join token was altered in transit: it contains {}; transfer it as a file",

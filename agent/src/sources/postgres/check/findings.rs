@@ -91,7 +91,7 @@ pub struct Facts {
     pub not_allowed: Vec<PathBuf>,
     /// The cluster's paths that the agent cannot list, each with the error.
     pub unreadable: Vec<(PathBuf, String)>,
-    /// The symbolic links that replace parts of the cluster.
+    /// The symbolic links that replace directories of the cluster.
     pub moved_parts: Vec<PathBuf>,
 }
 
@@ -115,7 +115,7 @@ pub fn findings(facts: &Facts) -> Vec<Finding> {
     let mut found = FindingList::default();
     check_access(facts, &mut found);
     check_settings(facts, &mut found);
-    // A streamed server needs no archiving, so it is checked only if it is set up.
+    // A streamed server needs no archiving, so its archiving is checked only if it is set up to push to an agent.
     if !facts.is_streamed || (facts.archive_mode != "off" && facts.push_command.is_some()) {
         check_archiving(facts, &mut found);
     }

@@ -1,34 +1,36 @@
-//! The problems and warnings that `status` and `check` report about a streamed server, each with its fix. It does no
-//! I/O.
+//! Derives the findings that `status` and `check` report about a server whose WAL is streamed. It does no I/O.
+//!
+//! A *finding* names a setting or a slot, what is wrong with it, and the fix. Its severity is *warning* or *problem*.
 
-use super::slot::{ServerView, Slot};
+use super::slot::{ServerView, SlotState};
 use crate::sources::postgres::Finding;
 use holdfast_core::{count_of, format_size};
 use holdfast_postgres::RESTORED_SETTING;
 
 /// A slot that keeps up retains less than this many segments.
-const NORMAL_SEGMENTS: u64 = 2;
+const NORMAL_RETAINED_SEGMENTS: u64 = 2;
 /// A warning appears when the retained WAL exceeds this fraction of the free space (a quarter).
 const FREE_SPACE_DIVISOR: u64 = 4;
 /// The agent drops the slot when it retains more than this many times the free space.
 const RELEASE_FACTOR: u64 = 9;
 /// A slot that retains fewer bytes than this is never dropped: with the default `max_wal_size`, dropping it would free
 /// nothing.
-const RELEASE_MIN: u64 = 1 << 30;
+const RELEASE_MIN_BYTES: u64 = 1 << 30;
 /// The suggested slot limit in MiB when the free space is unknown.
 const DEFAULT_LIMIT_MIB: u64 = 10 << 10;
 const STANDBY_NAMES_SETTING: &str = "synchronous_standby_names";
 
 /// Findings by severity.
 #[derive(Debug, Default)]
-pub(super) struct Concerns {
+pub(super) struct Findings {
     pub warnings: Vec<Finding>,
     pub problems: Vec<Finding>,
 }
 
-/// Returns the conditions that need attention while a source is streamed.
-pub(super) fn concerns(view: &ServerView, slot: &str, is_synchronous: bool) -> Concerns {
-    let mut found = Concerns::default();
+/// Returns the findings for a source that is streamed. `slot` is the name of both its replication slot and its
+/// connection.
+pub(super) fn streaming_findings(view: &ServerView, slot: &str, is_synchronous: bool) -> Findings {
+    let mut found = Findings::default();
     if view.is_restored {
         found.problems.push(finding(
             RESTORED_SETTING,
@@ -52,16 +54,18 @@ pub(super) fn concerns(view: &ServerView, slot: &str, is_synchronous: bool) -> C
 
 /// Whether the slot is about to fill the server's disk.
 pub(super) fn is_filling_disk(view: &ServerView) -> bool {
-    view.retained > RELEASE_MIN
+    view.retained_bytes > RELEASE_MIN_BYTES
         && view
-            .free
-            .is_some_and(|free| view.retained / RELEASE_FACTOR > free)
+            .free_bytes
+            .is_some_and(|free| view.retained_bytes / RELEASE_FACTOR > free)
 }
 
 /// Returns findings about settings that only `check` reports.
-pub(super) fn advice(view: &ServerView) -> Vec<Finding> {
+pub(super) fn settings_findings(view: &ServerView) -> Vec<Finding> {
     let mut found = Vec::new();
-    let capacity = view.free.map(|free| free.saturating_add(view.retained));
+    let capacity = view
+        .free_bytes
+        .map(|free| free.saturating_add(view.retained_bytes));
     let why = match (view.slot_limit, capacity) {
         (None, _) => Some("it is unlimited".to_owned()),
         (Some(limit), Some(capacity)) if limit > capacity => Some(format!(
@@ -83,7 +87,7 @@ pub(super) fn advice(view: &ServerView) -> Vec<Finding> {
             alter_system("max_slot_wal_keep_size", &format!("{suggested_mib}MB")),
         ));
     }
-    if view.has_idle_archiver {
+    if view.lacks_archive_command {
         found.push(finding(
             "archive_mode",
             "it is on without an archive_command, so the server never removes WAL",
@@ -94,9 +98,9 @@ pub(super) fn advice(view: &ServerView) -> Vec<Finding> {
 }
 
 /// Returns the slot and settings that streaming has left behind on a server that is no longer streamed.
-pub(super) fn leftovers(view: &ServerView, slot: &str) -> Vec<Finding> {
+pub(super) fn leftover_findings(view: &ServerView, slot: &str) -> Vec<Finding> {
     let mut found = Vec::new();
-    if view.slot != Slot::Missing {
+    if view.slot_state != SlotState::Missing {
         found.push(finding(
             &format!("slot {slot}"),
             "the source is not streamed, so the slot retains WAL indefinitely",
@@ -117,20 +121,23 @@ pub(super) fn leftovers(view: &ServerView, slot: &str) -> Vec<Finding> {
 }
 
 /// Formats a finding as one line.
-pub(super) fn summary(finding: &Finding) -> String {
+pub(super) fn format_finding(finding: &Finding) -> String {
     let Finding { what, why, fix } = finding;
     format!("{what}: {why}. Fix: {}", fix.replace('\n', " "))
 }
 
 /// Reports a slot that retains a large part of the free space, or more than half of `max_slot_wal_keep_size`.
-fn check_retention(view: &ServerView, slot: &str, found: &mut Concerns) {
-    let retained = view.retained;
-    if retained <= NORMAL_SEGMENTS * u64::from(view.segment_size.bytes()) {
+fn check_retention(view: &ServerView, slot: &str, found: &mut Findings) {
+    let retained_bytes = view.retained_bytes;
+    if retained_bytes <= NORMAL_RETAINED_SEGMENTS * u64::from(view.segment_size.bytes()) {
         return;
     }
-    let (what, size) = (format!("slot {slot}"), format_size(retained));
-    if let Some(free) = view.free.filter(|free| retained > free / FREE_SPACE_DIVISOR) {
-        let list = if retained > free {
+    let (what, size) = (format!("slot {slot}"), format_size(retained_bytes));
+    if let Some(free) = view
+        .free_bytes
+        .filter(|free| retained_bytes > free / FREE_SPACE_DIVISOR)
+    {
+        let list = if retained_bytes > free {
             &mut found.problems
         } else {
             &mut found.warnings
@@ -144,7 +151,7 @@ fn check_retention(view: &ServerView, slot: &str, found: &mut Concerns) {
             "resume streaming, free disk space, or lower max_slot_wal_keep_size",
         ));
     }
-    if let Some(limit) = view.slot_limit.filter(|limit| retained > limit / 2) {
+    if let Some(limit) = view.slot_limit.filter(|limit| retained_bytes > limit / 2) {
         found.warnings.push(finding(
             &what,
             format!(
@@ -157,9 +164,9 @@ fn check_retention(view: &ServerView, slot: &str, found: &mut Concerns) {
 }
 
 /// Reports the settings that let a commit finish without the agent's confirmation.
-fn check_synchronous(view: &ServerView, slot: &str, found: &mut Concerns) {
+fn check_synchronous(view: &ServerView, slot: &str, found: &mut Findings) {
     let names = &view.standby_names;
-    let state = view.sync_state.as_deref();
+    let sync_state = view.sync_state.as_deref();
     let fix = alter_system(STANDBY_NAMES_SETTING, &names.with_first(slot));
     if !names.matches(slot) {
         let why = format!("it does not list {slot}, so commits do not wait for the agent and can be lost");
@@ -168,14 +175,14 @@ fn check_synchronous(view: &ServerView, slot: &str, found: &mut Concerns) {
         let fix = format!(
             "list only {slot} and the standbys that every commit must wait for, and require all of them"
         );
-        if state == Some("sync") {
+        if sync_state == Some("sync") {
             let why = "another connection takes the agent's place whenever the agent disconnects; commits can then be lost";
             found.warnings.push(finding(STANDBY_NAMES_SETTING, why, fix));
         } else {
             let why = "another connection can confirm commits in the agent's place, so they can be lost";
             found.problems.push(finding(STANDBY_NAMES_SETTING, why, fix));
         }
-    } else if state == Some("potential") {
+    } else if sync_state == Some("potential") {
         found.problems.push(finding(
             "sync_state",
             format!("commits wait for another connection named {slot} instead of the agent, and can be lost"),
@@ -230,15 +237,15 @@ mod tests {
             is_standby: false,
             data_directory: "/srv/pg".into(),
             segment_size: SegmentSize::MIN,
-            slot: Slot::Retains(Lsn(1)),
-            retained: 100,
+            slot_state: SlotState::Retains(Lsn(1)),
+            retained_bytes: 100,
             slot_limit: Some(50 * GIB),
-            free: Some(100 * GIB),
+            free_bytes: Some(100 * GIB),
             standby_names: StandbyNames::parse("agent"),
             synchronous_commit: "on".into(),
             async_commit_overrides: 0,
             sync_state: Some("sync".into()),
-            has_idle_archiver: false,
+            lacks_archive_command: false,
             is_restored: false,
         }
     }
@@ -250,12 +257,20 @@ mod tests {
         let cases: [(Change, usize, usize); 13] = [
             (|_| {}, 0, 0),
             (|view| view.sync_state = None, 0, 0),
-            (|view| view.free = Some(0), 0, 0),
-            (|view| view.retained = 20 * GIB, 0, 0),
-            (|view| (view.retained, view.free) = (GIB, Some(3 * GIB)), 1, 0),
-            (|view| (view.retained, view.free) = (2 * GIB, Some(GIB)), 0, 1),
+            (|view| view.free_bytes = Some(0), 0, 0),
+            (|view| view.retained_bytes = 20 * GIB, 0, 0),
             (
-                |view| (view.retained, view.slot_limit) = (2 * GIB, Some(3 * GIB)),
+                |view| (view.retained_bytes, view.free_bytes) = (GIB, Some(3 * GIB)),
+                1,
+                0,
+            ),
+            (
+                |view| (view.retained_bytes, view.free_bytes) = (2 * GIB, Some(GIB)),
+                0,
+                1,
+            ),
+            (
+                |view| (view.retained_bytes, view.slot_limit) = (2 * GIB, Some(3 * GIB)),
                 1,
                 0,
             ),
@@ -276,7 +291,7 @@ mod tests {
         for (change, warnings, problems) in cases {
             let mut view = healthy();
             change(&mut view);
-            let found = concerns(&view, "agent", true);
+            let found = streaming_findings(&view, "agent", true);
             assert_eq!(
                 (found.warnings.len(), found.problems.len()),
                 (warnings, problems),
@@ -287,15 +302,15 @@ mod tests {
 
     #[test]
     fn only_a_large_slot_on_a_nearly_full_disk_is_released() {
-        for (retained, free, is_released) in [
+        for (retained_bytes, free_bytes, is_released) in [
             (10 * GIB, Some(GIB), true),
             (8 * GIB, Some(GIB), false),
             (10 * GIB, None, false),
             (GIB, Some(0), false),
         ] {
             let view = ServerView {
-                retained,
-                free,
+                retained_bytes,
+                free_bytes,
                 ..healthy()
             };
             assert_eq!(is_filling_disk(&view), is_released, "{view:?}");
@@ -304,19 +319,19 @@ mod tests {
 
     #[test]
     fn an_asynchronous_agent_must_not_be_waited_for() {
-        assert_eq!(concerns(&healthy(), "agent", false).problems.len(), 1);
-        assert!(concerns(&healthy(), "other", false).problems.is_empty());
+        assert_eq!(streaming_findings(&healthy(), "agent", false).problems.len(), 1);
+        assert!(streaming_findings(&healthy(), "other", false).problems.is_empty());
     }
 
     #[test]
     fn the_slot_limit_must_fit_the_disk() {
-        assert!(advice(&healthy()).is_empty());
+        assert!(settings_findings(&healthy()).is_empty());
         for slot_limit in [None, Some(200 * GIB)] {
             let view = ServerView {
                 slot_limit,
                 ..healthy()
             };
-            assert!(advice(&view)[0].fix.contains("'51200MB'"));
+            assert!(settings_findings(&view)[0].fix.contains("'51200MB'"));
         }
     }
 }

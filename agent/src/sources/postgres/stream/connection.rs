@@ -194,13 +194,8 @@ impl ReplicationConnection {
             if self.input.capacity() - self.input.len() < READ_LEN / 2 {
                 self.input.reserve(READ_LEN);
             }
-            if self
-                .socket
-                .read_buf(&mut self.input)
-                .await
-                .map_err(connection_error)?
-                == 0
-            {
+            let read = self.socket.read_buf(&mut self.input).await;
+            if read.map_err(connection_error)? == 0 {
                 return Err(unavailable("the server closed the connection"));
             }
         }

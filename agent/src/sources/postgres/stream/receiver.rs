@@ -1,8 +1,10 @@
 //! Receives the WAL of one timeline over one connection, stores it, and confirms to the server what is durable.
 //!
-//! WAL in the segment that the server is still writing is appended to the stream as records. A finished segment is
-//! archived as a file before any later WAL is read, so the journal never has a hole. If the server has already finished
-//! a segment when it is received, only the file is stored.
+//! The source's journal stores WAL in two forms. WAL in the segment that the server is still writing is appended to the
+//! journal's *stream* as records. A finished segment is *archived* as a file before any later WAL is read, so the
+//! journal never has a hole. If the server has already finished a segment when it is received, only the file is stored.
+//!
+//! The controllers *acknowledge* WAL to the agent, which then *confirms* it to the server in a status update.
 
 use super::{
     connection::{ReplicationConnection, failure, server_error, unavailable},
@@ -107,7 +109,7 @@ impl Receiver<'_> {
                 Ok(()) = self.durable.changed() => {
                     last_progress = Instant::now();
                     if self.update_confirmed() {
-                        self.reply(false).await?;
+                        self.send_status(false).await?;
                     }
                 }
                 _ = ticks.tick() => {
@@ -122,30 +124,32 @@ impl Receiver<'_> {
                         return Err(failure(ErrorKind::Timeout, "the server stopped responding"));
                     }
                     if has_started {
-                        self.reply(true).await?;
+                        self.send_status(true).await?;
                         self.report();
                     }
                 }
                 message = self.connection.receive() => {
                     let message = message?;
                     let confirmed_before = self.progress.confirmed;
-                    if let Some(reason) = self.handle(ServerMessage::parse(&message)?).await? {
+                    if let Some(reason) = self.handle_message(ServerMessage::parse(&message)?).await? {
                         return Ok(reason);
                     }
                     last_message = Instant::now();
                     if self.progress.confirmed > confirmed_before {
                         last_progress = last_message;
                     }
-                    if !std::mem::replace(&mut has_started, true) {
+                    if !has_started {
+                        has_started = true;
                         // Request a reply at once. The server's keepalive gives an idle stream its first heartbeat.
-                        self.reply(true).await?;
+                        self.send_status(true).await?;
                     }
                 }
             }
         }
     }
 
-    async fn handle(&mut self, message: ServerMessage<'_>) -> Result<Option<EndReason>> {
+    /// Handles one message from the server. Returns a reason if the connection must be replaced.
+    async fn handle_message(&mut self, message: ServerMessage<'_>) -> Result<Option<EndReason>> {
         match message {
             ServerMessage::Wal {
                 start,
@@ -169,20 +173,20 @@ impl Receiver<'_> {
             } => {
                 // The server is idle and all its WAL has been received, so the stream is complete up to the keepalive's
                 // time.
-                if sent_end == self.file.end() && self.is_current() && self.progress.overlap.is_none() {
+                if sent_end == self.file.end() && self.is_caught_up() && self.progress.overlap.is_none() {
                     self.align_writer(sent_end).await?;
                     let time = self.update_complete_time(sent_at);
                     self.writer.heartbeat_at(time);
                 }
                 if wants_reply && self.last_reply.elapsed() >= REPLY_INTERVAL {
-                    self.reply(false).await?;
+                    self.send_status(false).await?;
                 }
                 Ok(None)
             }
             ServerMessage::Error { code, text } => {
-                let (error, next) = (server_error(&code, text), self.file.segment().start());
+                let (error, segment_start) = (server_error(&code, text), self.file.segment().start());
                 match error.kind() {
-                    ErrorKind::NotFound => Ok(Some(EndReason::Removed(next))),
+                    ErrorKind::NotFound => Ok(Some(EndReason::Removed(segment_start))),
                     // SQLSTATE `object_in_use`: another connection uses the slot.
                     _ if code == "55006" => Ok(Some(EndReason::SlotBusy)),
                     _ => Err(error),
@@ -242,7 +246,7 @@ impl Receiver<'_> {
         }
         self.progress.overlap = None;
         self.update_confirmed();
-        self.reply(false).await
+        self.send_status(false).await
     }
 
     /// Archives the finished segment, and confirms it.
@@ -251,6 +255,7 @@ impl Receiver<'_> {
         let name = WalFile::Segment(self.file.segment());
         self.file.copy_mtime(self.wal_dir).await?;
         let mut archived = pin!(writer.archive(name, &path));
+        // If archiving outlasts `STALL_TIMEOUT` or the connection, disconnect and let it finish afterwards.
         let is_connected = tokio::select! {
             result = &mut archived => {
                 result?;
@@ -265,7 +270,7 @@ impl Receiver<'_> {
         tracing::debug!(source = %self.context.source, file = %name, "archived streamed WAL");
         self.progress.confirmed = self.progress.confirmed.max(end);
         if is_connected {
-            self.reply(false).await?;
+            self.send_status(false).await?;
         }
         if !is_connected || self.leg.to == Some(end) {
             return Ok(Some(EndReason::ResumeAt(end)));
@@ -283,7 +288,7 @@ impl Receiver<'_> {
                 () = tokio::time::sleep(STATUS_INTERVAL) => {}
             }
             self.update_confirmed();
-            if self.reply(false).await.is_err() {
+            if self.send_status(false).await.is_err() {
                 return;
             }
         }
@@ -324,16 +329,18 @@ impl Receiver<'_> {
     }
 
     /// Sends a status update. It reports position zero until the confirmed position has reached `slot_start`.
-    async fn reply(&mut self, wants_reply: bool) -> Result<()> {
-        let confirmed = Some(self.progress.confirmed).filter(|end| *end >= self.progress.slot_start);
+    async fn send_status(&mut self, wants_reply: bool) -> Result<()> {
+        let confirmed = if self.progress.confirmed >= self.progress.slot_start {
+            self.progress.confirmed
+        } else {
+            Lsn::ZERO
+        };
         self.last_reply = Instant::now();
-        self.connection
-            .confirm(confirmed.unwrap_or(Lsn::ZERO), wants_reply)
-            .await
+        self.connection.confirm(confirmed, wants_reply).await
     }
 
     /// Whether all of the server's WAL has been received.
-    fn is_current(&self) -> bool {
+    fn is_caught_up(&self) -> bool {
         self.leg.to.is_none() && self.file.end() >= self.progress.server_end
     }
 
@@ -344,16 +351,16 @@ impl Receiver<'_> {
         // clock.
         let age = SystemClock.wall().saturating_sub(sent_at);
         let sent = self.writer.now().saturating_sub(age);
-        if self.is_current() {
+        if self.is_caught_up() {
             self.progress.complete_at = Some(sent);
         }
         self.progress.complete_at.unwrap_or(sent)
     }
 
-    fn stream_position(&self, at: Lsn) -> StreamPosition {
+    fn stream_position(&self, lsn: Lsn) -> StreamPosition {
         StreamPosition {
             stream: StreamId(u64::from(self.leg.timeline.get())),
-            offset: at.0,
+            offset: lsn.0,
         }
     }
 

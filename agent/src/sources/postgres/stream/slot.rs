@@ -52,7 +52,7 @@ pub(super) fn slot_name(source: &SourceRef) -> String {
 
 /// The state of the slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Slot {
+pub(super) enum SlotState {
     Missing,
     /// The server has removed WAL that the slot needed.
     Invalid,
@@ -66,13 +66,13 @@ pub(super) struct ServerView {
     pub is_standby: bool,
     pub data_directory: PathBuf,
     pub segment_size: SegmentSize,
-    pub slot: Slot,
+    pub slot_state: SlotState,
     /// Bytes of WAL that the slot retains.
-    pub retained: u64,
+    pub retained_bytes: u64,
     /// `max_slot_wal_keep_size` in bytes, if it is set.
     pub slot_limit: Option<u64>,
     /// Free bytes on the file system of `pg_wal`, if the agent can see it.
-    pub free: Option<u64>,
+    pub free_bytes: Option<u64>,
     pub standby_names: StandbyNames,
     pub synchronous_commit: String,
     /// The number of roles and databases whose `synchronous_commit` does not wait for standbys.
@@ -80,28 +80,30 @@ pub(super) struct ServerView {
     /// The `sync_state` of the slot's connection. It is visible only with `pg_read_all_stats`.
     pub sync_state: Option<String>,
     /// Whether `archive_mode` is on, but there is neither a command nor a library.
-    pub has_idle_archiver: bool,
+    pub lacks_archive_command: bool,
     /// Whether the server was restored from a backup and has not been returned to production.
     pub is_restored: bool,
 }
 
 impl ServerView {
     /// Queries the server in a session that is closed at once, because an open session would block a smart shutdown.
-    pub async fn of(settings: &Config, slot: &str) -> Result<Self> {
-        Self::from_row(&query_once(settings, ACTION, &Self::query(slot), TIMEOUT).await?).await
+    pub async fn query(settings: &Config, slot: &str) -> Result<Self> {
+        Self::from_row(&query_once(settings, ACTION, &Self::sql(slot), TIMEOUT).await?).await
     }
 
-    /// As [`Self::of`], but over a replication connection if SQL fails or is slow. Fields that only SQL shows are then empty.
-    pub async fn by_any_connection(settings: &Config, slot: &str) -> Result<Self> {
-        let sql_error = match query_once(settings, ACTION, &Self::query(slot), SHORT_TIMEOUT).await {
+    /// As [`Self::query`], but over a replication connection if SQL fails or is slow. Fields that only SQL shows are
+    /// then empty.
+    pub async fn query_with_fallback(settings: &Config, slot: &str) -> Result<Self> {
+        let sql_error = match query_once(settings, ACTION, &Self::sql(slot), SHORT_TIMEOUT).await {
             Ok(row) => return Self::from_row(&row).await,
             Err(error) => error,
         };
         let mut connection = match ReplicationConnection::connect(settings, AUXILIARY_NAME).await {
             Ok(connection) => connection,
             // SQL was only slow, so try it again with the full timeout.
-            Err(_) if sql_error.kind() == ErrorKind::Timeout => return Self::of(settings, slot).await,
-            // Prefer the SQL error, which includes advice about logins and poolers.
+            Err(_) if sql_error.kind() == ErrorKind::Timeout => return Self::query(settings, slot).await,
+            // Both connections failed. Prefer the SQL error, which includes advice about logins and poolers, unless
+            // only the replication error is permanent.
             Err(_) if !sql_error.kind().is_transient() => return Err(sql_error),
             Err(error) if error.kind().is_transient() => return Err(sql_error),
             Err(error) => return Err(error),
@@ -114,34 +116,34 @@ impl ServerView {
     async fn from_replication(connection: &mut ReplicationConnection, slot: &str) -> Result<Self> {
         let data_directory = PathBuf::from(connection.show("data_directory").await?);
         let version = connection.show("server_version_num").await?;
-        let slot = if version
+        let slot_state = if version
             .parse()
             .is_ok_and(|version: u32| version >= READ_SLOT_SINCE)
         {
             match connection.read_slot(slot).await? {
-                (false, _) => Slot::Missing,
-                (true, start) => start.map_or(Slot::Invalid, Slot::Retains),
+                (false, _) => SlotState::Missing,
+                (true, start) => start.map_or(SlotState::Invalid, SlotState::Retains),
             }
         } else {
             let path = data_directory.join("pg_replslot").join(slot).join("state");
             blocking(move || read_slot_state(&path)).await?
         };
-        let end = connection.identify().await?.position;
+        let wal_end = connection.identify().await?.position;
         Ok(Self {
             is_standby: connection.show("transaction_read_only").await? == "on",
             segment_size: SegmentSize::from_setting(&connection.show("wal_segment_size").await?)?,
-            slot,
-            retained: match slot {
-                Slot::Retains(start) => end.bytes_since(start).unwrap_or(0),
+            slot_state,
+            retained_bytes: match slot_state {
+                SlotState::Retains(start) => wal_end.bytes_since(start).unwrap_or(0),
                 _ => 0,
             },
             slot_limit: None,
-            free: free_space(&data_directory).await,
+            free_bytes: free_space(&data_directory).await,
             standby_names: StandbyNames::parse(&connection.show("synchronous_standby_names").await?),
             synchronous_commit: connection.show("synchronous_commit").await?,
             async_commit_overrides: 0,
             sync_state: None,
-            has_idle_archiver: false,
+            lacks_archive_command: false,
             is_restored: connection.show(RESTORED_SETTING).await? == "on",
             data_directory,
         })
@@ -149,10 +151,11 @@ impl ServerView {
 
     /// Queries the server in an existing session.
     pub async fn in_session(session: &Session, slot: &str) -> Result<Self> {
-        Self::from_row(&session.row(ACTION, &Self::query(slot), &[]).await?).await
+        Self::from_row(&session.row(ACTION, &Self::sql(slot), &[]).await?).await
     }
 
-    fn query(slot: &str) -> String {
+    /// The query whose row `from_row` parses.
+    fn sql(slot: &str) -> String {
         format!(
             "SELECT pg_is_in_recovery(), current_setting('data_directory'), current_setting('wal_segment_size'), \
              s.slot_name IS NOT NULL, CASE WHEN s.wal_status <> 'lost' THEN s.restart_lsn::text END, \
@@ -170,29 +173,29 @@ impl ServerView {
     }
 
     async fn from_row(row: &Row) -> Result<Self> {
-        let count = |index| {
+        let unsigned_column = |index| {
             let number: Option<i64> = column(row, index)?;
             Ok::<_, AgentError>(number.and_then(|number| u64::try_from(number).ok()))
         };
         let data_directory = PathBuf::from(column::<&str>(row, 1)?);
-        let free = free_space(&data_directory).await;
+        let free_bytes = free_space(&data_directory).await;
         Ok(Self {
             is_standby: column(row, 0)?,
             data_directory,
             segment_size: SegmentSize::from_setting(column(row, 2)?)?,
-            slot: match (column::<bool>(row, 3)?, column::<Option<&str>>(row, 4)?) {
-                (false, _) => Slot::Missing,
-                (true, None) => Slot::Invalid,
-                (true, Some(start)) => Slot::Retains(start.parse()?),
+            slot_state: match (column::<bool>(row, 3)?, column::<Option<&str>>(row, 4)?) {
+                (false, _) => SlotState::Missing,
+                (true, None) => SlotState::Invalid,
+                (true, Some(start)) => SlotState::Retains(start.parse()?),
             },
-            retained: count(5)?.unwrap_or(0),
-            slot_limit: count(6)?,
-            free,
+            retained_bytes: unsigned_column(5)?.unwrap_or(0),
+            slot_limit: unsigned_column(6)?,
+            free_bytes,
             standby_names: StandbyNames::parse(column(row, 7)?),
             synchronous_commit: column(row, 8)?,
-            async_commit_overrides: count(9)?.unwrap_or(0),
+            async_commit_overrides: unsigned_column(9)?.unwrap_or(0),
             sync_state: column(row, 10)?,
-            has_idle_archiver: column(row, 11)?,
+            lacks_archive_command: column(row, 11)?,
             is_restored: column(row, 12)?,
         })
     }
@@ -207,17 +210,17 @@ async fn free_space(data_directory: &Path) -> Option<u64> {
 
 /// Reads a slot's state file, for servers that lack `READ_REPLICATION_SLOT`. The file is written only when the slot is
 /// created and at checkpoints. That is recent enough, because the server removes WAL only at checkpoints. Blocks.
-fn read_slot_state(path: &Path) -> Result<Slot> {
+fn read_slot_state(path: &Path) -> Result<SlotState> {
     let mut head = [0; STATE_RESTART_LSN_OFFSET + 8];
     match std::fs::File::open(path).and_then(|mut file| io::Read::read_exact(&mut file, &mut head)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Slot::Missing),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(SlotState::Missing),
         read => read.map_err(AgentError::io("read", path))?,
     }
     match head.last_chunk().map(|bytes| Lsn(u64::from_ne_bytes(*bytes))) {
         Some(start) if head.starts_with(&STATE_MAGIC.to_ne_bytes()) => Ok(if start.is_zero() {
-            Slot::Invalid
+            SlotState::Invalid
         } else {
-            Slot::Retains(start)
+            SlotState::Retains(start)
         }),
         _ => Err(unavailable(format!(
             "{} is not the state of a replication slot",
@@ -269,12 +272,12 @@ mod tests {
     fn a_slot_is_read_from_its_state_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
-        assert_eq!(read_slot_state(&path).unwrap(), Slot::Missing);
+        assert_eq!(read_slot_state(&path).unwrap(), SlotState::Missing);
         let mut state = [0; 200];
         std::fs::write(&path, state).unwrap();
         assert!(read_slot_state(&path).is_err());
         state[..4].copy_from_slice(&STATE_MAGIC.to_ne_bytes());
-        for (start, slot) in [(0_u64, Slot::Invalid), (77, Slot::Retains(Lsn(77)))] {
+        for (start, slot) in [(0_u64, SlotState::Invalid), (77, SlotState::Retains(Lsn(77)))] {
             state[96..104].copy_from_slice(&start.to_ne_bytes());
             std::fs::write(&path, state).unwrap();
             assert_eq!(read_slot_state(&path).unwrap(), slot);

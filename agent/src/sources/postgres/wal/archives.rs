@@ -1,4 +1,7 @@
 //! The WAL archives of all sources of this agent. Each is created on first use, and monitored until the agent stops.
+//!
+//! An *archive* receives the WAL files that one source's server pushes, and uploads them to the source's journal. It
+//! may have a *spool*, which queues them on the agent's disk.
 
 use super::{
     archive::{Archive, Spooling, find_source},
@@ -153,7 +156,7 @@ impl Archives {
                 alerts: backlog.alerts().into_iter().map(|alert| alert.text).collect(),
                 mark: archive
                     .spool_record_id()
-                    .map_or_else(Default::default, |mark| mark.to_vec().into()),
+                    .map_or_else(Default::default, |id| id.to_vec().into()),
                 ..archive.server_report()
             }
         });
@@ -230,10 +233,10 @@ impl Archives {
                 _ = tick.tick() => {}
             }
             for archive in self.all() {
-                let refresh = Arc::clone(&archive);
+                let task_archive = Arc::clone(&archive);
                 // The server's directory may be large, and its disk slow.
-                let refresh = tokio::task::spawn_blocking(move || refresh.refresh_backlog()).await;
-                if let Err(error) = refresh {
+                let refreshed = tokio::task::spawn_blocking(move || task_archive.refresh_backlog()).await;
+                if let Err(error) = refreshed {
                     tracing::warn!(%error, "cannot inspect the WAL waiting to be archived");
                 }
                 let backlog = archive.backlog();
@@ -290,18 +293,18 @@ impl Inner {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
             Err(error) => return Err(AgentError::io("list", &dir)(error)),
         };
-        let mut names = Vec::new();
+        let mut sources = Vec::new();
         for entry in entries {
             let entry = entry.map_err(AgentError::io("list", &dir))?;
             let agent_name = &self.state.membership.name;
-            names.extend(
+            sources.extend(
                 entry
                     .file_name()
                     .to_str()
                     .and_then(|name| parse_local_name(agent_name, name)),
             );
         }
-        Ok(names)
+        Ok(sources)
     }
 
     fn open_archive(&self, source: &SourceRef) -> Result<Arc<Archive>> {

@@ -140,7 +140,7 @@ async fn try_fetch(fetch: &Fetch, timeout: Duration) -> std::result::Result<bool
             // The fetched segment is unfinished. Report it as absent if the server has its own copy, because the server
             // would replace that copy and lose any later WAL that it has received into it.
             if let Some(fetched) = handles.last()
-                && has_own_copy(fetch, fetched, filled).map_err(retryable)?
+                && server_has_copy(fetch, fetched, filled).map_err(retryable)?
             {
                 return Ok(false);
             }
@@ -170,21 +170,22 @@ async fn try_fetch(fetch: &Fetch, timeout: Duration) -> std::result::Result<bool
 
 /// Whether the server's `pg_wal` has this segment, with the same first `filled` bytes as the fetched file. If the fetch
 /// reports the segment as absent, the server reads that copy.
-fn has_own_copy(fetch: &Fetch, fetched: &OwnedFd, filled: u64) -> Result<bool> {
+fn server_has_copy(fetch: &Fetch, fetched: &OwnedFd, filled: u64) -> Result<bool> {
     let path = fetch.path.with_file_name(&fetch.name);
     // If the destination has the segment's name, a file there is an earlier download, not the server's copy.
     if path == fetch.path {
         return Ok(false);
     }
     let compare = || -> io::Result<bool> {
-        let (own, fetched) = (File::open(&path)?, File::from(fetched.try_clone()?));
-        let (mut own_bytes, mut fetched_bytes) = (vec![0; COMPARE_BUFFER_LEN], vec![0; COMPARE_BUFFER_LEN]);
+        let (server_copy, fetched) = (File::open(&path)?, File::from(fetched.try_clone()?));
+        let (mut server_bytes, mut fetched_bytes) =
+            (vec![0; COMPARE_BUFFER_LEN], vec![0; COMPARE_BUFFER_LEN]);
         for offset in (0..filled).step_by(COMPARE_BUFFER_LEN) {
             let len = usize::try_from(filled - offset)
                 .map_or(COMPARE_BUFFER_LEN, |left| left.min(COMPARE_BUFFER_LEN));
-            own.read_exact_at(&mut own_bytes[..len], offset)?;
+            server_copy.read_exact_at(&mut server_bytes[..len], offset)?;
             fetched.read_exact_at(&mut fetched_bytes[..len], offset)?;
-            if own_bytes[..len] != fetched_bytes[..len] {
+            if server_bytes[..len] != fetched_bytes[..len] {
                 return Ok(false);
             }
         }

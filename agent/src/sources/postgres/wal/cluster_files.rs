@@ -1,4 +1,7 @@
-//! Opens and validates the files in a running server's `pg_wal`, at the location that a client specifies.
+//! Opens and validates the files in a running server's `pg_wal`, for archiving.
+//!
+//! The *client* is the `wal push` command that the server runs. It specifies the data directory, which the agent checks
+//! against `agent.toml`.
 
 use crate::{
     error::{AgentError, Result},
@@ -156,9 +159,9 @@ impl ClusterFiles {
     /// `NotAllowed` for directories that `agent.toml` does not allow; `Io`; or an error for an invalid control file.
     pub fn open(data: &Path, uid: u32, allow: &[PathBuf]) -> Result<Self> {
         let data_dir_and_uid = (data.to_owned(), uid);
-        let (data_dir, data) = open_allowed(data, allow)?;
-        let control = read_control_file(&data_dir, &data)?;
-        let (wal, wal_path) = open_allowed(&data.join("pg_wal"), allow)?;
+        let (data_dir, data_path) = open_allowed(data, allow)?;
+        let control = read_control_file(&data_dir, &data_path)?;
+        let (wal, wal_path) = open_allowed(&data_path.join("pg_wal"), allow)?;
         Ok(Self {
             cluster: Cluster {
                 system_id: control.system_id,
@@ -378,11 +381,11 @@ impl ClusterFiles {
         let entries = rustix::fs::Dir::read_from(&dir).into_iter().flatten().flatten();
         let ready = entries.filter(|entry| entry.file_name().to_bytes().ends_with(READY_SUFFIX.as_bytes()));
         // The lowest name is the oldest.
-        let first = ready
+        let oldest = ready
             .inspect(|_| files += 1)
             .min_by(|one, other| one.file_name().cmp(other.file_name()));
-        let age = first.and_then(|first| {
-            let stat = rustix::fs::statat(&dir, first.file_name(), AtFlags::SYMLINK_NOFOLLOW).ok()?;
+        let age = oldest.and_then(|oldest| {
+            let stat = rustix::fs::statat(&dir, oldest.file_name(), AtFlags::SYMLINK_NOFOLLOW).ok()?;
             let now = holdfast_core::now().duration_since(std::time::UNIX_EPOCH).ok()?;
             now.checked_sub(Duration::from_secs(stat.st_mtime.try_into().ok()?))
         });
@@ -407,18 +410,18 @@ impl ClusterFiles {
         };
         // Keep only the first names, because there can be very many after a long outage. The flag is false for history
         // files, so that they sort first.
-        let mut first: BTreeSet<(bool, String)> = BTreeSet::new();
+        let mut first_names: BTreeSet<(bool, String)> = BTreeSet::new();
         for entry in entries.flatten() {
             let name = Path::new(std::ffi::OsStr::from_bytes(entry.file_name().to_bytes()));
             let Some(name) = name.to_str().and_then(|name| name.strip_suffix(READY_SUFFIX)) else {
                 continue;
             };
-            first.insert((!name.ends_with(".history"), name.to_owned()));
-            if first.len() > limit + 1 {
-                first.pop_last();
+            first_names.insert((!name.ends_with(".history"), name.to_owned()));
+            if first_names.len() > limit + 1 {
+                first_names.pop_last();
             }
         }
-        let names = first
+        let names = first_names
             .into_iter()
             .filter_map(|(_, name)| WalFile::parse(&name, self.segment_size).ok());
         // An unfinished segment is handled when the server pushes it.
@@ -451,7 +454,7 @@ fn read_postmaster(data: &OwnedFd) -> Option<Postmaster> {
 
 fn read_control_file(data: &OwnedFd, display_path: &Path) -> Result<ControlFile> {
     let display_path = display_path.join(CONTROL_PATH);
-    let mut tries = CONTROL_READ_ATTEMPTS;
+    let mut attempts_left = CONTROL_READ_ATTEMPTS;
     loop {
         // The owner could have put anything at this path. Open it without blocking, and read it only if it is a regular
         // file.
@@ -472,10 +475,10 @@ fn read_control_file(data: &OwnedFd, display_path: &Path) -> Result<ControlFile>
             .map_err(AgentError::io("read", &display_path))?;
         match ControlFile::decode(&bytes) {
             Ok(control) => return Ok(control),
-            Err(PgError::ChecksumWrong { .. }) if tries > 1 => {}
+            Err(PgError::ChecksumWrong { .. }) if attempts_left > 1 => {}
             Err(error) => return Err(error.into()),
         }
-        tries -= 1;
+        attempts_left -= 1;
         thread::park_timeout(CONTROL_READ_PAUSE);
     }
 }

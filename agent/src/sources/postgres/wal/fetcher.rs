@@ -175,7 +175,7 @@ impl Fetcher {
     /// Drops the prefetched files that were not requested in time.
     pub fn expire_prefetches(&self) {
         let mut prefetched = self.inner.prefetches.lock();
-        prefetched.retain(|_, prefetched| prefetched.started_at.elapsed() < PREFETCH_LIFETIME);
+        prefetched.retain(|_, prefetch| prefetch.started_at.elapsed() < PREFETCH_LIFETIME);
     }
 
     /// Takes a prefetched file, and waits for its download if that is still running.
@@ -260,12 +260,12 @@ impl Inner {
         accept_loss: bool,
         tmpfile: Option<ClientTmpFile>,
     ) -> Result<FetchOutcome> {
-        let Some(file) = self.locate(source, name, accept_loss).await? else {
+        let Some(journal_file) = self.locate(source, name, accept_loss).await? else {
             return self.fetch_streamed(source, name, accept_loss, tmpfile).await;
         };
         tracing::debug!(target: "holdfast::phase", phase = "wal-fetch");
-        let len = file.len;
-        let file = self.download(source, &file, tmpfile).await?;
+        let len = journal_file.len;
+        let file = self.download(source, &journal_file, tmpfile).await?;
         Ok(FetchOutcome::File { file, len })
     }
 
@@ -373,7 +373,9 @@ impl Inner {
             .map_err(Fault::from)?
             .into_inner();
         // `tails` lists the spool records of the agents that may hold WAL that is not uploaded yet.
-        if let (true, Some(spool)) = (response.files.is_empty(), response.tails.first()) {
+        if response.files.is_empty()
+            && let Some(spool) = response.tails.first()
+        {
             return Err(AgentError::Server {
                 action: "fetch WAL",
                 message: format!(
@@ -428,7 +430,7 @@ pub(super) async fn download_journal_file(
     let blobs = GrpcSource::new(connections, state.membership.vault).map_err(to_agent_error)?;
     let opened = Snapshot::open(&root, Arc::new(blobs), Arc::clone(&state.keys)).map_err(to_agent_error)?;
     let cleartext = &opened.root().clear;
-    // The page names its own source, so that another source's WAL cannot be substituted under this name.
+    // The journal page names its own source, so that another source's WAL cannot be substituted under this name.
     if !cleartext.is_journal || cleartext.source != *source || cleartext.snapshot != page {
         return Err(AgentError::Remote(Fault::new(
             ErrorKind::Corrupt,

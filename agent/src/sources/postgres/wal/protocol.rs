@@ -104,8 +104,9 @@ fn send_some(out: &UnixStream, bytes: &[u8], handles: &[BorrowedFd<'_>]) -> io::
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(HANDLES_MAX))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     // Check the count explicitly, because alignment leaves spare space in the buffer.
-    let is_too_many = handles.len() > HANDLES_MAX;
-    if is_too_many || !(handles.is_empty() || control.push(SendAncillaryMessage::ScmRights(handles))) {
+    let handles_fit = handles.len() <= HANDLES_MAX
+        && (handles.is_empty() || control.push(SendAncillaryMessage::ScmRights(handles)));
+    if !handles_fit {
         return Err(io::Error::other("too many file descriptors for one message"));
     }
     Ok(rustix::net::sendmsg(

@@ -1,5 +1,7 @@
-//! Monitors a source's server, even if it pushes nothing: its backlog of WAL, whether it archives, and which PostgreSQL
-//! cluster it belongs to.
+//! Monitors a source's PostgreSQL server: its backlog of WAL, whether it archives, and which cluster it belongs to.
+//!
+//! The server *pushes* a WAL file when its `archive_command` hands the file to the agent. Files that wait for this are
+//! *ready*. The agent also *probes* the server by querying its state, so it is monitored even if it pushes nothing.
 
 use super::Archive;
 use crate::{
@@ -31,7 +33,7 @@ pub(super) struct Monitor {
     /// The history of the timeline that the server pushes.
     history: Option<TimelineHistory>,
     /// The PostgreSQL cluster whose pushes are accepted without querying the server again.
-    admitted: Option<SystemId>,
+    admitted_cluster: Option<SystemId>,
     /// The postmaster that pushed the last segment.
     postmaster: Option<Postmaster>,
     /// Why the last push failed.
@@ -49,7 +51,7 @@ impl Archive {
 
     /// Makes the next push check its cluster again, because a reloaded `agent.toml` may name another server.
     pub fn forget_admission(&self) {
-        self.monitor.lock().admitted = None;
+        self.monitor.lock().admitted_cluster = None;
     }
 
     /// Returns a message if the configured `spool` size differs from `active_limit`, with which the archive was opened.
@@ -65,13 +67,14 @@ impl Archive {
     /// respond, only the journal's own check applies.
     pub async fn admit(&self, section: &ClusterConfig, files: &ClusterFiles) -> Result<()> {
         let pushed_id = files.cluster.system_id;
-        if self.monitor.lock().admitted == Some(pushed_id) {
+        if self.monitor.lock().admitted_cluster == Some(pushed_id) {
             return Ok(());
         }
         if let Some(configured) = Probe::of(section)
             .await
             .filter(|configured| configured.system_id != pushed_id)
         {
+            let (pushed_data_dir, _) = &files.data_dir_and_uid;
             return Err(AgentError::Server {
                 action: "archive WAL",
                 message: format!(
@@ -79,16 +82,16 @@ impl Archive {
                      --source in its archive_command, or `connection` in agent.toml",
                     self.source,
                     configured.data_directory.display(),
-                    files.data_dir_and_uid.0.display()
+                    pushed_data_dir.display()
                 ),
                 kind: ErrorKind::Conflict,
             });
         }
-        self.monitor.lock().admitted = Some(pushed_id);
+        self.monitor.lock().admitted_cluster = Some(pushed_id);
         Ok(())
     }
 
-    /// Records the segment as `minimal_in` if `wal_level` became minimal in it.
+    /// If `wal_level` became `minimal` in the pushed segment, saves the segment's name in the server's record.
     ///
     /// That change needs a restart, and after a clean shutdown its WAL record is on the first page of a segment.
     /// Therefore only the first segment that each postmaster pushes is scanned in full.
@@ -105,17 +108,19 @@ impl Archive {
             let is_restarted = this.monitor.lock().postmaster != Some(files.postmaster);
             let is_minimal = files.becomes_minimal(segment, is_restarted)?;
             this.monitor.lock().postmaster = Some(files.postmaster);
-            let (servers, name) = (&this.state.servers, Some(segment.to_string()));
+            let servers = &this.state.servers;
+            let segment_name = Some(segment.to_string());
             if is_minimal {
-                servers.update(&this.source, |record| record.minimal_in = name);
+                servers.update(&this.source, |record| record.minimal_in = segment_name);
             } else if servers
                 .get(&this.source)
-                .is_some_and(|record| record.minimal_in > name)
+                .is_some_and(|record| record.minimal_in > segment_name)
             {
                 // The recorded segment is later than this one, so the server was rolled back or recreated.
                 servers.update(&this.source, |record| record.minimal_in = None);
             }
             if is_restarted {
+                // Probe the server now, because a restart may have changed its settings.
                 servers.refresh.notify_one();
             }
             Ok(())
@@ -184,7 +189,7 @@ impl Archive {
             not_allowed,
             unapplied_setting: self.unapplied_spool_setting(usage.limit),
             refused: refused
-                .filter(|(at, _)| at.elapsed() < REFUSAL_REPORT_DURATION)
+                .filter(|(refused_at, _)| refused_at.elapsed() < REFUSAL_REPORT_DURATION)
                 .map(|(_, text)| text),
             spool: usage,
             spool_dir: spooling.map_or_else(String::new, |s| s.spool.dir().display().to_string()),
@@ -197,17 +202,18 @@ impl Archive {
         }
     }
 
-    /// Counts the server's ready files and the spool's set-aside files. Blocks.
+    /// Counts the server's ready files and the damaged or conflicting files that the spool has set aside. Blocks.
     pub fn refresh_backlog(&self) {
         let probe = self.monitor.lock().probe.clone();
-        let data = match probe {
+        let data_dir = match probe {
             // Files that a standby has marked as ready are not archived until its promotion.
             Some(probe) => probe.is_archiving.then_some(probe.data_directory),
-            None => self.data_dir_and_uid.lock().clone().map(|(data, _)| data),
+            None => self.data_dir_and_uid.lock().clone().map(|(data_dir, _)| data_dir),
         };
         // Only the control file is read, so the owner of the files does not matter and UID 0 skips that check.
-        let ready =
-            data.map(|data| ClusterFiles::open(&data, 0, &self.allow()).map(|files| files.ready_summary()));
+        let ready = data_dir.map(|data_dir| {
+            ClusterFiles::open(&data_dir, 0, &self.allow()).map(|files| files.ready_summary())
+        });
         self.monitor.lock().not_allowed = match &ready {
             Some(Err(error @ AgentError::NotAllowed(_))) => {
                 Some(format!("its WAL cannot be archived: {error}"))
