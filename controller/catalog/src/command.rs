@@ -1,4 +1,12 @@
 //! The commands that change the catalog, and their replies. Each command is one Raft entry.
+//!
+//! Several fields recur:
+//!
+//! - `fence`: a fencing token, namely the index of the Raft entry that began the session or garbage collection on whose
+//!   behalf the command is sent. A command with an outdated token is refused.
+//! - `as_of_index`: the Raft log index at which the controller checked that all referenced data is stored.
+//! - `incarnation`: a number that increases when a rebuilt host takes over an agent's name.
+//! - `undo_ms`: the undo period, during which a deleted snapshot can be undeleted.
 
 use crate::{
     access::{AccessChange, User},
@@ -34,7 +42,8 @@ pub struct Proposal {
     /// W3C traceparent of the request; may be empty.
     pub trace: String,
     pub command: Command,
-    /// In a cluster, the proposer's tenure and the members that hold the command's objects.
+    /// In a replicated cluster: the proposer's tenure (period of leadership), and the cluster members that hold the
+    /// objects which the command registers.
     #[serde(default, skip_serializing_if = "Replication::is_empty")]
     pub replication: Replication,
 }
@@ -44,7 +53,7 @@ pub struct Proposal {
 pub struct PackRegistration {
     /// The session that uploaded the pack.
     pub session: SessionId,
-    /// That session's fence.
+    /// That session's fencing token.
     pub fence: u64,
     pub pack: PackId,
     /// The pack's vault, which must be the session's vault.
@@ -252,7 +261,7 @@ pub enum Command {
     },
     /// Removes the records of journal pages that have no files left. Allowed only during garbage collection.
     ForgetPages { fence: u64, pages: Vec<SnapshotId> },
-    /// Records that the root objects of removed pages were deleted from the store.
+    /// Records that the root objects of removed snapshots and journal pages were deleted from the store.
     RootsRemoved { roots: Vec<(VaultId, SnapshotId)> },
     /// Protects a snapshot from deletion until `until`, or indefinitely if that is 0. An empty `reason` releases the
     /// hold.
@@ -265,7 +274,8 @@ pub enum Command {
     AcceptChange { source: SourceRef },
     /// Records the progress of the scrub, which rereads all stored data.
     NoteScrub { scrub: Scrub },
-    /// Records which roots of snapshots or pages were found corrupt or missing, and which are intact again.
+    /// Records which root objects of snapshots or journal pages were found corrupt or missing, and which are intact
+    /// again.
     NoteRootDamage {
         damaged: Vec<SnapshotId>,
         intact: Vec<(VaultId, SnapshotId)>,
@@ -285,7 +295,8 @@ pub enum Command {
     /// Records the alerts that were sent. An alert without channels is removed, because its resolution has been
     /// reported.
     NoteTold { told: Vec<SentAlert> },
-    /// Advances counted time while the catalog is idle, and records the free bytes of the stores.
+    /// Advances counted time (see `Queries::counted_time`) while the catalog is idle, and records the free bytes of the
+    /// stores.
     Tick { free: Option<u64> },
     /// Deletes a source. Refused while it has a job, a session or snapshots, including deleted ones in their undo
     /// period.
@@ -297,7 +308,7 @@ pub enum Command {
         source: SourceRef,
         agent: Name,
     },
-    /// Moves a backup that is not running to another member of its source.
+    /// Moves a backup that is not running to another of its source's agents.
     MoveJob { job: JobId, attempt: u32, agent: Name },
     /// Records a backup deadline that can no longer be postponed. Only a newer restorable snapshot clears it.
     FixDeadline { source: SourceRef, deadline: Deadline },
@@ -355,7 +366,8 @@ pub enum Command {
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         whole: Vec<PackId>,
     },
-    /// Makes the session's snapshot visible. Refused if packs of its vault were deleted or found damaged after `as_of_index`.
+    /// Makes the session's snapshot visible. Refused if packs of its vault were deleted or found damaged after
+    /// `as_of_index`.
     CommitSnapshot {
         session: SessionId,
         fence: u64,
@@ -371,7 +383,8 @@ pub enum Command {
         incarnation: u32,
         system_id: u64,
     },
-    /// Appends a page and records its files. The session stays open. Refused in the same cases as `CommitSnapshot`.
+    /// Appends a journal page and records its files. The session stays open. Refused in the same cases as
+    /// `CommitSnapshot`.
     AppendJournal {
         session: SessionId,
         fence: u64,
@@ -379,7 +392,7 @@ pub enum Command {
         page: NewPage,
     },
     /// With `is_open`, records that an agent's spool may hold WAL of a source. Otherwise removes the spool record with
-    /// that `mark`.
+    /// that `mark`, which is an ID that the agent generates each time it opens the spool.
     MarkTail {
         source: SourceRef,
         agent: Name,
@@ -430,8 +443,8 @@ pub enum Command {
     GcBegin,
     /// Starts a garbage collection that runs concurrently with backups. Refused while another collection is running.
     GcBeginBeside,
-    /// Marks unreachable packs for deletion. From now on, no commit or page may rely on them. Commits and pages that
-    /// were checked earlier are refused and must be checked again.
+    /// Marks unreachable packs for deletion (condemns them). From now on, no new snapshot or journal page may rely on
+    /// them. Those that were checked earlier are refused and must be checked again.
     GcCondemn { fence: u64, packs: Vec<PackId> },
     /// Unmarks condemned packs that turned out to be reachable.
     GcSpare { fence: u64, packs: Vec<PackId> },
@@ -465,7 +478,7 @@ pub enum Command {
     Recovery(crate::recovery::RecoveryChange),
     /// Starts, cleans up or closes a recovery drill.
     Drill(crate::drills::DrillChange),
-    /// Forces a failover, or resolves the members that it removed.
+    /// Forces a failover to a surviving site, or resolves the cluster members that such a failover removed.
     Split(crate::split::SplitChange),
     /// Changes a group or its runs.
     Group(GroupChange),

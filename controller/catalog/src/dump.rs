@@ -1,5 +1,5 @@
-//! Writes and reads catalog dumps. A dump holds the whole catalog at one applied index, and serves as the Raft
-//! snapshot.
+//! Writes and reads catalog dumps. A dump holds the whole catalog as of one Raft log index, and serves as the
+//! Raft snapshot.
 //!
 //! ```text
 //! "HFCATSN1" len:u32 header[len] row* end
@@ -41,7 +41,7 @@ pub struct DumpHeader {
 pub fn write(store: &CatalogStore, path: &Path) -> Result<DumpHeader> {
     let file = File::create(path).map_err(|e| Error::io("create", path, e))?;
     let mut out = HashingWriter {
-        out: BufWriter::with_capacity(1 << 20, file),
+        inner: BufWriter::with_capacity(1 << 20, file),
         hasher: blake3::Hasher::new(),
     };
     let mut header = None;
@@ -85,27 +85,29 @@ pub fn write(store: &CatalogStore, path: &Path) -> Result<DumpHeader> {
     out.put(&[0; 8])
         .and_then(|()| out.put(&rows.to_le_bytes()))
         .map_err(write_error)?;
-    let trailer = out.hasher.finalize();
-    out.out
-        .write_all(trailer.as_bytes())
-        .and_then(|()| out.out.flush())
+    // The checksum does not cover itself, so it bypasses the hasher.
+    let checksum = out.hasher.finalize();
+    out.inner
+        .write_all(checksum.as_bytes())
+        .and_then(|()| out.inner.flush())
         .map_err(write_error)?;
-    out.out
+    out.inner
         .get_ref()
         .sync_all()
         .map_err(|e| Error::io("sync", path, e))?;
     Ok(header)
 }
 
+/// A writer that also hashes everything written through `put`.
 struct HashingWriter<W> {
-    out: W,
+    inner: W,
     hasher: blake3::Hasher,
 }
 
 impl<W: Write> HashingWriter<W> {
     fn put(&mut self, bytes: &[u8]) -> std::io::Result<()> {
         self.hasher.update(bytes);
-        self.out.write_all(bytes)
+        self.inner.write_all(bytes)
     }
 
     fn put_len(&mut self, len: usize) -> std::io::Result<()> {
@@ -158,12 +160,11 @@ impl DumpReader {
                 applied: Applied::default(),
             },
         };
-        // The second argument limits the length, which matters only for lengths that come from the file.
-        if reader.take_bytes(8, 8)? != MAGIC {
+        if reader.read_bytes(MAGIC.len())? != MAGIC {
             return Err(damaged(path, "it is not a catalog snapshot"));
         }
-        let len = reader.take_len()?;
-        reader.header = decode(&reader.take_bytes(len, HEADER_MAX)?)?;
+        let len = reader.read_len()?;
+        reader.header = decode(&reader.read_bounded(len, HEADER_MAX)?)?;
         Ok(reader)
     }
 
@@ -173,11 +174,17 @@ impl DumpReader {
         &self.header
     }
 
-    /// Reads `len` bytes and adds them to the checksum. A length above `len_max` means that the file is damaged.
-    fn take_bytes(&mut self, len: usize, len_max: usize) -> Result<Vec<u8>> {
+    /// Like `read_bytes`, for a length that comes from the file. A length above `len_max` means that the file is
+    /// damaged.
+    fn read_bounded(&mut self, len: usize, len_max: usize) -> Result<Vec<u8>> {
         if len > len_max {
             return Err(damaged(&self.path, "it contains an invalid length"));
         }
+        self.read_bytes(len)
+    }
+
+    /// Reads `len` bytes and adds them to the checksum.
+    fn read_bytes(&mut self, len: usize) -> Result<Vec<u8>> {
         let mut bytes = vec![0; len];
         self.input
             .read_exact(&mut bytes)
@@ -187,8 +194,8 @@ impl DumpReader {
     }
 
     /// Reads a little-endian `u32`.
-    fn take_len(&mut self) -> Result<usize> {
-        let bytes = self.take_bytes(4, 4)?;
+    fn read_len(&mut self) -> Result<usize> {
+        let bytes = self.read_bytes(4)?;
         Ok(bytes
             .iter()
             .rev()
@@ -197,29 +204,28 @@ impl DumpReader {
 
     /// Reads the next row. At the end marker, verifies the row count and checksum, and returns `None`.
     fn read_row(&mut self) -> Result<Option<Row>> {
-        let key_len = self.take_len()?;
-        let value_len = self.take_len()?;
+        let key_len = self.read_len()?;
+        let value_len = self.read_len()?;
         if key_len > 0 {
             self.rows += 1;
             return Ok(Some((
-                self.take_bytes(key_len, KEY_MAX)?,
-                self.take_bytes(value_len, VALUE_MAX)?,
+                self.read_bounded(key_len, KEY_MAX)?,
+                self.read_bounded(value_len, VALUE_MAX)?,
             )));
         }
-        let row_count = self.take_bytes(8, 8)?;
+        let row_count = self.read_bytes(8)?;
         let expected = self.hasher.finalize();
         if value_len != 0
             || row_count != self.rows.to_le_bytes()
-            || self.take_bytes(32, 32)? != expected.as_bytes()
+            || self.read_bytes(32)? != expected.as_bytes()
         {
             return Err(damaged(&self.path, "its checksum is wrong"));
         }
-        if self
+        let trailing_len = self
             .input
             .read(&mut [0])
-            .map_err(|e| damaged(&self.path, &e.to_string()))?
-            != 0
-        {
+            .map_err(|e| damaged(&self.path, &e.to_string()))?;
+        if trailing_len != 0 {
             return Err(damaged(&self.path, "it has trailing data"));
         }
         Ok(None)

@@ -1,7 +1,7 @@
 //! Keys of the catalog's records: a table byte, followed by parts that sort in listing order.
 //!
 //! Snapshot IDs, job IDs and audit sequence numbers are inverted, so that a forward scan returns the newest first.
-//! Packs are keyed by the entry that registered them, because sled handles large numbers of randomly ordered keys
+//! Packs are keyed by the Raft entry that registered them, because sled handles large numbers of randomly ordered keys
 //! poorly.
 
 #![allow(
@@ -333,7 +333,7 @@ pub fn pack_prefix(vault: VaultId) -> Vec<u8> {
     key(PACK, &[vault.as_bytes()])
 }
 
-/// The key of the pack at position `ordinal` in the log entry `index` that registered it.
+/// The key of the pack at position `ordinal` in the Raft entry `index` that registered it.
 #[must_use]
 pub fn pack(vault: VaultId, index: u64, ordinal: u32) -> Vec<u8> {
     key(
@@ -373,6 +373,7 @@ pub fn root_damage(source: &SourceRef, id: SnapshotId) -> Vec<u8> {
     key(ROOT_DAMAGE, &[source.to_string().as_bytes(), &[0], id.as_bytes()])
 }
 
+/// The key that marks a pack which garbage collection is about to delete.
 #[must_use]
 pub fn pack_condemned(id: PackId) -> Vec<u8> {
     key(PACK_CONDEMNED, &[id.as_bytes()])
@@ -398,6 +399,7 @@ pub fn protection(id: SnapshotId) -> Vec<u8> {
     key(PROTECTION, &[id.as_bytes()])
 }
 
+/// The key that records that a required site lacks acknowledged data of a source.
 #[must_use]
 pub fn degraded(site: &Name, source: &SourceRef) -> Vec<u8> {
     key(
@@ -406,11 +408,13 @@ pub fn degraded(site: &Name, source: &SourceRef) -> Vec<u8> {
     )
 }
 
+/// The key of a removed root object's tombstone, which allows its copies in secondary stores to be deleted.
 #[must_use]
 pub fn root_forgotten(id: SnapshotId) -> Vec<u8> {
     key(ROOT_FORGOTTEN, &[id.as_bytes()])
 }
 
+/// The key of a committed root object that is not yet in enough stores.
 #[must_use]
 pub fn pending_root(id: SnapshotId) -> Vec<u8> {
     key(PENDING_ROOT, &[id.as_bytes()])

@@ -137,6 +137,7 @@ impl std::fmt::Debug for CatalogHash {
     }
 }
 
+/// Returns the hash of one record as four little-endian words.
 fn record_words(key: &[u8], value: &[u8]) -> [u64; 4] {
     let mut hasher = blake3::Hasher::new();
     // The key length distinguishes this pair from a different split of the same bytes.
@@ -235,15 +236,12 @@ impl<R: Read> Read for Txn<'_, R> {
     }
 
     fn page(&self, prefix: &[u8], after: Option<&[u8]>, limit: usize) -> Result<Vec<Row>> {
-        let from = std::ops::Bound::Excluded(after.map_or_else(|| prefix.to_vec(), <[u8]>::to_vec));
-        let range = (
-            if after.is_none() {
-                std::ops::Bound::Included(prefix.to_vec())
-            } else {
-                from
-            },
-            std::ops::Bound::Unbounded,
-        );
+        let from = match after {
+            Some(after) => std::ops::Bound::Excluded(after.to_vec()),
+            None => std::ops::Bound::Included(prefix.to_vec()),
+        };
+        let range = (from, std::ops::Bound::Unbounded);
+        // The buffered changes in this range. Those of the current command take precedence.
         let mut overlay: BTreeMap<&Vec<u8>, &Option<Vec<u8>>> = BTreeMap::new();
         for map in std::iter::once(&self.changes).chain(self.command_changes.as_ref()) {
             overlay.extend(

@@ -412,7 +412,7 @@ pub struct Session {
     pub job: JobId,
     /// The attempt number of that job.
     pub attempt: u32,
-    /// Index of the entry that opened the session. Every later call must present it.
+    /// The fencing token: the index of the Raft entry that opened the session. Every later call must present it.
     pub fence: u64,
     /// The source's newest visible snapshot when the session opened. It is retained until the session ends.
     pub parent: Option<SnapshotId>,

@@ -55,16 +55,18 @@ impl Applied {
 
 struct Inner {
     applied: Applied,
-    // Set during a dump: the original values of changed records that have not been dumped yet.
+    /// Set while a dump is running.
     before_images: Option<BeforeImages>,
 }
 
+/// The original values of records that changed during a dump and have not been dumped yet. They let the dump see the
+/// catalog as it was at its start, while writes continue.
 #[derive(Default)]
 struct BeforeImages {
     /// The last key that has been dumped.
-    cursor: Vec<u8>,
+    last_dumped: Vec<u8>,
     /// The value of each changed key at the start of the dump; `None` if the key did not exist then.
-    images: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
+    values: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
 }
 
 /// The catalog of one node.
@@ -173,10 +175,11 @@ impl CatalogStore {
     pub fn write(&self, changes: BTreeMap<Vec<u8>, Option<Vec<u8>>>, applied: Applied) -> Result<()> {
         let mut inner = self.inner.write();
         let mut batch = sled::Batch::default();
+        // For a running dump, save the original value of each key that it has not reached yet.
         if let Some(images) = &mut inner.before_images {
-            for key in changes.keys().filter(|key| **key > images.cursor) {
-                if !images.images.contains_key(key) {
-                    images.images.insert(key.clone(), self.read_value(key)?);
+            for key in changes.keys().filter(|key| **key > images.last_dumped) {
+                if !images.values.contains_key(key) {
+                    images.values.insert(key.clone(), self.read_value(key)?);
                 }
             }
         }
@@ -226,26 +229,27 @@ impl CatalogStore {
         Ok(())
     }
 
-    /// Reads a consistent copy of the catalog while writes continue. `each` is first called without a row, to receive
+    /// Reads a consistent copy of the catalog while writes continue. `visit` is first called without a row, to receive
     /// the applied state, and then once for every record as of that state. Only one dump may run at a time.
     ///
     /// # Errors
-    /// If reading fails, `each` fails, or a snapshot is installed during the dump.
-    pub fn dump(&self, mut each: impl FnMut(&Applied, Option<&Row>) -> Result<()>) -> Result<()> {
+    /// If reading fails, `visit` fails, or a snapshot is installed during the dump.
+    pub fn dump(&self, mut visit: impl FnMut(&Applied, Option<&Row>) -> Result<()>) -> Result<()> {
         let applied = {
             let mut inner = self.inner.write();
             inner.before_images = Some(BeforeImages::default());
             inner.applied.clone()
         };
-        let result = each(&applied, None).and_then(|()| self.dump_rows(&applied, &mut each));
+        let result = visit(&applied, None).and_then(|()| self.dump_rows(&applied, &mut visit));
         self.inner.write().before_images = None;
         result
     }
 
+    /// Passes every record to `visit`, as it was when the dump began. The lock is released between batches.
     fn dump_rows(
         &self,
         applied: &Applied,
-        each: &mut impl FnMut(&Applied, Option<&Row>) -> Result<()>,
+        visit: &mut impl FnMut(&Applied, Option<&Row>) -> Result<()>,
     ) -> Result<()> {
         let mut after: Option<Vec<u8>> = None;
         loop {
@@ -259,15 +263,15 @@ impl CatalogStore {
                 let (rows, last) = self.rows_at_dump_start(images, after.as_deref())?;
                 if let Some(last) = &last {
                     // Rows that have been dumped no longer need their before-images.
-                    images.images = images.images.split_off(last);
-                    images.images.remove(last);
-                    images.cursor.clone_from(last);
+                    images.values = images.values.split_off(last);
+                    images.values.remove(last);
+                    images.last_dumped.clone_from(last);
                 }
                 after = last;
                 rows
             };
             for row in &rows {
-                each(applied, Some(row))?;
+                visit(applied, Some(row))?;
             }
             if after.is_none() {
                 return Ok(());
@@ -281,14 +285,14 @@ impl CatalogStore {
         images: &BeforeImages,
         after: Option<&[u8]>,
     ) -> Result<(Vec<Row>, Option<Vec<u8>>)> {
-        let live = self.rows_after(&[], after, BATCH_ROWS)?;
-        let last = if live.len() < BATCH_ROWS {
+        let current = self.rows_after(&[], after, BATCH_ROWS)?;
+        let last = if current.len() < BATCH_ROWS {
             None
         } else {
-            live.last().map(|(key, _)| key.clone())
+            current.last().map(|(key, _)| key.clone())
         };
-        let mut rows: BTreeMap<Vec<u8>, Vec<u8>> = live.into_iter().collect();
-        for (key, image) in &images.images {
+        let mut rows: BTreeMap<Vec<u8>, Vec<u8>> = current.into_iter().collect();
+        for (key, image) in &images.values {
             if last.as_ref().is_some_and(|last| key > last) {
                 break;
             }
@@ -332,6 +336,7 @@ impl CatalogStore {
         }
     }
 
+    /// Decodes the `stored` value of `key`, and joins its parts if it is split.
     fn join_parts(&self, key: &[u8], stored: &[u8]) -> Result<Vec<u8>> {
         if let Some(parts) = part_count(stored) {
             let mut value = Vec::with_capacity(parts as usize * PART_LEN_MAX);
@@ -383,6 +388,7 @@ impl Read for CatalogStore {
     }
 }
 
+/// Adds a value to `batch`, split into parts if it is too long.
 fn stage_value(batch: &mut sled::Batch, key: &[u8], value: &[u8]) -> Result<()> {
     if value.len() <= PART_LEN_MAX {
         let mut stored = Vec::with_capacity(value.len() + 1);
@@ -406,6 +412,7 @@ fn stage_value(batch: &mut sled::Batch, key: &[u8], value: &[u8]) -> Result<()> 
     Ok(())
 }
 
+/// The number of parts of a stored value; `None` if it is not split.
 fn part_count(stored: &[u8]) -> Option<u16> {
     match stored {
         [SPLIT, high, low] => Some(u16::from_be_bytes([*high, *low])),

@@ -1,7 +1,8 @@
 //! Opens and ends sessions, and registers their packs.
 //!
-//! A source has at most one open backup session. A session's *fence* is the index of the log entry that opened it, and
-//! every write must present it.
+//! A *session* is an agent's permission to write one backup, or to append to one journal. A source has at most one open
+//! backup session. A session's *fence* (fencing token) is the index of the Raft entry that opened it. Every write must
+//! present the fence, so that an agent cannot write under an earlier session.
 
 use super::{CommandError, Context, Outcome, jobs::clusters, refuse};
 use crate::{
@@ -48,7 +49,7 @@ pub(super) fn check_may_open<R: Read>(
     }
 }
 
-/// Refuses an agent that is neither the source's own agent nor one of its members.
+/// Refuses an agent that is neither the source's own agent nor one of its member agents.
 pub(super) fn check_serves(source: &Source, agent: &Name) -> Outcome<()> {
     if source.is_served_by(agent) {
         return Ok(());
@@ -96,6 +97,7 @@ pub(super) fn open<R: Read>(cx: &mut Context<'_, '_, R>, request: NewSession<'_>
             ),
         );
     }
+    // Allow only one open backup session per source.
     if let Some(open) = source.open_session
         && let Some(session) = cx.txn.session(open)?
     {
@@ -111,6 +113,7 @@ pub(super) fn open<R: Read>(cx: &mut Context<'_, '_, R>, request: NewSession<'_>
             ),
         );
     }
+    // For a PostgreSQL source, check and record which PostgreSQL cluster this job backs up.
     if let Some(system_id) = request.system_id {
         clusters::bind(cx, &mut source, system_id, request.job)?;
     }
@@ -226,6 +229,7 @@ pub(super) fn end<R: Read>(
     Ok(())
 }
 
+/// Registers a batch of packs that sessions have uploaded. The reply has one outcome per pack, in order.
 pub(super) fn register<R: Read>(cx: &mut Context<'_, '_, R>, packs: &[PackRegistration]) -> Outcome {
     if packs.len() > limits::REGISTER_BATCH {
         return refuse(
@@ -282,7 +286,7 @@ pub(super) struct NewPack {
 }
 
 /// Registers a pack, unless it is already registered or was deleted earlier. `ordinal` is the pack's position in this
-/// log entry, which makes its key unique.
+/// Raft entry, which makes its key unique.
 pub(super) fn add_pack<R: Read>(
     cx: &mut Context<'_, '_, R>,
     ordinal: u32,

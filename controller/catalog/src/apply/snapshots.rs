@@ -1,6 +1,6 @@
 //! Commits, deletes, undeletes and holds snapshots.
 //!
-//! A single entry makes a snapshot visible. A deletion only hides the snapshot, so that it can be undone.
+//! A single Raft entry makes a snapshot visible. A deletion only hides the snapshot, so that it can be undone.
 
 pub(super) mod anomalies;
 pub(super) mod shortfalls;
@@ -19,8 +19,10 @@ use holdfast_core::{ErrorKind, SessionId, SnapshotId, SourceRef, UnixMillis, lim
 /// Maximum length of a hold's reason, in characters.
 const HOLD_REASON_MAX: usize = 500;
 
-/// Makes the snapshot of session `id` visible. `as_of_index` is the log index at which the commit check found all of
-/// its data stored.
+/// Makes the snapshot of session `id` visible. `fence` is the session's fencing token.
+///
+/// Before it proposes a commit, the controller checks that all of the snapshot's data is stored. `as_of_index` is the
+/// Raft log index at which that commit check was made.
 pub(super) fn commit<R: Read>(
     cx: &mut Context<'_, '_, R>,
     id: SessionId,
@@ -28,7 +30,7 @@ pub(super) fn commit<R: Read>(
     as_of_index: u64,
     details: &NewSnapshot,
 ) -> Outcome {
-    // A commit with the same root is a retry, whose first reply may have been lost.
+    // A commit with the same root object is a retry, whose first reply may have been lost.
     if let Some(session) = cx.txn.session(id)?
         && session.state == SessionState::Committed
         && session.fence == fence
@@ -224,11 +226,11 @@ pub(super) fn delete_by_policy<R: Read>(
             ),
         );
     }
-    let mut deletes_complete = false;
+    let mut deletes_complete_snapshot = false;
     for id in ids {
         let snapshot = find(cx, *id)?;
         check_hold(cx, &snapshot)?;
-        deletes_complete |= !snapshot.partial;
+        deletes_complete_snapshot |= !snapshot.partial;
         if let Some(run) = cx.txn.run_of_snapshot(*id)?.filter(|run| !run.is_expired) {
             return refuse(
                 ErrorKind::Conflict,
@@ -248,12 +250,14 @@ pub(super) fn delete_by_policy<R: Read>(
     }
     refresh_latest(cx, source)?;
     let now = now(cx)?;
-    // The last snapshot may be deleted only if its host was deleted and the retention period of that host has expired.
-    let has_expired = cx
+    // A visible snapshot must remain, and a complete one if a complete one was deleted. The exception is a source whose
+    // agents were deleted and whose retention period has expired. A refusal also undoes the deletions above.
+    let is_retirement_over = cx
         .txn
         .retirement(source)?
         .is_some_and(|retirement| retirement.is_over(now));
-    if !ids.is_empty() && !has_expired && !has_visible_snapshot(cx, source, deletes_complete)? {
+    if !ids.is_empty() && !is_retirement_over && !has_visible_snapshot(cx, source, deletes_complete_snapshot)?
+    {
         return refuse(
             ErrorKind::Internal,
             format!("retention never deletes the last complete snapshot of {source}"),

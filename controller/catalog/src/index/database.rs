@@ -1,7 +1,11 @@
 //! The storage of the chunk index: a fjall LSM tree, its tables, and how it is opened.
 //!
+//! The index maps each chunk to its locations in packs. To keep the rows short, packs and vaults are identified by
+//! 32-bit numbers that the index assigns, instead of by their IDs.
+//!
 //! "Chunk index" in `docs/benchmarks.md` explains the choice of fjall. Changes are not synced individually. After a
-//! power cut the newest packs may be missing, together with their pack records, and are indexed again at startup.
+//! power cut the newest packs may be missing, together with their rows in the pack tables. They are indexed again at
+//! startup.
 
 use super::rows::{self, LivePacks, Row};
 use crate::{
@@ -58,12 +62,13 @@ const CHUNK: u8 = rows::CHUNK;
 /// Table: pack ID → pack number.
 const PACK: u8 = b'p';
 /// Table: pack number → pack ID.
-const NUMBER: u8 = b'n';
+const PACK_BY_NUMBER: u8 = b'n';
 /// Table: vault ID → vault number.
 const VAULT: u8 = b'v';
 /// Table: metadata name → number.
 const META: u8 = b'm';
 
+/// Builds a key from a table's byte and the key within that table.
 fn key(table: u8, rest: &[u8]) -> Vec<u8> {
     let mut key = Vec::with_capacity(1 + rest.len());
     key.push(table);
@@ -105,6 +110,7 @@ pub(super) fn mark_damaged(dir: &Path) {
     }
 }
 
+/// Opens or creates the database, and returns it with the set of pack numbers that are in the index.
 pub(super) fn open(dir: &Path, options: &IndexOptions) -> Result<(Database, LivePacks)> {
     durable::create_dir(dir)?;
     let db = Fjall::builder(dir)
@@ -114,13 +120,15 @@ pub(super) fn open(dir: &Path, options: &IndexOptions) -> Result<(Database, Live
         .open()
         .map_err(|e| convert_error(dir, e))?;
     // Keys are hashes, so they do not compress, and a hash index in each block gives the fastest lookups.
-    let options = || {
+    let keyspace_options = || {
         KeyspaceCreateOptions::default()
             .data_block_compression_policy(CompressionPolicy::disabled())
             .data_block_hash_ratio_policy(HashRatioPolicy::all(8.0))
             .max_memtable_size(MEMTABLE_BYTES)
     };
-    let rows = db.keyspace("rows", options).map_err(|e| convert_error(dir, e))?;
+    let rows = db
+        .keyspace("rows", keyspace_options)
+        .map_err(|e| convert_error(dir, e))?;
     let database = Database { db, rows };
     match database.meta_number("version")? {
         Some(VERSION) => {}
@@ -140,7 +148,7 @@ pub(super) fn open(dir: &Path, options: &IndexOptions) -> Result<(Database, Live
     }
     let mut live = LivePacks::default();
     let next = database.next_pack()?;
-    for item in database.rows.prefix([NUMBER]) {
+    for item in database.rows.prefix([PACK_BY_NUMBER]) {
         let key = item.key().map_err(|e| convert_error(dir, e))?;
         let number = decode_number(&key[1..])?;
         // This check also bounds the size of the bitmap, which has one bit per assigned number.
@@ -233,6 +241,7 @@ impl Database {
         self.get(&rows::key(vault, id))
     }
 
+    /// Like [`Self::row`], but takes a complete key, such as one that [`Self::keys_where`] returned.
     pub fn raw_row(&self, key: &[u8]) -> Result<Option<fjall::UserValue>> {
         self.get(key)
     }
@@ -267,16 +276,17 @@ impl Database {
     }
 
     pub fn pack_by_number(&self, number: u32) -> Result<Option<PackId>> {
-        self.get(&key(NUMBER, &number.to_be_bytes()))?
+        self.get(&key(PACK_BY_NUMBER, &number.to_be_bytes()))?
             .map(|value| pack_id(&value))
             .transpose()
     }
 
-    /// Whether rows of removed packs remain to be swept.
+    /// Whether chunk rows still refer to removed packs. `ChunkIndex::sweep` deletes such rows.
     pub fn unswept(&self) -> Result<bool> {
         Ok(self.meta_number("unswept")?.unwrap_or(0) != 0)
     }
 
+    /// Returns, in order, the IDs of at most `limit` indexed packs after `after`.
     pub fn packs(&self, after: Option<PackId>, limit: usize) -> Result<Vec<PackId>> {
         let after = after.map(|after| key(PACK, after.as_bytes()));
         self.table(PACK, after)
@@ -292,7 +302,7 @@ impl Database {
             .range::<Vec<u8>, _>((from, Bound::Excluded(vec![table + 1])))
     }
 
-    /// Returns, in order, at most `limit` keys after `after` whose rows satisfy `condition`.
+    /// Returns, in order, at most `limit` chunk keys after `after` whose locations satisfy `condition`.
     pub fn keys_where(
         &self,
         after: Option<&[u8]>,
@@ -345,13 +355,13 @@ impl Batch<'_> {
 
     pub fn put_pack(&mut self, pack: PackId, number: u32) {
         self.put(PACK, pack.as_bytes(), &number.to_be_bytes());
-        self.put(NUMBER, &number.to_be_bytes(), pack.as_bytes());
+        self.put(PACK_BY_NUMBER, &number.to_be_bytes(), pack.as_bytes());
     }
 
     pub fn remove_pack(&mut self, pack: PackId, number: u32) {
         self.batch.remove(&self.database.rows, key(PACK, pack.as_bytes()));
         self.batch
-            .remove(&self.database.rows, key(NUMBER, &number.to_be_bytes()));
+            .remove(&self.database.rows, key(PACK_BY_NUMBER, &number.to_be_bytes()));
     }
 
     pub fn put_next_vault(&mut self, next: u32) {

@@ -48,13 +48,14 @@ pub async fn sync(index: &Arc<ChunkIndex>, view: &CatalogView, store: &dyn Store
     let packs = paged(|after, limit| view.packs(after, limit));
     add_missing(index, store, packs, &mut report).await?;
     load_verdicts(index, view).await?;
+    // Delete the chunk rows that refer to removed packs.
     if index.blocking(ChunkIndex::needs_sweep).await? {
         index.blocking(ChunkIndex::sweep).await?;
     }
     Ok(report)
 }
 
-/// Indexes the packs that were registered after log index `since`.
+/// Indexes the packs that were registered after the Raft log index `since`.
 ///
 /// # Errors
 /// As for [`sync`].
@@ -66,7 +67,7 @@ pub async fn add_since(
 ) -> Result<SyncReport> {
     let mut report = SyncReport::default();
     for vault in view.vaults()? {
-        // This key follows those of all packs that entry `since` registered.
+        // This key follows those of all packs that the Raft entry `since` registered.
         let from = Some(keys::pack(vault.id, since, u32::MAX));
         let packs = paged(|after, limit| view.packs_of(vault.id, after, limit));
         add_missing(index, store, packs.after(from), &mut report).await?;
@@ -99,6 +100,7 @@ async fn add_missing(
                 }
                 Err(error) => {
                     tracing::error!(pack = %pack.id, %error, "cannot index a registered pack");
+                    // Queue the pack for verification.
                     index.suspect(pack.id);
                     report.failed_count += 1;
                     if report.failed.len() < limits::LISTED_PROBLEMS_MAX {
@@ -108,29 +110,32 @@ async fn add_missing(
             }
             let blobs: usize = batch.iter().map(|pack| pack.blobs.len()).sum();
             if batch.len() >= BATCH_PACKS || blobs >= BATCH_BLOBS {
-                report.indexed += add(index, std::mem::take(&mut batch)).await?;
+                report.indexed += add_batch(index, std::mem::take(&mut batch)).await?;
             }
         }
     }
     if !batch.is_empty() {
-        report.indexed += add(index, batch).await?;
+        report.indexed += add_batch(index, batch).await?;
     }
     Ok(())
 }
 
-/// Marks, in the index, the packs that the catalog records as damaged or condemned.
+/// Marks, in the index, the packs that the catalog records as damaged or as condemned (about to be deleted by garbage
+/// collection).
 ///
 /// # Errors
 /// If the catalog or the index fails.
 pub async fn load_verdicts(index: &Arc<ChunkIndex>, view: &CatalogView) -> Result<()> {
     let damaged: Vec<PackId> = view.damaged_packs(None)?.iter().map(|damage| damage.id).collect();
     index.blocking(move |index| index.distrust(&damaged)).await?;
-    // An interrupted garbage collection may have left condemned packs. They are spared when that collection is ended.
+    // An interrupted garbage collection may have left condemned packs. They are unmarked when that collection is
+    // ended.
     let condemned = view.condemned_packs()?;
     index.blocking(move |index| index.condemn(&condemned)).await
 }
 
-async fn add(index: &Arc<ChunkIndex>, packs: Vec<IndexedPack>) -> Result<u64> {
+/// Adds a batch of packs to the index, and returns their number.
+async fn add_batch(index: &Arc<ChunkIndex>, packs: Vec<IndexedPack>) -> Result<u64> {
     let count = packs.len() as u64;
     index.blocking(move |index| index.add(&packs)).await?;
     Ok(count)

@@ -1,4 +1,7 @@
-//! Groups of sources that are backed up as one recovery point, and their runs. All times are catalog time.
+//! Groups of sources that are backed up as one recovery point, and their runs.
+//!
+//! A *run* backs up the group's *members* (its sources) one after another. Its *spread* is the time from the start of
+//! its first snapshot to the end of its last. All times are catalog time.
 
 use holdfast_core::{JobId, Name, SnapshotId, SourceRef, UnixMillis};
 use serde::{Deserialize, Serialize};
@@ -43,7 +46,8 @@ pub struct Group {
 }
 
 impl Group {
-    /// Returns `group/NAME`, which is the requester of the group's jobs and its name in a policy's `spread`.
+    /// Returns `group/NAME`, which is the requester of the group's jobs and determines its start offset in a policy's
+    /// schedule.
     #[must_use]
     pub fn label(&self) -> String {
         format!("{LABEL}{}", self.spec.name)
@@ -71,9 +75,9 @@ pub struct GroupRunRef {
 pub enum GroupRunState {
     /// A member is being backed up, or waits for its turn.
     Running,
-    /// All members succeeded within the spread.
+    /// All members succeeded within `max_spread_ms`.
     Good,
-    /// A member did not succeed, or the spread was exceeded.
+    /// A member did not succeed, or `max_spread_ms` was exceeded.
     Failed,
     /// A member's job was cancelled.
     Cancelled,

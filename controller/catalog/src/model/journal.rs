@@ -1,4 +1,7 @@
 //! Records of journals, which archive the changes that follow a source's snapshots.
+//!
+//! A journal is a set of named files, which are appended in batches called *pages*. A file is either a PostgreSQL WAL
+//! file or a *range entry*, which holds a contiguous range of a stream such as Redis commands or log lines.
 
 use super::{ExpiredRanges, Now, WalRange, is_zero};
 use holdfast_core::Generation;
@@ -49,7 +52,7 @@ pub struct Journal {
     /// mistaken for the end of the archive.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pruned: Vec<WalRange>,
-    /// Sessions of other members that may append in addition to `open_session`, one per agent.
+    /// Sessions of the source's other agents that may append in addition to `open_session`, one per agent.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub more_sessions: Vec<SessionId>,
     /// The first file that was refused for conflicting content in the most recent series of refusals. A series ends
@@ -130,9 +133,10 @@ impl Journal {
         let Some(segment) = segment_of(name) else {
             return false;
         };
-        let mut pruned = self.pruned.iter();
         // Names sort by timeline, then by position.
-        pruned.any(|range| range.first.as_str() <= segment && segment <= range.last.as_str())
+        self.pruned
+            .iter()
+            .any(|range| range.first.as_str() <= segment && segment <= range.last.as_str())
     }
 
     /// Records that retention has deleted the WAL file `name`, by extending the pruned range of its timeline.
@@ -154,10 +158,10 @@ impl Journal {
     /// Records that retention has deleted a range entry, and therefore all earlier ones.
     pub fn expire(&mut self, range: &StreamRange) {
         let (before, until) = (range.end_position(), range.last_time);
-        let known = self.expired.unwrap_or(ExpiredRanges { before, until });
+        let previous = self.expired.unwrap_or(ExpiredRanges { before, until });
         self.expired = Some(ExpiredRanges {
-            before: before.max(known.before),
-            until: until.max(known.until),
+            before: before.max(previous.before),
+            until: until.max(previous.until),
         });
     }
 
@@ -176,13 +180,13 @@ impl Journal {
 
     /// Removes a session, and returns whether it belonged to this journal.
     pub fn remove_session(&mut self, session: SessionId) -> bool {
-        let before = self.more_sessions.len();
+        let len_before = self.more_sessions.len();
         self.more_sessions.retain(|other| *other != session);
-        let is_first = self.open_session == Some(session);
-        if is_first {
+        let was_open_session = self.open_session == Some(session);
+        if was_open_session {
             self.open_session = None;
         }
-        is_first || self.more_sessions.len() < before
+        was_open_session || self.more_sessions.len() < len_before
     }
 }
 

@@ -1,4 +1,7 @@
 //! The members of a controller cluster, and which of them hold all data. A single controller has no roster.
+//!
+//! A member is *in sync* if its store holds every object that the catalog has registered. The *active* member is the
+//! leader that serves clients, and a *tenure* is one uninterrupted period in that role. An index is a Raft log index.
 
 use holdfast_core::{Name, SnapshotId, UnixMillis, VaultId};
 use serde::{Deserialize, Serialize};
@@ -37,7 +40,8 @@ pub struct Member {
     pub is_failed: bool,
     /// Index of the last entry that registered an object which this member did not hold.
     pub missed: u64,
-    /// The member has reported that it holds every object registered up to this index.
+    /// The member has reported that it holds every object registered up to this index. It is in sync once this reaches
+    /// `missed`.
     pub filled: u64,
 }
 
@@ -170,8 +174,8 @@ impl Roster {
             >= self.min_copies()
     }
 
-    /// Returns the learners to promote: as many ready ones as possible while the number of voters stays odd. An even
-    /// number tolerates no more failures than the odd one below it.
+    /// Returns the learners (non-voting members) to promote: as many ready ones as possible while the number of voters
+    /// stays odd. An even number tolerates no more failures than the odd one below it.
     pub fn promotable(&self, is_ready: impl Fn(u64) -> bool) -> Vec<u64> {
         let voters = self.voters().len();
         let in_sync = self.members.iter().filter(|member| member.is_in_sync());
@@ -230,9 +234,9 @@ pub struct PendingRoot {
 pub struct Replication {
     /// The proposer's tenure. Entries of any tenure but the current one are refused.
     pub tenure: u64,
-    /// The members that have synced the objects which this entry registers. The active member is implied.
+    /// The members that have durably stored the objects which this entry registers. The active member is implied.
     pub holders: BTreeSet<u64>,
-    /// The root of the snapshot or page that this entry commits.
+    /// The root object of the snapshot or journal page that this entry commits.
     pub root: Option<PendingRoot>,
 }
 

@@ -1,4 +1,4 @@
-//! Queries for groups and their runs.
+//! Queries for groups and their runs. A *run* is one backup of all sources in a group.
 
 use super::Queries;
 use crate::{
@@ -129,7 +129,10 @@ pub trait GroupQueries: Queries {
     ) -> Result<Option<InspectedRun>> {
         let mut found = None;
         self.scan(&keys::group_run_prefix(name), |_, value| {
-            found = Some(self.inspect_group_run(decode(value)?)?).filter(&predicate);
+            let run = self.inspect_group_run(decode(value)?)?;
+            if predicate(&run) {
+                found = Some(run);
+            }
             Ok(found.is_none())
         })?;
         Ok(found)
@@ -150,8 +153,9 @@ pub trait GroupQueries: Queries {
     /// Determines the condition of a run. The condition is not stored, so that undeleting or repairing a snapshot takes
     /// effect at once.
     fn inspect_group_run(&self, run: GroupRun) -> Result<InspectedRun> {
-        // A defect makes the run `Incomplete`. A doubt only makes it `Suspect`.
-        let (mut snapshots, mut defect, mut doubt) = (Vec::new(), None, None);
+        let mut snapshots = Vec::new();
+        // Why a successful run is `Incomplete` (not restorable) or `Suspect` (still restorable), if it is.
+        let (mut incomplete_reason, mut suspect_reason) = (None, None);
         for member in &run.members {
             let (source, Some(id)) = (&member.source, member.snapshot) else {
                 continue;
@@ -160,43 +164,43 @@ pub trait GroupQueries: Queries {
                 .snapshot(id)?
                 .filter(|found| found.state == SnapshotState::Visible && found.source == *source);
             let Some(snapshot) = found else {
-                defect = Some(format!("snapshot {id} of {source} was deleted"));
+                incomplete_reason = Some(format!("snapshot {id} of {source} was deleted"));
                 continue;
             };
-            // Since when the whole source (`lost_since`) or single directories (`losses`) have lacked most of their
-            // files.
+            // The catalog records when most files vanished from the whole source (`lost_since`) or from single
+            // directories (`losses`). Snapshots that finished from then on lack those files.
             let lost_since = self.source_plan(source)?.and_then(|plan| plan.lost_since);
             let losses = self.shortfall(source)?.losses;
             if self.root_damage(source, id)?.is_some() {
-                defect = Some(format!("snapshot {id} of {source} is corrupt"));
+                incomplete_reason = Some(format!("snapshot {id} of {source} is corrupt"));
             } else if lost_since.is_some_and(|since| since <= snapshot.finished_at) {
-                defect = Some(format!("snapshot {id} of {source} is missing most of its files"));
+                incomplete_reason = Some(format!("snapshot {id} of {source} is missing most of its files"));
             } else if let Some(loss) = losses.iter().find(|loss| loss.since <= snapshot.finished_at) {
-                doubt = Some(format!("{source} is missing most files of {:?}", loss.path));
+                suspect_reason = Some(format!("{source} is missing most files of {:?}", loss.path));
             } else if let Some(anomaly) = snapshot.anomaly {
-                doubt = Some(format!("snapshot {id} of {source} has an anomaly: {anomaly}"));
+                suspect_reason = Some(format!("snapshot {id} of {source} has an anomaly: {anomaly}"));
             } else if (snapshot.last_test.as_ref()).is_some_and(|test| test.verdict == Verdict::Failed) {
-                doubt = Some(format!("snapshot {id} of {source} failed its test restore"));
+                suspect_reason = Some(format!("snapshot {id} of {source} failed its test restore"));
             } else if !self
                 .page(&keys::pack_damage_prefix(snapshot.vault), None, 1)?
                 .is_empty()
             {
                 // The catalog does not record which snapshots need a pack, so one damaged pack makes every snapshot in
                 // its vault suspect.
-                doubt = Some(format!(
+                suspect_reason = Some(format!(
                     "the vault of {source} has corrupt or missing packs; `holdfastctl verify --read-data` lists \
                      the affected snapshots"
                 ));
             }
             snapshots.push(snapshot);
         }
-        let (condition, reason) = match (run.state, defect, doubt) {
+        let (condition, reason) = match (run.state, incomplete_reason, suspect_reason) {
             _ if run.is_expired && snapshots.is_empty() => (Condition::Expired, String::new()),
             (GroupRunState::Running, ..) => (Condition::Running, String::new()),
             (GroupRunState::Failed, ..) => (Condition::Failed, run.error.clone()),
             (GroupRunState::Cancelled, ..) => (Condition::Cancelled, run.error.clone()),
-            (GroupRunState::Good, Some(defect), _) => (Condition::Incomplete, defect),
-            (GroupRunState::Good, None, Some(doubt)) => (Condition::Suspect, doubt),
+            (GroupRunState::Good, Some(reason), _) => (Condition::Incomplete, reason),
+            (GroupRunState::Good, None, Some(reason)) => (Condition::Suspect, reason),
             (GroupRunState::Good, None, None) => (Condition::Good, String::new()),
         };
         Ok(InspectedRun {

@@ -1,4 +1,7 @@
 //! The handle through which the rest of the controller reads and changes the catalog.
+//!
+//! Every change is proposed as a Raft entry. In a replicated cluster, the objects that a command registers are first
+//! *mirrored*: copied to the stores of enough other cluster members.
 
 use super::{storage::LogStore, time::CatalogTime, types::Raft};
 use crate::{
@@ -38,20 +41,28 @@ pub trait Mirror: Send + Sync {
     async fn publish(&self, catalog: &Catalog, root: PendingRoot);
 }
 
+/// One period in which this cluster member serves as the leader.
+#[derive(Clone)]
+struct Tenure {
+    /// The index of the Raft entry that began the tenure, which identifies it.
+    index: u64,
+    mirror: Arc<dyn Mirror>,
+}
+
 /// A handle for proposing commands, reading the catalog and waiting for entries. Cheap to clone.
 #[derive(Clone)]
 pub struct Catalog {
     raft: Raft,
     view: CatalogView,
+    /// The index of the last Raft entry that this node has applied.
     applied: watch::Receiver<u64>,
     time: Arc<CatalogTime>,
     log: LogStore,
     /// Whether this node has confirmed its leadership at least once since it started. For a sole voter, this means that
     /// every acknowledged entry has been applied.
-    has_led: Arc<AtomicBool>,
-    /// The tenure in which this handle reads and proposes, and that tenure's mirror. A tenure is one period in which a
-    /// member serves as the leader; it is identified by the index of the entry that began it.
-    tenure: Option<(u64, Arc<dyn Mirror>)>,
+    has_confirmed_leadership: Arc<AtomicBool>,
+    /// The tenure in which this handle reads and proposes, if it is bound to one; see [`Self::for_tenure`].
+    tenure: Option<Tenure>,
 }
 
 impl Catalog {
@@ -68,7 +79,7 @@ impl Catalog {
             applied,
             time,
             log,
-            has_led: Arc::default(),
+            has_confirmed_leadership: Arc::default(),
             tenure: None,
         }
     }
@@ -78,13 +89,16 @@ impl Catalog {
     #[must_use]
     pub fn for_tenure(&self, tenure: u64, mirror: Arc<dyn Mirror>) -> Self {
         Self {
-            tenure: Some((tenure, mirror)),
+            tenure: Some(Tenure {
+                index: tenure,
+                mirror,
+            }),
             ..self.clone()
         }
     }
 
     /// Drops the time that has elapsed since this node's last proposal. Another leader has already added that period to
-    /// counted time, and it must not be added twice.
+    /// counted time (the total time for which controllers have run), and it must not be added twice.
     pub fn discard_elapsed(&self) {
         self.time.take_elapsed();
     }
@@ -95,7 +109,7 @@ impl Catalog {
     /// When too few members store the objects.
     pub async fn mirror(&self, objects: &[ObjectKind]) -> Result<BTreeSet<u64>> {
         match &self.tenure {
-            Some((_, mirror)) if !objects.is_empty() => mirror.mirror(objects).await,
+            Some(tenure) if !objects.is_empty() => tenure.mirror.mirror(objects).await,
             _ => Ok(BTreeSet::new()),
         }
     }
@@ -109,10 +123,10 @@ impl Catalog {
             holders,
             ..Replication::default()
         };
-        Ok(self
+        let (_, reply) = self
             .write(Actor::System, None, String::new(), command, replication)
-            .await?
-            .1)
+            .await?;
+        Ok(reply)
     }
 
     /// Commits a snapshot or journal page together with its root object, then writes the root object to the members'
@@ -133,8 +147,8 @@ impl Catalog {
             ..Replication::default()
         };
         let written = self.write(actor, None, trace, command, replication).await?;
-        if let (Some((_, mirror)), Some(root)) = (&self.tenure, self.view.pending_root(id)?) {
-            mirror.publish(self, root).await;
+        if let (Some(tenure), Some(root)) = (&self.tenure, self.view.pending_root(id)?) {
+            tenure.mirror.publish(self, root).await;
         }
         Ok(written)
     }
@@ -145,7 +159,7 @@ impl Catalog {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         let mut voters = metrics.membership_config.membership().voter_ids();
-        self.has_led.load(Ordering::Relaxed)
+        self.has_confirmed_leadership.load(Ordering::Relaxed)
             && metrics.running_state.is_ok()
             && voters.next() == Some(metrics.id)
             && voters.next().is_none()
@@ -210,7 +224,7 @@ impl Catalog {
         mut replication: Replication,
     ) -> Result<(u64, Reply)> {
         self.require_level(command.level()).await?;
-        replication.tenure = self.tenure.as_ref().map_or(0, |(tenure, _)| *tenure);
+        replication.tenure = self.tenure.as_ref().map_or(0, |tenure| tenure.index);
         match &command {
             Command::RegisterPacks { .. } => tracing::debug!(target: "holdfast::phase", phase = "register"),
             Command::CommitSnapshot { .. } => tracing::debug!(target: "holdfast::phase", phase = "commit"),
@@ -247,9 +261,9 @@ impl Catalog {
         }
     }
 
-    /// Checks that all members support cluster level `needed`, and records the level in the log to lock out older
-    /// programs. An older controller would misread an entry of that level, so both must happen before the entry is
-    /// appended.
+    /// Checks that all members support the cluster level (compatibility version) `needed`, and records the level in the
+    /// Raft log to lock out older programs. An older controller would misread an entry of that level, so both must
+    /// happen before the entry is appended.
     async fn require_level(&self, needed: u8) -> Result<()> {
         if needed == level::FIRST {
             return Ok(());
@@ -296,12 +310,12 @@ impl Catalog {
             }
         });
         confirmed.await.map_err(|_| self.timeout_error())??;
-        if let (Some((tenure, _)), Some(roster)) = (&self.tenure, self.view.roster()?)
-            && roster.tenure != *tenure
+        if let (Some(tenure), Some(roster)) = (&self.tenure, self.view.roster()?)
+            && roster.tenure != tenure.index
         {
             return Err(Error::Unavailable("the leader has changed".into()));
         }
-        self.has_led.store(true, Ordering::Relaxed);
+        self.has_confirmed_leadership.store(true, Ordering::Relaxed);
         Ok(self.view.clone())
     }
 

@@ -16,6 +16,7 @@ pub const SEGMENT_HEADER_LEN: usize = 20;
 const SEGMENT_MAGIC: &[u8; 8] = b"HFRLOG01";
 const FRAME_MAGIC: u32 = 0x4d52_4648;
 const FRAME_HEADER_LEN: usize = 16;
+/// Length of the header (length and checksum) that precedes each entry in a frame body.
 const RECORD_HEADER_LEN: usize = 8;
 const KIND_ENTRIES: u32 = 1;
 const KIND_VOID_FROM: u32 = 2;

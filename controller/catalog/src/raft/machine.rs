@@ -1,4 +1,6 @@
 //! openraft's state machine: applies entries to the catalog, and stores Raft snapshots of the catalog as files.
+//!
+//! In this module, a *snapshot* is always a Raft snapshot (a dump of the catalog), never a backup of a source.
 
 use super::{
     storage::storage_error,
@@ -36,6 +38,7 @@ pub struct Machine {
     store: Arc<CatalogStore>,
     /// The directory of the snapshot files.
     snapshot_dir: PathBuf,
+    /// Publishes the index of the last applied entry.
     applied: Arc<watch::Sender<u64>>,
     // Entries from other nodes carry timestamps too, and the local catalog time must not fall behind them.
     time: Arc<Mutex<Option<Arc<CatalogTime>>>>,
@@ -44,7 +47,7 @@ pub struct Machine {
     /// Held while snapshot files are removed, or one is chosen and opened.
     files_lock: Arc<Mutex<()>>,
     /// The snapshot reported to openraft while there is no snapshot file; see [`Self::defer_snapshot`].
-    deferred: Option<SnapshotMeta<u64, openraft::BasicNode>>,
+    placeholder: Option<SnapshotMeta<u64, openraft::BasicNode>>,
 }
 
 impl Machine {
@@ -78,7 +81,7 @@ impl Machine {
             time: Arc::new(Mutex::new(None)),
             build_lock: Arc::new(Mutex::new(())),
             files_lock: Arc::default(),
-            deferred: None,
+            placeholder: None,
         })
     }
 
@@ -103,8 +106,8 @@ impl Machine {
             .and_then(snapshot_index))
     }
 
-    /// Keeps a missing snapshot from blocking the start. Returns whether the caller must request a snapshot after the
-    /// start.
+    /// Keeps a missing snapshot from blocking the node's start. `purged` is the last entry purged from the log. Returns
+    /// whether the caller must request a snapshot after the start.
     ///
     /// If the log was purged and there is no snapshot, openraft builds one before it starts, and that build waits for
     /// as long as the disk is full. This method instead announces a placeholder snapshot without a file. Sending the
@@ -112,19 +115,20 @@ impl Machine {
     pub(super) fn defer_snapshot(&mut self, purged: Option<LogId>) -> Result<bool> {
         let applied = self.store.applied();
         if purged.is_some() && purged <= applied.last && self.applied_snapshots()?.is_empty() {
-            self.deferred = Some(SnapshotMeta {
+            self.placeholder = Some(SnapshotMeta {
                 last_log_id: purged,
                 last_membership: applied.membership,
                 snapshot_id: "deferred".into(),
             });
         }
-        Ok(self.deferred.is_some())
+        Ok(self.placeholder.is_some())
     }
 
     pub(super) fn set_catalog_time(&self, time: Arc<CatalogTime>) {
         *self.time.lock() = Some(time);
     }
 
+    /// Applies entries to the catalog in one atomic write, and returns one reply per entry.
     fn apply_batch(&self, entries: Vec<Entry>) -> Result<Vec<Reply>> {
         let before = self.store.applied();
         let mut membership = before.membership;
@@ -177,7 +181,7 @@ impl Machine {
         let path = self.rename_to_final(&temp_path, &header)?;
         self.remove_superseded()?;
         Ok(Snapshot {
-            meta: meta(&header),
+            meta: snapshot_meta(&header),
             snapshot: Box::new(SnapshotFile { path }),
         })
     }
@@ -230,7 +234,7 @@ impl Machine {
             .map_err(|e| Error::io("sync", incoming, e))?;
         let path = self.rename_to_final(incoming, &header)?;
         Ok(Snapshot {
-            meta: meta(&header),
+            meta: snapshot_meta(&header),
             snapshot: Box::new(SnapshotFile { path }),
         })
     }
@@ -252,6 +256,7 @@ impl Machine {
             local_path = self.incoming_path();
             std::fs::copy(from, &local_path).map_err(|e| Error::io("copy", from, e))?;
         }
+        // Only a file that `accept` has already synced and renamed has the final extension.
         if local_path.extension().is_none_or(|extension| extension != "snap") {
             local_path = self.accept(&local_path)?.snapshot.path;
         }
@@ -322,12 +327,12 @@ impl RaftStateMachine<TypeConfig> for Machine {
             let Some(path) = machine.applied_snapshots()?.pop() else {
                 // The placeholder's file does not exist; see `defer_snapshot`.
                 let path = machine.snapshot_dir.join("deferred");
-                return Ok(machine.deferred.clone().map(|meta| Snapshot {
+                return Ok(machine.placeholder.clone().map(|meta| Snapshot {
                     meta,
                     snapshot: Box::new(SnapshotFile { path }),
                 }));
             };
-            let meta = meta(DumpReader::open(&path)?.header());
+            let meta = snapshot_meta(DumpReader::open(&path)?.header());
             Ok(Some(Snapshot {
                 meta,
                 snapshot: Box::new(SnapshotFile { path }),
@@ -362,6 +367,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Machine {
     }
 }
 
+/// Runs `work` on a blocking thread, and converts a failure into an openraft error with `subject` and `verb`.
 async fn blocking<T: Send + 'static>(
     subject: ErrorSubject<u64>,
     verb: ErrorVerb,
@@ -377,7 +383,7 @@ async fn blocking<T: Send + 'static>(
     }
 }
 
-fn meta(header: &DumpHeader) -> SnapshotMeta<u64, openraft::BasicNode> {
+fn snapshot_meta(header: &DumpHeader) -> SnapshotMeta<u64, openraft::BasicNode> {
     SnapshotMeta {
         last_log_id: header.applied.last,
         last_membership: header.applied.membership.clone(),
@@ -385,6 +391,7 @@ fn meta(header: &DumpHeader) -> SnapshotMeta<u64, openraft::BasicNode> {
     }
 }
 
+/// Lists the snapshot files in `dir`, oldest first.
 fn snapshot_files(dir: &Path) -> Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for item in std::fs::read_dir(dir).map_err(|e| Error::io("list", dir, e))? {
@@ -402,6 +409,7 @@ fn newest_snapshot(dir: &Path) -> Result<Option<PathBuf>> {
     Ok(snapshot_files(dir)?.pop())
 }
 
+/// Parses the Raft log index from the name of a snapshot file.
 fn snapshot_index(path: &Path) -> Option<u64> {
     path.file_name()?.to_str()?.split('-').next()?.parse().ok()
 }

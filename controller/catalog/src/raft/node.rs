@@ -1,4 +1,6 @@
 //! Starts a Raft node: opens its storage, founds or rejoins its cluster, and compacts its log.
+//!
+//! In this module, a *snapshot* is always a Raft snapshot (a dump of the catalog), never a backup of a source.
 
 use super::{
     catalog::Catalog,
@@ -60,7 +62,7 @@ pub struct Node {
 
 impl Node {
     /// Opens the state in `data_dir` and starts the node. If `seed` is given, a node without state founds a new
-    /// cluster; otherwise it waits to be added to one.
+    /// cluster with that identity; otherwise it waits to be added to one.
     ///
     /// # Errors
     /// `Corrupt` when the state is damaged beyond automatic repair; `Conflict` when it belongs to another cluster.
@@ -92,12 +94,14 @@ impl Node {
         })
         .await
         .map_err(|e| Error::Internal(e.to_string()))??;
-        log.demote(options.id);
+        log.require_reelection(options.id);
         let needs_snapshot = machine.defer_snapshot(log.purged())?;
-        let (last_time, leap) = (machine.store().catalog_time()?, machine.store().clock_leap()?);
-        // If the wall clock was corrected after a forward jump, catalog time restarts from the wall clock: 0 sets no
-        // lower bound.
-        let last_time = if undoes_leap(leap, last_time, options.clock.wall()) {
+
+        // Catalog time normally resumes no earlier than the last applied entry. But if the wall clock had jumped
+        // forward and has since been corrected, catalog time restarts from the wall clock.
+        let last_time = machine.store().catalog_time()?;
+        let clock_jump = machine.store().clock_leap()?;
+        let earliest_time = if undoes_leap(clock_jump, last_time, options.clock.wall()) {
             tracing::warn!(
                 "the clock was ahead when the last entries were written; resetting catalog time to the clock"
             );
@@ -105,29 +109,21 @@ impl Node {
         } else {
             last_time
         };
-        let time = Arc::new(CatalogTime::new(options.clock, last_time));
+        let time = Arc::new(CatalogTime::new(options.clock, earliest_time));
         machine.set_catalog_time(time.clone());
 
-        let config = Config {
-            cluster_name: "holdfast".into(),
-            heartbeat_interval: HEARTBEAT_MS,
-            // openraft has no pre-vote, so its own elections are disabled and the controller's `cluster::election`
-            // starts them.
-            enable_elect: false,
-            election_timeout_min: LEASE_MS - 1,
-            election_timeout_max: LEASE_MS,
-            // Snapshots are triggered by bytes, not by the number of entries; see `build_snapshots`.
-            snapshot_policy: SnapshotPolicy::Never,
-            max_in_snapshot_log_to_keep: ENTRIES_KEPT,
-            ..Config::default()
-        };
-        let config = Arc::new(config.validate().map_err(|e| Error::Internal(e.to_string()))?);
+        let config = Arc::new(
+            raft_config()
+                .validate()
+                .map_err(|e| Error::Internal(e.to_string()))?,
+        );
         let raft = Raft::new(options.id, config, network, log.clone(), machine.clone())
             .await
             .map_err(stopped_error)?;
         if needs_snapshot {
             raft.trigger().snapshot().await.map_err(stopped_error)?;
         }
+        // Initialise a new cluster, or rejoin the existing one.
         if seed.is_some() && !raft.is_initialized().await.map_err(stopped_error)? {
             let members = BTreeMap::from([(options.id, BasicNode::new(options.address))]);
             raft.initialize(members)
@@ -143,7 +139,7 @@ impl Node {
             time,
             log.clone(),
         );
-        let snapshots = tokio::spawn(build_snapshots(
+        let snapshot_task = tokio::spawn(build_snapshots(
             raft.clone(),
             log.clone(),
             machine.applied(),
@@ -153,7 +149,7 @@ impl Node {
             catalog,
             log,
             machine,
-            tasks: [snapshots, tokio::spawn(abort_on_failure(raft.clone()))],
+            tasks: [snapshot_task, tokio::spawn(abort_on_failure(raft.clone()))],
         };
         if let Some(meta) = seed {
             node.init_catalog(&raft, meta).await?;
@@ -209,6 +205,22 @@ impl Node {
     }
 }
 
+fn raft_config() -> Config {
+    Config {
+        cluster_name: "holdfast".into(),
+        heartbeat_interval: HEARTBEAT_MS,
+        // openraft has no pre-vote, so its own elections are disabled and the controller's `cluster::election`
+        // starts them.
+        enable_elect: false,
+        election_timeout_min: LEASE_MS - 1,
+        election_timeout_max: LEASE_MS,
+        // Snapshots are triggered by bytes, not by the number of entries; see `build_snapshots`.
+        snapshot_policy: SnapshotPolicy::Never,
+        max_in_snapshot_log_to_keep: ENTRIES_KEPT,
+        ..Config::default()
+    }
+}
+
 /// Starts an election at once if this node is the only voter, because no other node could become the leader.
 async fn elect_if_sole_voter(raft: &Raft, id: u64) -> Result<()> {
     let is_alone = raft.with_raft_state(move |state| state.membership_state.effective().voter_ids().eq([id]));
@@ -224,19 +236,20 @@ async fn build_snapshots(
     raft: Raft,
     log: LogStore,
     mut applied: tokio::sync::watch::Receiver<u64>,
-    every_bytes: u64,
+    bytes_per_snapshot: u64,
 ) {
-    // The bytes that the log already held at the start (`inherited`) count towards the first snapshot.
     let mut written_at_snapshot = log.written_bytes();
-    let mut inherited = log.len_bytes();
+    // The bytes that the log already held at the start count towards the first snapshot.
+    let mut initial_bytes = log.len_bytes();
     let mut built_at = tokio::time::Instant::now();
     while applied.changed().await.is_ok() {
         let written = log.written_bytes();
-        let is_daily = built_at.elapsed() >= SNAPSHOT_INTERVAL;
-        if written - written_at_snapshot + inherited < every_bytes && !is_daily {
+        let is_daily_purge_due = built_at.elapsed() >= SNAPSHOT_INTERVAL;
+        let bytes_since_snapshot = written - written_at_snapshot + initial_bytes;
+        if bytes_since_snapshot < bytes_per_snapshot && !is_daily_purge_due {
             continue;
         }
-        let requested = if is_daily {
+        let requested = if is_daily_purge_due {
             let index = *applied.borrow();
             clear_log(&raft, index).await
         } else {
@@ -247,7 +260,7 @@ async fn build_snapshots(
             return;
         }
         written_at_snapshot = written;
-        inherited = 0;
+        initial_bytes = 0;
         built_at = tokio::time::Instant::now();
     }
 }
@@ -265,6 +278,7 @@ pub async fn clear_log(raft: &Raft, applied: u64) -> std::result::Result<(), ope
         .await;
     match built {
         Ok(_) => {
+            // Give the followers time to replicate the entries, so that they do not need the snapshot.
             let wait = raft.wait(Some(FOLLOWER_TIMEOUT));
             let replicated = wait.metrics(
                 |metrics| {

@@ -43,9 +43,13 @@ const FULL_DISK_PAUSE: Duration = Duration::from_secs(1);
 
 /// A request to the writer thread.
 enum Op {
+    /// Appends encoded entries, and invokes the callback once they are on disk.
     Append(Vec<(LogId, Vec<u8>)>, LogFlushed<TypeConfig>),
+    /// Removes the entries from this index on.
     Truncate(u64, oneshot::Sender<()>),
+    /// Removes the entries up to and including this one.
     Purge(LogId, oneshot::Sender<()>),
+    /// Stores this node's vote.
     Vote(Vote, oneshot::Sender<()>),
 }
 
@@ -69,9 +73,9 @@ pub struct LogStore {
     committed_file: Arc<File>,
     committed_path: PathBuf,
     /// The ID of the last entry, including entries that are not yet on disk.
-    last: Arc<Mutex<Option<LogId>>>,
-    /// This node's ID, if it must not resume leadership after a restart.
-    demoted: Option<u64>,
+    last_log_id: Arc<Mutex<Option<LogId>>>,
+    /// This node's ID, if it must win a new election instead of resuming leadership after a restart.
+    reelection_node: Option<u64>,
 }
 
 impl LogStore {
@@ -118,11 +122,14 @@ impl LogStore {
             vote_path,
             committed_file: Arc::new(committed),
             committed_path,
-            last: Arc::new(Mutex::new(last)),
-            demoted: None,
+            last_log_id: Arc::new(Mutex::new(last)),
+            reelection_node: None,
         };
         if let Some(committed) = store.load_committed()
-            && store.last.lock().is_none_or(|last| last.index < committed.index)
+            && store
+                .last_log_id
+                .lock()
+                .is_none_or(|last| last.index < committed.index)
         {
             return Err(Error::corrupt(
                 "the Raft log",
@@ -178,10 +185,10 @@ impl LogStore {
     }
 
     /// Forces a cluster member that was the leader to win a new election before it leads again. The commit index is not
-    /// synced to disk, so a restarted leader could otherwise serve stale reads. A single controller (level 0) is
-    /// exempt.
-    pub(super) fn demote(&mut self, id: u64) {
-        self.demoted = (self.level() > 0).then_some(id);
+    /// synced to disk, so a restarted leader could otherwise serve stale reads. A single controller (cluster level 0)
+    /// is exempt.
+    pub(super) fn require_reelection(&mut self, id: u64) {
+        self.reelection_node = (self.level() > 0).then_some(id);
     }
 
     /// Whether appends are blocked because the disk is full.
@@ -239,7 +246,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
             .map(|(index, entry)| (*index, entry.clone()))
             .collect();
         let from_disk_end = pending.first_key_value().map_or(end, |(first, _)| *first);
-        let places: Vec<(u64, EntryPlace)> = if start < from_disk_end {
+        let locations: Vec<(u64, EntryPlace)> = if start < from_disk_end {
             let shared = self.shared.clone();
             // The writer holds the lock while it syncs, so taking the lock can block.
             tokio::task::spawn_blocking(move || shared.log.lock().places(start..from_disk_end))
@@ -248,10 +255,10 @@ impl RaftLogReader<TypeConfig> for LogStore {
         } else {
             Vec::new()
         };
-        let mut entries = Vec::with_capacity(places.len() + pending.len());
-        for (_, place) in places {
+        let mut entries = Vec::with_capacity(locations.len() + pending.len());
+        for (_, location) in locations {
             // A leader that continued after a failed read could corrupt its followers.
-            entries.push(place.read().unwrap_or_else(|e| abort_process(&e)));
+            entries.push(location.read().unwrap_or_else(|e| abort_process(&e)));
         }
         entries.extend(pending.into_values());
         Ok(entries)
@@ -261,15 +268,18 @@ impl RaftLogReader<TypeConfig> for LogStore {
         let mut end = end.min(start.saturating_add(READ_BATCH_ENTRIES));
         if end > start.saturating_add(1) {
             let shared = self.shared.clone();
-            let places = tokio::task::spawn_blocking(move || shared.log.lock().places(start..end))
+            let locations = tokio::task::spawn_blocking(move || shared.log.lock().places(start..end))
                 .await
                 .map_err(|e| storage_error(ErrorSubject::Logs, ErrorVerb::Read, &e.to_string()))?;
+            // End the batch with the entry that reaches the size limit.
             let mut bytes = 0;
-            let last = places.iter().find(|(_, place)| {
-                bytes += place.size();
-                bytes >= READ_BATCH_BYTES
-            });
-            end = last.map_or(end, |(index, _)| index + 1);
+            for (index, location) in &locations {
+                bytes += location.size();
+                if bytes >= READ_BATCH_BYTES {
+                    end = index + 1;
+                    break;
+                }
+            }
         }
         self.try_get_log_entries(start..end).await
     }
@@ -287,7 +297,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         };
         Ok(LogState {
             last_purged_log_id,
-            last_log_id: *self.last.lock(),
+            last_log_id: *self.last_log_id.lock(),
         })
     }
 
@@ -302,10 +312,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
         let vote: Option<Vote> = log::read_small(&self.vote_path)
             .map_err(|e| storage_error(ErrorSubject::Vote, ErrorVerb::Read, &e.to_string()))?;
-        // openraft resumes leadership if the node's vote for itself is marked as committed. Clear the mark on a demoted
-        // node.
+        // openraft resumes leadership if the node's vote for itself is marked as committed. Clear the mark if this
+        // node must win a new election.
         Ok(vote.map(|vote| Vote {
-            committed: vote.committed && Some(vote.leader_id.node_id) != self.demoted,
+            committed: vote.committed && Some(vote.leader_id.node_id) != self.reelection_node,
             ..vote
         }))
     }
@@ -349,7 +359,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             }
         }
         if let Some((newest, _)) = encoded.last() {
-            *self.last.lock() = Some(*newest);
+            *self.last_log_id.lock() = Some(*newest);
         }
         self.ops
             .send(Op::Append(encoded, callback))
@@ -363,13 +373,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let last = tokio::task::spawn_blocking(move || shared.log.lock().last())
             .await
             .map_err(|e| storage_error(ErrorSubject::Logs, ErrorVerb::Read, &e.to_string()))?;
-        *self.last.lock() = last;
+        *self.last_log_id.lock() = last;
         Ok(())
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
         self.submit(|done| Op::Purge(log_id, done)).await?;
-        let mut last = self.last.lock();
+        let mut last = self.last_log_id.lock();
         if last.is_none_or(|last| last.index < log_id.index) {
             *last = Some(log_id);
         }
@@ -386,6 +396,7 @@ struct Writer {
 
 impl Writer {
     fn run(mut self) {
+        // Combining appends can dequeue an operation of another kind, which then waits in `next`.
         let mut next = self.queue.blocking_recv();
         while let Some(op) = next.take() {
             match op {
@@ -450,11 +461,11 @@ impl Writer {
         }
     }
 
+    /// Runs `write`, and retries it while the disk is full. Any other failure aborts the process.
     #[expect(
         clippy::disallowed_methods,
         reason = "runs on the log's own thread, and no write can proceed without free space"
     )]
-    /// Runs `write`, and retries it while the disk is full. Any other failure aborts the process.
     fn write_retrying_while_full(&self, mut write: impl FnMut(&mut Log) -> Result<()>) {
         loop {
             match write(&mut self.shared.log.lock()) {

@@ -122,10 +122,10 @@ impl Topic {
 
 /// The general examples of `restore` and those of every topic, for its manual page.
 pub(super) fn all_restore_examples() -> String {
-    let of_topics = TOPICS
+    let topic_examples = TOPICS
         .iter()
         .map(|topic| topic.restore_examples.trim_start_matches("Examples:"));
-    std::iter::once(examples::RESTORE).chain(of_topics).collect()
+    std::iter::once(examples::RESTORE).chain(topic_examples).collect()
 }
 
 /// Hides the options that are specific to a source kind from the help, and lists the topics instead. The hidden options
@@ -157,13 +157,13 @@ pub(super) fn summarised(mut root: Command) -> Command {
 /// Topics cannot be subcommands, because a topic would then hide a group of the same name in `restore --group NAME`.
 pub(super) fn requested(parse_error: &clap::Error, args: &[OsString]) -> Option<clap::Error> {
     let words: Vec<&str> = args.iter().map(|arg| arg.to_str().unwrap_or_default()).collect();
-    let (name, topic, flag) = match (parse_error.kind(), words.as_slice()) {
+    let (name, topic_name, flag) = match (parse_error.kind(), words.as_slice()) {
         (ErrorKind::InvalidSubcommand, &[.., "help", name, topic]) => (name, topic, "--help"),
         (ErrorKind::DisplayHelp, &[.., name, topic, flag @ ("-h" | "--help")]) => (name, topic, flag),
         _ => return None,
     };
-    let (name, _) = COMMANDS.into_iter().find(|command| command.0 == name)?;
-    let topic = TOPICS.iter().find(|known| known.name == topic)?;
+    let (name, _) = COMMANDS.into_iter().find(|(command, _)| *command == name)?;
+    let topic = TOPICS.iter().find(|topic| topic.name == topic_name)?;
     let root = Cli::command().mut_subcommand(name, |command| topic.page(command));
     root.try_get_matches_from(["holdfastctl", name, flag]).err()
 }

@@ -1,4 +1,7 @@
 //! `get` and `describe`: list and show the cluster's resources.
+//!
+//! A source's *journal* is its archived change log. It holds PostgreSQL WAL files, or ranges of continuously read
+//! *streams* such as Redis commands, and the two are shown differently.
 
 use super::apply;
 use crate::{
@@ -30,7 +33,7 @@ pub(crate) async fn get(cluster: &Cluster, args: &GetArgs) -> Result<()> {
         name: args.name.as_deref(),
         include_deleted: args.include_deleted,
     };
-    let mut last_output = query.show(cluster, args.kind, args.output).await?;
+    let mut last_output = query.render(cluster, args.kind, args.output).await?;
     output::print(&last_output)?;
     if !args.watch {
         return Ok(());
@@ -40,7 +43,7 @@ pub(crate) async fn get(cluster: &Cluster, args: &GetArgs) -> Result<()> {
             _ = tokio::signal::ctrl_c() => return Err(fault(ErrorKind::Interrupted, "stopped watching")),
             () = tokio::time::sleep(WATCH_INTERVAL) => {}
         }
-        let latest = match query.show(cluster, args.kind, args.output).await {
+        let latest = match query.render(cluster, args.kind, args.output).await {
             Err(fault) if fault.kind.is_transient() => {
                 message!("warning: {fault}; retrying");
                 continue;
@@ -70,9 +73,9 @@ pub(crate) async fn describe(cluster: &Cluster, args: &DescribeArgs) -> Result<(
     };
     if args.kind == Kind::Journal {
         // A journal has many files, so show its ranges and gaps instead.
-        return output::print(&query.timelines(cluster, args.output).await?);
+        return output::print(&query.describe_journal(cluster, args.output).await?);
     }
-    output::print(&query.show(cluster, args.kind, args.output).await?)
+    output::print(&query.render(cluster, args.kind, args.output).await?)
 }
 
 /// The description of a journal, merged with the description of its streams.
@@ -91,7 +94,8 @@ struct Query<'a> {
 }
 
 impl Query<'_> {
-    async fn show(&self, cluster: &Cluster, kind: Kind, format: Format) -> Result<String> {
+    /// Fetches the selected resources of `kind`, and formats them.
+    async fn render(&self, cluster: &Cluster, kind: Kind, format: Format) -> Result<String> {
         match kind {
             Kind::Snapshots => self.snapshots(cluster, format).await,
             Kind::Sources => self.format_matching(apply::sources(cluster).await?, "source", format),
@@ -122,7 +126,7 @@ impl Query<'_> {
                 let tasks = response.into_inner().tasks.into_iter().map(TaskRow::from);
                 self.format_matching(tasks.collect(), "task", format)
             }
-            Kind::Journal => self.journal(cluster, format).await,
+            Kind::Journal => self.list_journal(cluster, format).await,
         }
     }
 
@@ -138,7 +142,10 @@ impl Query<'_> {
                     found
                 }
                 // Not a source name, so it must identify one snapshot.
-                Err(_) => vec![cluster.snapshot(resolve_id(cluster, name).await?.1).await?],
+                Err(_) => {
+                    let (_, id) = resolve_id(cluster, name).await?;
+                    vec![cluster.snapshot(id).await?]
+                }
             },
         };
         output::rows(&rows, format)
@@ -159,11 +166,13 @@ impl Query<'_> {
         output::rows(&rows.collect::<Result<Vec<_>>>()?, format)
     }
 
-    async fn journal(&self, cluster: &Cluster, format: Format) -> Result<String> {
+    /// Formats the content of a journal: its files for WAL, and otherwise the periods that its streams cover.
+    async fn list_journal(&self, cluster: &Cluster, format: Format) -> Result<String> {
         if let Some(streams) = self.streams(cluster).await?.filter(|streams| !streams.is_wal()) {
             return output::rows(&streams.periods, format);
         }
-        let mut files = self.journal_of(cluster).await?.files;
+        let mut files = self.fetch_journal(cluster).await?.files;
+        // Omit the journal files that hold ranges of a stream.
         files.retain(|file| !is_range_entry(&file.name));
         output::rows(&files, format)
     }
@@ -178,24 +187,26 @@ impl Query<'_> {
     }
 
     /// Formats the ranges and gaps of a journal: by timeline for WAL, and otherwise by stream.
-    async fn timelines(&self, cluster: &Cluster, format: Format) -> Result<String> {
+    async fn describe_journal(&self, cluster: &Cluster, format: Format) -> Result<String> {
         let streams = self.streams(cluster).await?;
         if streams.as_ref().is_some_and(|streams| !streams.is_wal()) {
             let journal = serde_json::json!({"kind": "StreamJournal"});
             return output::value(&WithStreams { journal, streams }, format);
         }
-        let journal = self.journal_of(cluster).await?;
+        let journal = self.fetch_journal(cluster).await?;
         let files = journal.files.iter().map(|file| (file.name.as_str(), file.bytes));
         let deleted = journal
             .deleted
             .iter()
             .map(|(first, last)| (first.as_str(), last.as_str()));
-        let timelines = contents(files, deleted);
-        let timelines = timelines.map_err(lift_display)?;
+        let timelines = contents(files, deleted).map_err(lift_display)?;
         let rows: Vec<TimelineRow> = timelines.into_iter().map(TimelineRow::from).collect();
-        // `tails` holds the spool records of the source's agents.
-        let journal = JournalDescription::new(&rows, &journal.tails);
-        output::value(&WithStreams { journal, streams }, format)
+        // `tails` lists the agents' spools, which may hold WAL that is not archived yet.
+        let description = WithStreams {
+            journal: JournalDescription::new(&rows, &journal.tails),
+            streams,
+        };
+        output::value(&description, format)
     }
 
     fn journal_address(&self) -> Result<Address> {
@@ -207,7 +218,7 @@ impl Query<'_> {
     }
 
     /// Returns a source's current journal or, for `SOURCE@SNAPSHOT`, the journal that is replayed after that snapshot.
-    async fn journal_of(&self, cluster: &Cluster) -> Result<Journal> {
+    async fn fetch_journal(&self, cluster: &Cluster) -> Result<Journal> {
         let address = self.journal_address()?;
         let generation = match address.at {
             At::Latest => None,

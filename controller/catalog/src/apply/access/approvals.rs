@@ -1,5 +1,9 @@
-//! Two-person approval. An approval is consumed by the same entry that performs the operation, so it is used at most
-//! once, whatever happens to the leader.
+//! Two-person approval: a sensitive operation, such as a deletion, runs only after a second administrator has approved
+//! it. The first attempt stores a request (an `Approval` without `approved_by`), and the requester repeats the command
+//! once that request is approved.
+//!
+//! An approval is consumed by the same Raft entry that performs the operation, so it is used at most once, whatever
+//! happens to the leader.
 
 use super::sensitive;
 use crate::{
@@ -21,8 +25,8 @@ const OPEN_MAX: usize = 100;
 /// Maximum size of an operation's details, in bytes.
 const DETAILS_MAX: usize = 64 * 1024;
 
-/// Runs a command, and undoes it if it lacks a required approval. Running it first means that nobody is asked to approve
-/// a command that would be refused anyway.
+/// Runs a command, and undoes it if it lacks a required approval. Running it first means that nobody is asked to
+/// approve a command that would be refused anyway.
 pub(crate) fn guard<R: Read>(
     cx: &mut Context<'_, '_, R>,
     run: impl FnOnce(&mut Context<'_, '_, R>) -> Outcome,
@@ -51,6 +55,7 @@ pub(crate) fn guard<R: Read>(
     cx.txn.roll_back();
     cx.txn.begin_command();
     let description = format!("{} {}", operation.action, operation.object);
+    // If the same action was approved with other parameters, explain why that approval does not apply.
     let similar = open_requests
         .iter()
         .rfind(|approval| approval.approved_by.is_some() && approval.operation.action == operation.action);

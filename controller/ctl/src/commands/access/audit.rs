@@ -1,4 +1,7 @@
 //! `audit`: shows, exports and verifies the audit log.
+//!
+//! The records form a hash chain, so a changed or missing record causes a *break*. The *live* log is the one in the
+//! cluster, as opposed to an exported file.
 
 mod file;
 mod live;
@@ -51,18 +54,18 @@ async fn list(cluster: &Cluster, format: Format) -> Result<()> {
 }
 
 async fn export(cluster: &Cluster, out: Option<&Path>) -> Result<()> {
-    let (records, broken) = match out {
+    let (count, first_break) = match out {
         Some(path) => export_to_file(cluster, path).await?,
         None => write_log(cluster, std::io::stdout()).await?,
     };
-    message!("Exported {}.", count_of(records, "audit record"));
-    match broken {
+    message!("Exported {}.", count_of(count, "audit record"));
+    match first_break {
         None => Ok(()),
         Some(broken) => Err(fault(ErrorKind::Findings, format!("{LIVE_LOG_NAME}: {broken}"))),
     }
 }
 
-/// Exports the log to a file, which appears only when it is complete.
+/// Exports the log to a file, which appears only when it is complete. Returns the same as [`write_log`].
 async fn export_to_file(cluster: &Cluster, path: &Path) -> Result<(u64, Option<Break>)> {
     if path.symlink_metadata().is_ok() {
         return Err(
@@ -70,14 +73,14 @@ async fn export_to_file(cluster: &Cluster, path: &Path) -> Result<(u64, Option<B
                 .with_hint("choose another file for --out"),
         );
     }
-    let failed = || io(format!("write {}", path.display()));
+    let write_error = || io(format!("write {}", path.display()));
     let dir = holdfast_fs::parent_dir(path);
-    let file = tempfile::NamedTempFile::new_in(dir).map_err(failed())?;
+    let file = tempfile::NamedTempFile::new_in(dir).map_err(write_error())?;
     let written = write_log(cluster, file.as_file()).await?;
-    file.as_file().sync_all().map_err(failed())?;
+    file.as_file().sync_all().map_err(write_error())?;
     file.persist_noclobber(path)
-        .map_err(|error| failed()(error.error))?;
-    holdfast_fs::sync_dir(dir).map_err(failed())?;
+        .map_err(|error| write_error()(error.error))?;
+    holdfast_fs::sync_dir(dir).map_err(write_error())?;
     Ok(written)
 }
 
@@ -85,16 +88,16 @@ async fn export_to_file(cluster: &Cluster, path: &Path) -> Result<(u64, Option<B
 /// broken log is still exported, as evidence.
 async fn write_log(cluster: &Cluster, out: impl Write) -> Result<(u64, Option<Break>)> {
     let (mut log, mut out) = (LiveLog::open(cluster).await?, BufWriter::new(out));
-    let failed = || io("write the export");
-    file::write_header(&mut out, &Header::new(cluster.context.cluster, log.head)).map_err(failed())?;
-    let (mut head, mut broken, mut count) = (Head::default(), None, 0);
+    let write_error = || io("write the export");
+    file::write_header(&mut out, &Header::new(cluster.context.cluster, log.head)).map_err(write_error())?;
+    let (mut head, mut first_break, mut count) = (Head::default(), None, 0);
     while let Some(record) = log.next_record().await? {
-        file::write_record(&mut out, &record).map_err(failed())?;
-        broken = broken.or_else(|| head.push(&record).err());
+        file::write_record(&mut out, &record).map_err(write_error())?;
+        first_break = first_break.or_else(|| head.push(&record).err());
         count += 1;
     }
-    out.flush().map_err(failed())?;
-    Ok((count, broken))
+    out.flush().map_err(write_error())?;
+    Ok((count, first_break))
 }
 
 fn verify_file(path: &Path, earlier: Option<Export>) -> Result<VerificationReport> {

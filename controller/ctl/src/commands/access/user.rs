@@ -1,4 +1,5 @@
-//! `user create`, `list` and `revoke`.
+//! `user create`, `list` and `revoke`. Creating a user writes a configuration directory with the user's certificate
+//! and, optionally, vault keys.
 
 use crate::{
     cli::{CreateUserArgs, UserCommand},
@@ -79,10 +80,10 @@ async fn permitted_keys(cluster: &Cluster, names: &[Name]) -> Result<Vec<(Name, 
             continue;
         }
         // Verify the vault's name. Otherwise a compromised controller could rename any vault, and so have its keys
-        // given to this user.
-        let signed = cluster.context.newest_keys(&vault).and_then(|(_, name, _)| name);
-        let known = signed.or_else(|| notes.get(&vault.id).map(|note| note.name.clone()));
-        if !names.is_empty() && known.as_ref() != Some(&name) {
+        // given to this user. The name is trusted if it is signed with the keys, or was noted on this machine earlier.
+        let signed_name = cluster.context.newest_keys(&vault).and_then(|(_, name, _)| name);
+        let trusted_name = signed_name.or_else(|| notes.get(&vault.id).map(|note| note.name.clone()));
+        if !names.is_empty() && trusted_name.as_ref() != Some(&name) {
             let text = format!(
                 "no user was created: cannot verify that {} is the ID of vault {name}",
                 vault.id
@@ -99,6 +100,7 @@ async fn permitted_keys(cluster: &Cluster, names: &[Name]) -> Result<Vec<(Name, 
     Ok(granted)
 }
 
+/// Creates the user in the cluster, and returns the user with a new TLS key and certificate.
 async fn enrol(cluster: &Cluster, args: &CreateUserArgs) -> Result<(UserRow, TlsIdentity)> {
     let key = TlsKey::generate().map_err(lift)?;
     let request = v1::CreateUserRequest {
@@ -116,6 +118,7 @@ async fn enrol(cluster: &Cluster, args: &CreateUserArgs) -> Result<(UserRow, Tls
     Ok((response.user.ok_or_else(no_user)?.into(), tls))
 }
 
+/// Writes the new user's configuration directory, including the `granted` vault keys.
 fn save(
     cluster: &Cluster,
     args: &CreateUserArgs,

@@ -1,4 +1,4 @@
-//! Applies, lists, deletes and backs up groups.
+//! Applies, lists, deletes and backs up groups. A *run* is one backup of all sources in a group.
 
 use super::job;
 use crate::{
@@ -74,8 +74,8 @@ pub(crate) async fn back_up(cluster: &Cluster, name: &Name, wait: bool, format: 
     let number = loop {
         match cluster.call(Control::run_group, &request).await {
             Ok(response) => break response.number,
-            // Another run is in progress. It may have read data before its latest change and cannot replace this one.
-            // Wait for it, then start a new run.
+            // Another run is in progress. It may have missed recent changes to the data, so it cannot substitute for
+            // the requested one. Wait for it, then start a new run.
             Err(fault) if wait && fault.kind == ErrorKind::Conflict => {
                 let Some(other) = recent_runs(cluster, name).await?.into_iter().next() else {
                     return Err(fault);
@@ -137,8 +137,11 @@ async fn follow(cluster: &Cluster, name: &Name, number: u64) -> Result<GroupRunR
             if run.state != group_run_state::RUNNING {
                 return Ok(run);
             }
-            let mut members = run.members.iter();
-            let current = members.find(|member| member.snapshot.is_none() && member.error.is_none());
+            // Members are backed up in order, so the current one is the first without a result.
+            let current = run
+                .members
+                .iter()
+                .find(|member| member.snapshot.is_none() && member.error.is_none());
             if let Some(id) = current.and_then(|member| member.job) {
                 job::follow(cluster, id).await?;
             }

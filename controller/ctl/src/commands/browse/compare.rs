@@ -162,19 +162,17 @@ pub(crate) async fn run(
     cluster: &Cluster,
     before: &Address,
     after: &Address,
-    text: Option<TextOptions>,
+    text_options: Option<TextOptions>,
     format: Format,
 ) -> Result<()> {
-    // `false` below means that partial snapshots may be selected too.
     let opener = Opener::new(cluster).await?;
-    let before = opener
-        .open(&cluster.resolve_to(Purpose::Examine, before, false).await?)
-        .await?;
-    let after = opener
-        .open(&cluster.resolve_to(Purpose::Examine, after, false).await?)
-        .await?;
+    // Partial snapshots can be compared too.
+    let needs_complete = false;
+    let resolve = |address| cluster.resolve_to(Purpose::Examine, address, needs_complete);
+    let before = opener.open(&resolve(before).await?).await?;
+    let after = opener.open(&resolve(after).await?).await?;
     let found = Collector::new();
-    let rows = match text {
+    let rows = match text_options {
         None => {
             let mut sink = found.sink();
             let visit = move |difference: Difference| sink(DifferenceRow::from(difference));
@@ -183,7 +181,7 @@ pub(crate) async fn run(
         }
         Some(options) => rows_with_text(&before, &after, options).await?,
     };
-    if text.is_some() && matches!(format, Format::Table | Format::Wide) {
+    if text_options.is_some() && matches!(format, Format::Table | Format::Wide) {
         for row in &rows {
             let changed = match row.changed.join(",") {
                 changed if changed.is_empty() => changed,
@@ -203,6 +201,7 @@ pub(crate) async fn run(
     }
 }
 
+/// Lists the differences together with the changed lines of text files.
 async fn rows_with_text(
     before: &Snapshot,
     after: &Snapshot,
@@ -210,7 +209,7 @@ async fn rows_with_text(
 ) -> Result<Vec<DifferenceRow>> {
     let found = Collector::new();
     compare(before, after, found.sink()).await.map_err(lift)?;
-    let (mut rows, mut total) = (Vec::new(), 0);
+    let (mut rows, mut text_len) = (Vec::new(), 0);
     for difference in bounded(found.take(), "differences")? {
         let (path, old, new) = match &difference {
             Difference::Added(added) => (&added.path, None, Some(&added.entry)),
@@ -225,8 +224,8 @@ async fn rows_with_text(
             Difference::Changed { path, .. } => (path, None, None),
         };
         let text = text::hunks(path, [(before, old), (after, new)], options.show_secrets).await?;
-        total += text.len();
-        if total > TEXT_MAX {
+        text_len += text.len();
+        if text_len > TEXT_MAX {
             let message = format!("the text differences exceed {} MiB", TEXT_MAX >> 20);
             return Err(fault(ErrorKind::TooLarge, message)
                 .with_hint("omit --text, and read single files with `cat`"));

@@ -37,7 +37,9 @@ struct JsonLine<'a> {
     fields: BTreeMap<Cow<'a, str>, Cow<'a, str>>,
 }
 
+/// Prints log data to standard output, line by line.
 pub(super) struct Printer {
+    /// Splits the data of each log into lines.
     lines: Lines,
     output: Output,
 }
@@ -47,7 +49,7 @@ struct Output {
     format: LogFormat,
     is_terminal: bool,
     /// If the last printed line had no newline, the log that it came from.
-    unfinished: Option<Vec<u8>>,
+    unfinished_log: Option<Vec<u8>>,
     is_closed: bool,
 }
 
@@ -58,7 +60,7 @@ impl Printer {
             is_terminal: stdout.is_terminal(),
             out: BufWriter::with_capacity(BUFFER_LEN, stdout),
             format,
-            unfinished: None,
+            unfinished_log: None,
             is_closed: false,
         };
         Self {
@@ -69,7 +71,7 @@ impl Printer {
 
     pub fn finish(&mut self) -> Result<()> {
         let output = &mut self.output;
-        self.lines.finish(&mut |line| output.line(line, None))?;
+        self.lines.finish(&mut |line| output.print_line(line, None))?;
         let flushed = output.out.flush();
         output.check(flushed)
     }
@@ -84,7 +86,7 @@ impl Sink for Printer {
     fn data(&mut self, log: &[u8], time: UnixMillis, data: &[u8]) -> Result<()> {
         let output = &mut self.output;
         self.lines
-            .push(log, time, data, &mut |line| output.line(line, None))
+            .push(log, time, data, &mut |line| output.print_line(line, None))
     }
 
     fn journal_entry(&mut self, time: UnixMillis, entry: &[u8]) -> Result<()> {
@@ -93,13 +95,13 @@ impl Sink for Printer {
             time,
             bytes: &journal_line(entry),
         };
-        self.output.line(line, Some(entry))
+        self.output.print_line(line, Some(entry))
     }
 }
 
 impl Output {
     /// Prints one line. `entry` is the journald entry that it was formatted from, if any.
-    fn line(&mut self, line: Line<'_>, entry: Option<&[u8]>) -> Result<()> {
+    fn print_line(&mut self, line: Line<'_>, entry: Option<&[u8]>) -> Result<()> {
         let written = self.write(line, entry);
         self.check(written)
     }
@@ -112,6 +114,7 @@ impl Output {
         result.map_err(io("write to standard output"))
     }
 
+    /// Writes one line in the selected format.
     fn write(&mut self, line: Line<'_>, entry: Option<&[u8]>) -> std::io::Result<()> {
         let text = line.bytes.strip_suffix(b"\n").unwrap_or(line.bytes);
         let is_partial = text.len() == line.bytes.len();
@@ -143,14 +146,15 @@ impl Output {
             )?,
             LogFormat::Text if !self.is_terminal => {
                 // End an unfinished line before a line of another log starts.
-                if self.unfinished.take().is_some_and(|log| log != line.log) {
+                if self.unfinished_log.take().is_some_and(|log| log != line.log) {
                     self.out.write_all(b"\n")?;
                 }
-                self.unfinished = is_partial.then(|| line.log.to_vec());
+                self.unfinished_log = is_partial.then(|| line.log.to_vec());
                 return self.out.write_all(line.bytes);
             }
             LogFormat::Text => {}
         }
+        // Only `Wide`, after its prefix, and `Text` on a terminal reach this point.
         if self.is_terminal {
             self.out.write_all(for_terminal(text).as_bytes())?;
         } else {
