@@ -49,7 +49,8 @@ const UNAUTHENTICATED_CALLS: &[&str] = &["/holdfast.v1.AgentService/Join"];
 
 /// Pause after a failed `accept`, which usually means that descriptors or memory ran out.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
-/// Pause before each new connection while all handshake slots are taken, so that a reconnecting fleet does not evict its own handshakes.
+/// Pause before each new connection while all handshake slots are taken. A new handshake then evicts a pending one, so
+/// without the pause, agents that reconnect at once would evict each other.
 const HANDSHAKE_PACE: Duration = Duration::from_millis(4);
 
 /// A server's TLS identity and trust anchor.
@@ -107,7 +108,7 @@ pub struct Timing {
 
 /// State of a server that its connections and handles share.
 struct Shared {
-    /// Whether calls get trace spans. Calls between members are too frequent to be traced.
+    /// Whether calls get trace spans. Calls between cluster members are too frequent to be traced.
     is_traced: bool,
     timing: Mutex<Timing>,
     cluster: ClusterId,
@@ -266,13 +267,13 @@ impl Acceptor {
         Self::with_verifier(&tls.identity, verifier, authorizer, true)
     }
 
-    /// Creates an acceptor for other members, whose peer keys the authorizer knows.
+    /// Creates an acceptor for other cluster members, whose peer keys the authorizer knows.
     ///
     /// # Errors
     /// `Invalid` if the key cannot be used.
-    pub fn for_peers(own: &TlsIdentity, authorizer: Arc<dyn Authorizer>) -> Result<Self> {
+    pub fn for_peers(identity: &TlsIdentity, authorizer: Arc<dyn Authorizer>) -> Result<Self> {
         Self::with_verifier(
-            own,
+            identity,
             Arc::new(PeerVerifier(Arc::clone(&authorizer))),
             authorizer,
             false,
@@ -280,14 +281,14 @@ impl Acceptor {
     }
 
     fn with_verifier(
-        own: &TlsIdentity,
+        identity: &TlsIdentity,
         verifier: Arc<dyn ClientCertVerifier>,
         authorizer: Arc<dyn Authorizer>,
         is_traced: bool,
     ) -> Result<Self> {
-        let cluster = own.identity().cluster;
+        let cluster = identity.identity().cluster;
         let certificate = Arc::new(CurrentCertificate(RwLock::new(controller_certified_key(
-            own, cluster,
+            identity, cluster,
         )?)));
         let mut config = ServerConfig::builder_with_details(provider(), time())
             .with_protocol_versions(&[&rustls::version::TLS13])

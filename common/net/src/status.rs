@@ -110,7 +110,7 @@ pub fn to_status_with(kind: ErrorKind, message: &str, hint: Option<&str>) -> Sta
 #[must_use]
 pub fn from_status(status: &Status) -> Fault {
     let metadata = status.metadata();
-    let kind = metadata
+    let declared_kind = metadata
         .get(KIND_KEY)
         .and_then(|v| v.to_str().ok())
         .and_then(ErrorKind::from_wire);
@@ -118,7 +118,7 @@ pub fn from_status(status: &Status) -> Fault {
         .get_bin(HINT_KEY)
         .and_then(|v| v.to_bytes().ok())
         .and_then(|bytes| String::from_utf8(bytes.to_vec()).ok());
-    let kind = kind.unwrap_or_else(|| match status.code() {
+    let kind = declared_kind.unwrap_or_else(|| match status.code() {
         _ if is_revoked(status) => ErrorKind::Denied,
         // The local transport created this status: the connection broke or was closed during the call.
         Code::Unknown | Code::Internal | Code::Cancelled if status.source().is_some() => {

@@ -1,4 +1,7 @@
 //! Builds the JSON payload for each chat service, escaping untrusted text so that it cannot become markup or a mention.
+//!
+//! Each service limits the length of a message. Each builder therefore has a `cost` function, which gives the size of
+//! a character after escaping, and the text is truncated to fit.
 
 use crate::{
     message::Message,
@@ -6,7 +9,7 @@ use crate::{
 };
 use serde_json::{Value, json};
 
-/// Maximum number of subjects listed for one shared problem.
+/// Maximum number of affected objects, such as sources, that are listed for a problem that they share.
 const SUBJECTS_MAX: usize = 5;
 
 /// Slack recommends at most 4 000 characters in `text` and truncates at 40 000:

@@ -239,7 +239,7 @@ impl Email {
         }
     }
 
-    // Without a `tls` setting, the port determines the encryption.
+    /// Returns how the connection is encrypted. Without a `tls` setting, the port determines that.
     pub(crate) fn tls(&self, host: &str, port: u16) -> Tls {
         self.tls.unwrap_or(match port {
             465 => Tls::Implicit,

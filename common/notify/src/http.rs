@@ -44,9 +44,9 @@ impl Request {
         let host = self.url.host_str().unwrap_or_default().to_owned();
         let client = client(&self.url).map_err(|error| self.transport_error(&host, error))?;
         let mut request = match self.body.take() {
-            Some((kind, body)) => client
+            Some((content_type, body)) => client
                 .post(self.url.clone())
-                .header("content-type", kind)
+                .header("content-type", content_type)
                 .body(body),
             None => client.get(self.url.clone()),
         };
@@ -77,13 +77,13 @@ impl Request {
             let message = format!("{host} redirects to {}", self.redactor.redact(&location));
             return Err(SendError::never(message).hint("configure the URL that it redirects to"));
         }
-        let seconds = header(RETRY_AFTER).and_then(|seconds| seconds.trim().parse().ok());
-        let retry = match status {
+        let retry_after = header(RETRY_AFTER).and_then(|seconds| seconds.trim().parse().ok());
+        let is_transient = match status {
             StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_EARLY | StatusCode::TOO_MANY_REQUESTS => true,
             status => status.is_server_error(),
         };
-        let retry = match seconds {
-            _ if !retry => Retry::Never,
+        let retry = match retry_after {
+            _ if !is_transient => Retry::Never,
             Some(seconds) => Retry::After(Duration::from_secs(seconds)),
             None => Retry::Soon,
         };

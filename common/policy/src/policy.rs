@@ -231,12 +231,15 @@ impl Policy {
     }
 
     fn check_adaptive(&self) -> Result<(), PolicyError> {
-        let others = [
+        let conflicting_settings = [
             ("schedule", self.schedule.clone()),
             ("run_after", self.run_after.as_ref().map(ToString::to_string)),
             ("spread", self.spread.clone()),
         ];
-        match others.into_iter().find_map(|(name, text)| Some((name, text?))) {
+        let first_set = conflicting_settings
+            .into_iter()
+            .find_map(|(name, text)| Some((name, text?)));
+        match first_set {
             Some((name, text)) if self.adaptive.is_some() => Err(invalid_setting(
                 name,
                 &text,

@@ -1,4 +1,7 @@
 //! The `restore` step of a recovery plan, and the recovery point that a restore achieves.
+//!
+//! A step restores one source, or several sources (*members*) of a group. [`RestoreStep`] describes both the step and
+//! each of its per-source restores, which [`RestoreStep::targets`] returns.
 
 use holdfast_core::{Name, SnapshotId, SourceRef, UnixMillis};
 use serde::{Deserialize, Serialize};
@@ -44,7 +47,8 @@ pub struct RestoreStep {
     /// Start PostgreSQL or Redis on the restored directory.
     #[serde(skip_serializing_if = "Not::not")]
     pub start: bool,
-    /// How much of its journal PostgreSQL or Redis replays. The default is `latest` for a source and `snapshot` in a group.
+    /// How much of its journal PostgreSQL or Redis replays. The default is `latest` for a source and `snapshot` in a
+    /// group.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replay: Option<Replay>,
     /// The PostgreSQL timeline to recover, if the archive has forked.
@@ -221,6 +225,7 @@ impl RestoreStep {
         Ok(())
     }
 
+    /// Checks the options of the restore of one source.
     fn validate_target(&self) -> Result<(), String> {
         if self.group.is_some() || !self.members.is_empty() {
             return Err("`members` requires `group`, and groups cannot be nested".into());
@@ -251,7 +256,7 @@ impl RestoreStep {
         if lists.iter().any(|list| list.len() > LIST_MAX) || self.map_namespaces.len() > LIST_MAX {
             return Err(format!("a list must not exceed {LIST_MAX} entries"));
         }
-        let single = [
+        let single_values = [
             &self.to,
             &self.strip_prefix,
             &self.keys,
@@ -259,7 +264,7 @@ impl RestoreStep {
             &self.rename,
             &self.repository,
         ];
-        let mut texts = (single.into_iter().flatten())
+        let mut texts = (single_values.into_iter().flatten())
             .chain(lists.into_iter().flatten())
             .chain(self.map_namespaces.iter().flat_map(|(old, new)| [old, new]));
         if texts.any(|text| text.is_empty() || text.len() > TEXT_MAX) {

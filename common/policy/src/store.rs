@@ -45,18 +45,25 @@ pub struct StoreDocument {
     /// Whether snapshots in the store can be protected by S3 Object Lock.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub object_lock: bool,
+    /// How long objects are locked, such as 30d. Requires `object_lock`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     lock_for: Option<String>,
+    /// How far the store may lag behind, such as 6h.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     max_lag: Option<String>,
+    /// The kind of storage medium; see [`Self::is_other_medium`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     medium: Option<Name>,
+    /// Maximum size of the stored data, such as 2TiB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     capacity: Option<String>,
+    /// Maximum copy rate while the store catches up, such as 20MiB/s.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     bandwidth: Option<String>,
+    /// The time of day during which the store may catch up, such as 22:00-06:00.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     window: Option<String>,
+    /// Whether all data is read back every month. By default, this is done only for a directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     scrub: Option<bool>,
 }
@@ -106,7 +113,9 @@ impl StoreDocument {
                 "is not a valid time window, such as 22:00-06:00",
             ),
         ] {
-            if let (Some(text), false) = (text, is_valid) {
+            if let Some(text) = text
+                && !is_valid
+            {
                 return Err(invalid_setting(name, text, why));
             }
         }

@@ -99,7 +99,7 @@ impl Run {
             now: now || earlier.as_ref().is_some_and(|stop| stop.now),
             abandon: abandon || earlier.is_some_and(|stop| stop.abandon),
         });
-        // `advance` ignores a stopped run, so apply the request here.
+        // The state machine (`Run::advance`) normally applies the request, but it ignores a stopped run, so do it here.
         if self.state == RunState::Stopped {
             self.halt(self.reason.clone(), at);
         }
@@ -147,8 +147,8 @@ impl Run {
         if self.phase == Phase::Undo {
             return Err(self.wrong_state("its undo steps have already been started"));
         }
-        let done = self.steps.iter().rev().filter(|step| step.has_run);
-        let tasks: Vec<Task> = done
+        let executed = self.steps.iter().rev().filter(|step| step.has_run);
+        let tasks: Vec<Task> = executed
             .filter_map(|step| step.task.undo.as_deref().cloned())
             .collect();
         if tasks.is_empty() {
@@ -182,6 +182,7 @@ impl Run {
         }
     }
 
+    /// Returns a stopped or finished run to the running state.
     fn reopen(&mut self) {
         (self.state, self.finished_at) = (RunState::Running, 0);
         self.reason.clear();

@@ -1,4 +1,7 @@
 //! The document `kind: RecoveryPlan`, its validation, and its conversion to tasks.
+//!
+//! A [`Step`] is an entry as the user wrote it. A [`Task`] is a validated step with its defaults applied, which a run
+//! executes.
 
 use crate::{
     drill::{self, DrillSettings, Replacement},
@@ -143,8 +146,12 @@ impl RecoveryPlan {
             return Err(format!("a plan must have 1 to {STEPS_MAX} steps"));
         }
         let mut names = BTreeSet::new();
-        let undo = tasks.iter().filter_map(|task| task.undo.as_deref());
-        if let Some(task) = tasks.iter().chain(undo).find(|task| !names.insert(&task.name)) {
+        let undo_tasks = tasks.iter().filter_map(|task| task.undo.as_deref());
+        if let Some(task) = tasks
+            .iter()
+            .chain(undo_tasks)
+            .find(|task| !names.insert(&task.name))
+        {
             return Err(format!("two steps are named {}", task.name));
         }
         if let Some(drill) = &self.drill {
@@ -187,12 +194,12 @@ impl RecoveryPlan {
             .collect()
     }
 
-    /// The source whose backup a drill restores instead of running this step.
+    /// The source whose backup a drill restores instead of running the named step.
     #[must_use]
-    pub fn drill_source(&self, step: &str) -> Option<&SourceRef> {
+    pub fn drill_source(&self, step_name: &str) -> Option<&SourceRef> {
         let entries = self.steps.iter();
         let mut steps = entries.flat_map(|entry| entry.members().unwrap_or_default());
-        let step = steps.find(|found| found.name.as_ref().is_some_and(|name| name.as_str() == step))?;
+        let step = steps.find(|found| found.name.as_ref().is_some_and(|name| name.as_str() == step_name))?;
         Some(&step.drill.as_ref()?.restore.as_ref()?.source)
     }
 
@@ -254,6 +261,7 @@ impl Step {
         Ok(&self.parallel)
     }
 
+    /// Validates the step and converts it, with its undo step, to a task.
     fn task(&self, name: String, stage: usize) -> Result<Task, String> {
         let mut task = Task::new(name, stage, self.operation()?);
         task.timeout_ms = parse_duration("timeout", self.timeout.as_deref())?.unwrap_or(task.timeout_ms);
@@ -263,7 +271,7 @@ impl Step {
         // A notification is always optional. A recovery must not depend on a mail server, which the same disaster may
         // have destroyed.
         task.optional = self.optional || self.notify.is_some();
-        // Only validates the replacement; `drill_tasks` uses it.
+        // Validate the step's drill replacement. The result is discarded, because only `drill_tasks` needs it.
         self.drill.as_ref().map(Replacement::operation).transpose()?;
         if let Some(undo) = &self.undo {
             if undo.undo.is_some() || undo.drill.is_some() || !undo.parallel.is_empty() {

@@ -114,7 +114,7 @@ impl RunState {
     }
 }
 
-/// A problem or a warning.
+/// A problem found in a run. A finding that is not blocking is a warning.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finding {
     /// The step or agent that the finding is about.
@@ -299,7 +299,7 @@ pub struct Run {
     pub stop: Option<StopRequest>,
     /// Why it stopped or failed.
     pub reason: String,
-    /// Problems and warnings.
+    /// The problems found, both blocking ones and warnings.
     pub findings: Vec<Finding>,
     /// The steps in order. `plan undo` appends the undo steps.
     pub steps: Vec<StepRun>,

@@ -1,4 +1,7 @@
 //! The cleartext header of a blob (a stored chunk), including its links. It can be read without a key.
+//!
+//! A chunk is either file content or a *node* of a snapshot's tree. A node's *links* are the IDs of the chunks that it
+//! refers to. The header is followed by the *sealed part*: the nonce, the encrypted content and the tag.
 
 use crate::{
     codec::Reader,
@@ -23,7 +26,7 @@ pub const CRC_LEN: usize = 4;
 pub const NONCE_LEN: usize = 12;
 /// Size of the authentication tag.
 pub const TAG_LEN: usize = 16;
-/// Size of the raw length field at the start of the sealed part.
+/// Size of the field that holds the raw (uncompressed) length. It follows the nonce in the sealed part.
 pub const RAW_LEN_LEN: usize = 4;
 /// Maximum size of a blob: incompressible content with the maximum number of links. A link takes at most 33 bytes: its
 /// ID and its node bit.
@@ -137,8 +140,8 @@ impl Links {
             ));
         }
         let (ids, bits) = section.split_at(count * ChunkId::LEN);
-        let spare = bits.len() * 8 - count;
-        if spare > 0 && bits.last().is_some_and(|last| last >> (8 - spare) != 0) {
+        let unused_bits = bits.len() * 8 - count;
+        if unused_bits > 0 && bits.last().is_some_and(|last| last >> (8 - unused_bits) != 0) {
             return Err(malformed("a list of links", "unused bits are set"));
         }
         let (ids, _) = ids.as_chunks::<32>();
@@ -213,8 +216,8 @@ impl BlobHeader {
     /// # Errors
     /// `Malformed` or `TooNew`.
     pub fn peek_len(bytes: &[u8]) -> Result<usize, RepoError> {
-        let (_, links) = decode_fixed(&mut Reader::new("a blob", bytes))?;
-        Ok(FIXED_LEN + Links::section_len(links) + CRC_LEN)
+        let (_, link_count) = decode_fixed(&mut Reader::new("a blob", bytes))?;
+        Ok(FIXED_LEN + Links::section_len(link_count) + CRC_LEN)
     }
 
     /// Reads a header from the front of `bytes`, checking its CRC and all bounds.
@@ -249,7 +252,7 @@ fn decode_fixed(reader: &mut Reader<'_>) -> Result<(BlobHeader, usize), RepoErro
         });
     }
     let [size_class, reserved] = reader.array()?;
-    let header = BlobHeader {
+    let mut header = BlobHeader {
         codec: if codec == 0 { Codec::Raw } else { Codec::Zstd },
         kind: Kind::try_from(kind)?,
         epoch: reader.u32()?,
@@ -258,22 +261,19 @@ fn decode_fixed(reader: &mut Reader<'_>) -> Result<(BlobHeader, usize), RepoErro
         links: Links::default(),
         id: ChunkId([0; 32]),
     };
-    let links = reader.u32()? as usize;
-    let header = BlobHeader {
-        id: ChunkId(reader.array()?),
-        ..header
-    };
+    let link_count = reader.u32()? as usize;
+    header.id = ChunkId(reader.array()?);
     let sealed_min = NONCE_LEN + RAW_LEN_LEN + TAG_LEN;
     let sealed_max = sealed_min + header.kind.raw_max();
     if reserved != 0
-        || links > NODE_LINKS_MAX
-        || (links > 0 && !header.kind.is_node())
+        || link_count > NODE_LINKS_MAX
+        || (link_count > 0 && !header.kind.is_node())
         || !(sealed_min..=sealed_max).contains(&(header.sealed_len as usize))
         || usize::from(size_class) > BlobHeader::size_class_of(header.kind.raw_max()).into()
     {
         return Err(reader.malformed_error("a field is out of range"));
     }
-    Ok((header, links))
+    Ok((header, link_count))
 }
 
 #[cfg(test)]

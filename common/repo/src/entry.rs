@@ -292,7 +292,7 @@ impl Entry {
         if !is_tree_root && !Self::is_safe_name(&name) {
             return Err(reader.malformed_error("a file name is invalid"));
         }
-        let kind = reader.u8()?;
+        let type_code = reader.u8()?;
         let flags = reader.varint()?;
         if flags & !FLAGS_KNOWN != 0 {
             return Err(RepoError::TooNew {
@@ -314,7 +314,7 @@ impl Entry {
             }
         }
         let inode = reader.varint()?;
-        let kind = decode_kind(kind, reader, links)?;
+        let kind = decode_kind(type_code, reader, links)?;
         let attributes = Attributes::decode(reader, matches!(kind, EntryKind::Dir { .. }), is_tree_root)?;
         if mode > MODE_MAX {
             return Err(reader.malformed_error("a mode has non-permission bits"));
@@ -339,11 +339,11 @@ impl Entry {
 }
 
 fn decode_kind(
-    kind: u8,
+    type_code: u8,
     reader: &mut Reader<'_>,
     links: &mut std::slice::Iter<'_, Link>,
 ) -> Result<EntryKind, RepoError> {
-    match kind {
+    match type_code {
         TYPE_FILE => decode_file(reader, links),
         TYPE_DIR => {
             let (files, bytes) = (reader.varint()?, reader.varint()?);
@@ -370,7 +370,7 @@ fn decode_kind(
         _ => Err(RepoError::TooNew {
             what: "a directory entry",
             version: 1,
-            flags: kind.into(),
+            flags: type_code.into(),
         }),
     }
 }

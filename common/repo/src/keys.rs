@@ -1,4 +1,6 @@
 //! A vault's keys, and the IDs, MACs and subkeys derived from them.
+//!
+//! The *ID key* determines chunk IDs and MACs. An *epoch key* encrypts data, and each key rotation adds a new one.
 
 use crate::{
     blob::Kind,
@@ -71,11 +73,17 @@ struct Key {
 /// Keys that are derived once from the ID key, because they are used for every chunk.
 #[derive(Clone, PartialEq, Eq, Zeroize, ZeroizeOnDrop, Default)]
 struct DerivedKeys {
+    /// For the IDs of data chunks.
     data: [u8; 32],
+    /// For the IDs of file nodes.
     file: [u8; 32],
+    /// For the IDs of directory nodes.
     dir: [u8; 32],
+    /// For the gear table, which determines where the chunker cuts.
     gear: [u8; 32],
+    /// For the MACs of root objects.
     mac: [u8; 32],
+    /// For the MACs of agents' public keys.
     endorse: [u8; 32],
 }
 
@@ -148,13 +156,15 @@ impl VaultKeys {
     /// `TooLarge` if the vault has the maximum number of epochs; `Primitive` if the random number generator fails.
     pub fn rotated(&self) -> Result<Self, RepoError> {
         let current = self.epochs.read();
-        let number = current.last().and_then(|key| key.number.checked_add(1));
-        let number = number
-            .filter(|_| current.len() < KEYS_MAX)
-            .ok_or(RepoError::TooLarge {
-                what: "the number of key epochs",
-                limit: KEYS_MAX,
-            })?;
+        let number = match current.last().and_then(|key| key.number.checked_add(1)) {
+            Some(number) if current.len() < KEYS_MAX => number,
+            _ => {
+                return Err(RepoError::TooLarge {
+                    what: "the number of key epochs",
+                    limit: KEYS_MAX,
+                });
+            }
+        };
         let mut key = Key {
             number,
             secret: [0; 32],
@@ -179,11 +189,11 @@ impl VaultKeys {
         if !newer.extends(self) {
             return;
         }
-        let newer = newer.epochs.to_vec();
+        let newer_epochs = newer.epochs.to_vec();
         let mut epochs = self.epochs.0.write().unwrap_or_else(PoisonError::into_inner);
         // Another caller may have added epochs since the check above.
-        if starts_with(&newer, &epochs) {
-            *epochs = newer;
+        if starts_with(&newer_epochs, &epochs) {
+            *epochs = newer_epochs;
         }
     }
 

@@ -1,4 +1,6 @@
 //! Packs: files that hold blobs of one vault. They can be verified without a key.
+//!
+//! A pack consists of a header, the blobs, a *directory* that lists them, and a trailer that locates the directory.
 
 use crate::{
     blob::{BLOB_MAX, BlobHeader, FIXED_LEN, Kind},
@@ -259,21 +261,21 @@ impl PackDirectory {
             return Err(reader.malformed_error("its count does not match its length"));
         }
         let mut entries = Vec::with_capacity(count);
-        let mut next = HEADER_LEN as u64;
+        let mut expected_offset = HEADER_LEN as u64;
         for _ in 0..count {
             let entry = decode_entry(&mut reader)?;
             let header_min = FIXED_LEN + usize::from(entry.links) * 32;
-            if u64::from(entry.offset) != next
+            if u64::from(entry.offset) != expected_offset
                 || (entry.len as usize) < header_min
                 || entry.len as usize > BLOB_MAX
                 || (entry.links > 0 && !entry.kind.is_node())
             {
                 return Err(reader.malformed_error("its entries are not contiguous"));
             }
-            next += u64::from(entry.len);
+            expected_offset += u64::from(entry.len);
             entries.push(entry);
         }
-        if next != directory_offset {
+        if expected_offset != directory_offset {
             return Err(reader.malformed_error("its entries do not end at the start of the directory"));
         }
         Ok(Self { entries })

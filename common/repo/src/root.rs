@@ -1,7 +1,7 @@
 //! Root objects: the signed entry point of a snapshot.
 //!
-//! The fields that controllers need are in cleartext, and the rest is sealed. A MAC proves that a holder of the vault's
-//! key created the root, and a signature identifies the agent.
+//! The fields that controllers need form the cleartext *public part*. The rest, the *private part*, is encrypted
+//! (sealed). A MAC proves that a holder of the vault's key created the root, and a signature identifies the agent.
 
 mod owners;
 
@@ -210,7 +210,7 @@ impl Root {
     /// # Errors
     /// `Forged` if it was not created by a holder of the vault's key; `Malformed` for damage.
     pub fn open(bytes: &[u8], keys: &VaultKeys) -> Result<Self, RepoError> {
-        let (clear, sealed_at) = RootClear::decode_parts(bytes)?;
+        let (clear, sealed_offset) = RootClear::decode_parts(bytes)?;
         let body_len = bytes.len() - MAC_LEN - SIGNATURE_LEN;
         let (body, rest) = bytes.split_at(body_len);
         let mac: &[u8; MAC_LEN] = rest.first_chunk().ok_or(malformed("a root", "it is truncated"))?;
@@ -221,8 +221,8 @@ impl Root {
             });
         }
         // Skip the length field of the sealed part.
-        let sealed = &body[sealed_at + 4..];
-        let (nonce, cipher_text) = sealed
+        let encrypted = &body[sealed_offset + 4..];
+        let (nonce, cipher_text) = encrypted
             .split_first_chunk::<NONCE_LEN>()
             .ok_or(malformed("a root", "it is truncated"))?;
         let key = keys.root_key(clear.epoch, clear.snapshot.as_bytes())?;
@@ -230,7 +230,7 @@ impl Root {
         let plain = cipher(&key)?
             .open_in_place(
                 Nonce::assume_unique_for_key(*nonce),
-                Aad::from(&body[..sealed_at]),
+                Aad::from(&body[..sealed_offset]),
                 &mut plain,
             )
             .map_err(|_| RepoError::Forged {
@@ -293,12 +293,12 @@ impl RootClear {
         let (started_at, finished_at) = (reader.u64()?, reader.u64()?);
         let signer = reader.array()?;
         let epoch = reader.u32()?;
-        let links = reader.u32()? as usize;
-        if links > NODE_LINKS_MAX {
+        let link_count = reader.u32()? as usize;
+        if link_count > NODE_LINKS_MAX {
             return Err(reader.malformed_error("it has too many links"));
         }
-        let links = Links::decode(links, reader.take(Links::section_len(links))?)?;
-        let sealed_at = bytes.len() - reader.remaining();
+        let links = Links::decode(link_count, reader.take(Links::section_len(link_count))?)?;
+        let sealed_offset = bytes.len() - reader.remaining();
         let sealed_len = reader.u32()? as usize;
         if sealed_len < NONCE_LEN + TAG_LEN || reader.remaining() != sealed_len + MAC_LEN + SIGNATURE_LEN {
             return Err(reader.malformed_error("its length does not match its header"));
@@ -324,7 +324,7 @@ impl RootClear {
             epoch,
             links,
         };
-        Ok((clear, sealed_at))
+        Ok((clear, sealed_offset))
     }
 
     fn encode(&self) -> Vec<u8> {

@@ -1,5 +1,8 @@
 //! The segments that make up a file, and their encoding: whole chunks, deltas assembled from ranges of chunks, and
 //! holes.
+//!
+//! Segments are listed in the *leaves* of a file's node tree. A leaf stores the IDs of the chunks separately, as its
+//! *links*.
 
 use crate::{
     blob::Link,
@@ -150,7 +153,9 @@ impl Segment {
                 len,
             }]),
             Self::Parts(parts) => {
-                let (mut extents, mut extent_start, end) = (Vec::new(), 0, from + len);
+                let end = from + len;
+                let mut extents = Vec::new();
+                let mut extent_start = 0;
                 for extent in &parts.extents {
                     let (low, high) = (from.max(extent_start), end.min(extent_start + extent.len));
                     if low < high {
@@ -179,6 +184,7 @@ impl From<ChunkRef> for Segment {
 pub(crate) struct Encoder {
     pub body: Vec<u8>,
     pub links: Vec<Link>,
+    /// The first position of each chunk in `links`.
     link_indexes: HashMap<ChunkId, usize>,
 }
 
@@ -219,8 +225,8 @@ impl Encoder {
                 put_varint(&mut self.body, parts.extents.len() as u64);
                 for extent in &parts.extents {
                     let known = self.link_indexes.get(&extent.chunk).copied();
-                    let link = known.unwrap_or_else(|| self.add_link(extent.chunk));
-                    put_varint(&mut self.body, link as u64);
+                    let link_index = known.unwrap_or_else(|| self.add_link(extent.chunk));
+                    put_varint(&mut self.body, link_index as u64);
                     put_varint(&mut self.body, extent.offset.into());
                     put_varint(&mut self.body, extent.len.into());
                 }
@@ -233,6 +239,7 @@ impl Encoder {
         Ok(())
     }
 
+    /// Appends a link to a data chunk, and returns its index.
     fn add_link(&mut self, id: ChunkId) -> usize {
         let at = self.links.len();
         self.links.push(Link { id, is_node: false });
@@ -269,12 +276,12 @@ pub(crate) fn decode(
             let count = reader.count(3, SEGMENT_EXTENTS_MAX)?;
             let mut extents = Vec::with_capacity(count);
             for _ in 0..count {
-                let link = usize::try_from(reader.varint()?).unwrap_or(usize::MAX);
+                let link_index = usize::try_from(reader.varint()?).unwrap_or(usize::MAX);
                 // An extent either refers to a link that the leaf has already used, or takes the next unused one.
-                if link == used.len() {
+                if link_index == used.len() {
                     used.push(next_link(reader, links, false)?);
                 }
-                let chunk = used.get(link).copied();
+                let chunk = used.get(link_index).copied();
                 extents.push(Extent {
                     chunk: chunk
                         .ok_or_else(|| reader.malformed_error("a part refers to a link out of order"))?,

@@ -65,7 +65,7 @@ impl TailId {
 pub enum TailEnd {
     /// Nothing, or only zeros.
     Clean,
-    /// The remains of a write that is not known to have been synced. The file must be rewritten before it is appended to.
+    /// The remains of a write that is not known to have been synced. The file must be rewritten before the next append.
     Torn,
     /// Data that had been synced is damaged or missing.
     Corrupt,
@@ -76,7 +76,8 @@ pub enum TailEnd {
 pub struct TailFile {
     /// The journal to which the file belongs.
     pub id: TailId,
-    /// Four words in which the controller records the state of its copy of the file. See [`encode_stamped_tail`].
+    /// Four numbers in which the controller records the state of its copy of the file. This crate interprets only the
+    /// last, which is nonzero if frames were lost.
     pub stamp: [u64; 4],
     /// The frames before the first invalid one.
     pub frames: Vec<Frame>,
@@ -165,8 +166,8 @@ pub fn encode_stamped_tail<'a>(
 
 /// Appends a frame that passed [`Frame::check`] to `out`.
 ///
-/// `synced` is the length of the file's prefix that is durable before this frame is written. It lets a reader distinguish
-/// corruption from an interrupted write.
+/// `synced` is the length of the file's prefix that is durable before this frame is written. It lets a reader
+/// distinguish corruption from an interrupted write.
 pub fn encode_tail_frame(out: &mut Vec<u8>, range: &StreamRange, sealed: &[u8], synced: u64) {
     let start = out.len();
     out.extend_from_slice(FRAME_MAGIC);
@@ -225,6 +226,7 @@ fn decode_name(reader: &mut Reader<'_>) -> Result<Name, RepoError> {
 
 struct FrameHeader {
     sealed_len: usize,
+    /// How many bytes of the file were durable when this frame was written.
     synced: u64,
     range: StreamRange,
     sealed_crc: u32,

@@ -83,9 +83,9 @@ impl TlsIdentity {
     /// # Errors
     /// `Untrusted` if the leaf is malformed.
     pub fn renew_at(&self) -> Result<SystemTime> {
-        let (from, to) = self.validity()?;
-        let life = to.duration_since(from).unwrap_or(Duration::ZERO);
-        Ok(from + life * 2 / 3)
+        let (start, end) = self.validity()?;
+        let lifetime = end.duration_since(start).unwrap_or(Duration::ZERO);
+        Ok(start + lifetime * 2 / 3)
     }
 
     /// Whether renewal is due: the certificate is old enough, or it is not yet valid because the issuer's clock was
@@ -159,8 +159,9 @@ pub(crate) fn validity<'a>(
     for certificate in chain {
         let (_, certificate) = x509_parser::parse_x509_certificate(certificate).ok()?;
         if certificate.issuer() != certificate.subject() {
-            let (begin, end) = dates(&certificate)?;
-            period = Some(period.map_or((begin, end), |(from, to)| (from.max(begin), to.min(end))));
+            let (not_before, not_after) = validity_dates(&certificate)?;
+            let (start, end) = period.unwrap_or((not_before, not_after));
+            period = Some((start.max(not_before), end.min(not_after)));
         }
     }
     period
@@ -173,12 +174,12 @@ pub(crate) fn validity<'a>(
 pub fn ends_at(certificate: &CertificateDer<'_>) -> Result<SystemTime> {
     let parsed = x509_parser::parse_x509_certificate(certificate).ok();
     parsed
-        .and_then(|(_, certificate)| dates(&certificate))
+        .and_then(|(_, certificate)| validity_dates(&certificate))
         .map(|(_, end)| end)
         .ok_or_else(|| NetError::Invalid("read the validity of a certificate".into()))
 }
 
-fn dates(certificate: &X509Certificate<'_>) -> Option<(SystemTime, SystemTime)> {
+fn validity_dates(certificate: &X509Certificate<'_>) -> Option<(SystemTime, SystemTime)> {
     let time = |time: ASN1Time| {
         let seconds = u64::try_from(time.timestamp()).ok()?;
         Some(UNIX_EPOCH + Duration::from_secs(seconds))

@@ -28,8 +28,8 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-/// Decides whether an identity with a valid certificate still has access. Its incarnation may have been replaced or its
-/// name removed. Called for every request, so it must be fast.
+/// Decides whether an identity with a valid certificate still has access. Its name may have been removed, or issued
+/// again to a new holder (a new incarnation). Called for every request, so it must be fast.
 pub trait Authorizer: Send + Sync + 'static {
     /// Checks that the identity has not been revoked.
     ///

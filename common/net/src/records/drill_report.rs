@@ -35,7 +35,7 @@ impl Verdict {
     }
 }
 
-/// An RTO or RPO and its target.
+/// A measured recovery time (RTO) or data loss (RPO), and its target.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Measure {
     /// The measured value; `None` if the recovery did not succeed.
@@ -113,8 +113,10 @@ pub struct UsedSnapshot {
     pub recovery_point: Option<String>,
 }
 
-/// The report of one drill. The catalog stores it, so a new field must be omitted when empty, and needs a new cluster
-/// level (which determines the features that controllers may use).
+/// The report of one drill.
+///
+/// The catalog stores it, so a new field must be omitted when empty, and needs a new cluster level. The *cluster level*
+/// is a version number that determines which features the controllers may use.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
     /// The parts of a real recovery that this drill did not test. The field comes first, so that readers of the JSON

@@ -43,6 +43,7 @@ records! {
         pub files: u64,
         pub dirs: u64,
         pub symlinks: u64,
+        /// Devices and FIFOs.
         pub others: u64,
         pub skipped: u64,
         pub bytes: u64,
@@ -122,6 +123,7 @@ records! {
         pub system_id: u64,
         pub server_version: String,
         pub tablespaces: Vec<RestoredTablespace>,
+        /// The directory to which the previous WAL was moved; empty if there was none.
         pub wal_aside: String,
         pub recovery: Option<ClusterRecovery>,
         pub server: Option<StartedServer>,
@@ -134,6 +136,7 @@ records! {
     /// How recent a restored PostgreSQL cluster is after WAL replay.
     #[derive(Copy)]
     pub struct ReplayedWal {
+        /// The time of the last replayed commit or, if that is unknown, of the backup's checkpoint.
         pub until: UnixMillis,
         pub backup_started_at: UnixMillis,
         pub from_standby: bool,
@@ -149,11 +152,15 @@ records! {
     /// The WAL that a restored server replays when it starts.
     pub struct ClusterRecovery {
         pub timeline: u32,
+        /// The last available WAL segment; empty if there is none.
         pub reaches: String,
         pub wal_files: u64,
         pub wal_bytes: u64,
+        /// Unarchived segments after the recovery target; empty if there are none.
         pub missing: String,
+        /// Segments that only the replaced PostgreSQL cluster had, and that this recovery uses.
         pub taken_over: Vec<String>,
+        /// Other unarchived segments of the replaced cluster, which this recovery does not use.
         pub left_aside: Vec<String>,
     }
 

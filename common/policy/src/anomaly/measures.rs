@@ -1,4 +1,7 @@
-//! The inputs of anomaly detection, and the profile of a source that is derived from them.
+//! The inputs of anomaly detection, which compares a backup with earlier ones to notice lost or encrypted data.
+//!
+//! An agent reports [`Measures`] of the data that it read. A *profile* extends them to the whole source, by estimating
+//! how well the unchanged files compress.
 
 use super::Unit;
 use serde::{Deserialize, Serialize};
@@ -112,9 +115,9 @@ impl Tally {
     /// repeatedly.
     fn with_surviving_dense(self, previous: Self) -> Self {
         let replaced_or_deleted = previous.total.saturating_sub(self.kept);
-        let dense = std::array::from_fn(|level| {
-            let survived = previous.dense[level].saturating_sub(replaced_or_deleted);
-            self.dense[level].saturating_add(survived).min(self.total)
+        let dense = std::array::from_fn(|class| {
+            let survived = previous.dense[class].saturating_sub(replaced_or_deleted);
+            self.dense[class].saturating_add(survived).min(self.total)
         });
         Self { dense, ..self }
     }

@@ -17,18 +17,22 @@ use std::{borrow::Cow, collections::BTreeMap};
 /// Maximum number of pairs in one entry, with headroom for later versions.
 const PAIRS_MAX: usize = 256;
 
-/// Odd, because ignoring an access control list could give permissions that were never granted.
+/// Extended attributes. Odd, because ignoring an access control list could give permissions that were never
+/// granted.
 const TAG_XATTRS: u64 = 1;
-/// Even, because without it the content is still restored, only as separate files.
+/// Hard link identity. Even, because without it the content is still restored, only as separate files.
 const TAG_HARD_LINK: u64 = 2;
+/// Linux inode flags.
 const TAG_FLAGS: u64 = 4;
 /// The reason why a directory's content was excluded. Even, because without it the directory is simply empty.
 const TAG_LEFT_OUT: u64 = 6;
+/// The exclude rules that the backup applied.
 const TAG_EXCLUDES: u64 = 8;
 /// The ancestor directories of a tree. Even, because restores work without them. Valid only on a tree's root entry.
 const TAG_ABOVE: u64 = 10;
+/// User and group names. Valid only on a tree's root entry.
 const TAG_OWNERS: u64 = 12;
-/// Even, because without it the snapshot is restored as plain files.
+/// The kind of the source. Even, because without it the snapshot is restored as plain files.
 const TAG_SOURCE_KIND: u64 = 14;
 
 /// Identifies a file that has several hard links.
@@ -188,12 +192,11 @@ impl Attributes {
         if !is_dir && (self.left_out.is_some() || self.excludes.is_some()) {
             return bad("a non-directory has exclusions");
         }
-        if self.left_out == Some(LeftOut::Other(0))
-            || !self
-                .excludes
-                .iter()
-                .all(|rules| exclusions::are_valid_rules(rules))
-        {
+        let has_valid_rules = self
+            .excludes
+            .iter()
+            .all(|rules| exclusions::are_valid_rules(rules));
+        if self.left_out == Some(LeftOut::Other(0)) || !has_valid_rules {
             return bad("its exclusion list is invalid");
         }
         let len = || self.pairs().iter().map(|(_, value)| value.len()).sum::<usize>();
@@ -263,21 +266,24 @@ impl Attributes {
         is_dir: bool,
         is_tree_root: bool,
     ) -> Result<Option<Box<Self>>, RepoError> {
-        let mut found = Self::default();
-        let mut last = None;
-        let mut budget = ATTRIBUTES_LEN_MAX;
+        let mut attributes = Self::default();
+        let mut previous_tag = None;
+        let mut bytes_left = ATTRIBUTES_LEN_MAX;
         for _ in 0..reader.count(2, PAIRS_MAX)? {
             let tag = reader.varint()?;
-            if last.replace(tag).is_some_and(|last| last >= tag) {
+            if previous_tag
+                .replace(tag)
+                .is_some_and(|previous_tag| previous_tag >= tag)
+            {
                 return Err(reader.malformed_error("its attributes are not in order"));
             }
-            let value = reader.bytes(budget)?;
-            budget -= value.len();
+            let bytes = reader.bytes(bytes_left)?;
+            bytes_left -= bytes.len();
             if tag == TAG_XATTRS {
-                found.xattrs = Xattrs::decode(value)?;
+                attributes.xattrs = Xattrs::decode(bytes)?;
                 continue;
             }
-            let mut value = Reader::new("an attribute of a directory entry", value);
+            let mut value = Reader::new("an attribute of a directory entry", bytes);
             match tag {
                 TAG_HARD_LINK => {
                     let link = HardLink {
@@ -287,28 +293,29 @@ impl Attributes {
                     if is_dir || link.names < 2 {
                         return Err(value.malformed_error("it is not a hard link"));
                     }
-                    found.hard_link = Some(link);
+                    attributes.hard_link = Some(link);
                 }
                 TAG_FLAGS => {
-                    found.flags = value.varint_u32()?;
-                    if found.flags == 0 {
+                    attributes.flags = value.varint_u32()?;
+                    if attributes.flags == 0 {
                         return Err(value.malformed_error("its flags attribute is empty"));
                     }
                 }
                 TAG_LEFT_OUT | TAG_EXCLUDES if !is_dir => {
                     return Err(value.malformed_error("a non-directory has exclusions"));
                 }
-                TAG_LEFT_OUT => found.left_out = Some(LeftOut::decode(&mut value)?),
-                TAG_EXCLUDES => found.excludes = Some(exclusions::decode_rules(&mut value)?),
+                TAG_LEFT_OUT => attributes.left_out = Some(LeftOut::decode(&mut value)?),
+                TAG_EXCLUDES => attributes.excludes = Some(exclusions::decode_rules(&mut value)?),
                 TAG_ABOVE if is_tree_root => {
-                    found.of_tree.get_or_insert_default().above = TreeAttributes::decode_above(&mut value)?;
+                    attributes.of_tree.get_or_insert_default().above =
+                        TreeAttributes::decode_above(&mut value)?;
                 }
                 TAG_OWNERS if is_tree_root => {
-                    let of_tree = found.of_tree.get_or_insert_default();
+                    let of_tree = attributes.of_tree.get_or_insert_default();
                     (of_tree.users, of_tree.groups) = TreeAttributes::decode_owners(&mut value)?;
                 }
                 TAG_SOURCE_KIND if is_tree_root => {
-                    found.of_tree.get_or_insert_default().source_kind =
+                    attributes.of_tree.get_or_insert_default().source_kind =
                         Some(TreeAttributes::decode_source_kind(&mut value)?);
                 }
                 unknown if unknown & 1 == 1 => {
@@ -322,7 +329,7 @@ impl Attributes {
             }
             value.expect_end()?;
         }
-        Ok(found.boxed())
+        Ok(attributes.boxed())
     }
 }
 

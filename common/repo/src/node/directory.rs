@@ -17,7 +17,7 @@ use holdfast_core::{
 };
 use std::ops::Deref;
 
-/// Minimum number of entries before a leaf may end at a boundary name.
+/// Minimum number of entries before a leaf may end at a boundary name (see `is_boundary_name`).
 const LEAF_ENTRIES_MIN: usize = 128;
 /// On average, one name in this many is a boundary.
 const LEAF_CUT_ONE_IN: u64 = 256;
@@ -116,6 +116,7 @@ fn version_for(longest: usize) -> u8 {
 #[derive(Debug)]
 pub struct DirBuilder<K> {
     keys: K,
+    /// The encoded entries of the current leaf.
     leaf: Vec<u8>,
     leaf_links: Vec<Link>,
     leaf_entries: usize,
@@ -123,7 +124,9 @@ pub struct DirBuilder<K> {
     /// Length of the longest name in the current leaf.
     leaf_longest_name: usize,
     last_name: Option<Vec<u8>>,
+    /// The finished leaves, as children for the index nodes.
     leaves: Vec<IndexChild>,
+    /// The finished nodes that the caller has not taken yet.
     nodes: Vec<NodeDraft>,
     files: u64,
     bytes: u64,
@@ -269,10 +272,10 @@ impl<K: Deref<Target = VaultKeys>> DirBuilder<K> {
         let mut start = 0;
         for at in 1..=children.len() {
             let len = at - start;
-            let ends = at == children.len()
+            let ends_node = at == children.len()
                 || len >= LEAF_ENTRIES_MAX
                 || (len >= LEAF_ENTRIES_MIN && is_boundary_name(&children[at].first_name));
-            if ends {
+            if ends_node {
                 level.push(self.index_node(&children[start..at]));
                 start = at;
             }

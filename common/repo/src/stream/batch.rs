@@ -1,5 +1,7 @@
 //! Consecutive records of one stream, and their encoding in frames and range entries. A range entry is a file in a
 //! journal page that holds one range of a stream.
+//!
+//! A batch may carry a *cursor*: opaque bytes in which the writer records its position in the source.
 
 use crate::{
     codec::{Reader, put_bytes, put_range, put_varint},
@@ -220,6 +222,7 @@ impl Batch {
         };
         let encoded = reader.take(reader.remaining())?;
         let mut records = Records::new(encoded, range.start);
+        // A batch has at least one record.
         records.decode_next()?;
         while records.reader.remaining() > 0 {
             records.decode_next()?;

@@ -1,4 +1,5 @@
-//! Frames: batches that are compressed, encrypted and bound to their journal and position.
+//! Stream frames. A frame is a batch of stream records that is compressed and encrypted. Its journal and its position
+//! in the stream are authenticated, so it cannot be opened anywhere else.
 
 use super::batch::Batch;
 use crate::{

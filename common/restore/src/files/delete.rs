@@ -93,6 +93,7 @@ pub(super) fn preview(
     Ok((report, cleaner.removed))
 }
 
+/// The state of the walk that deletes extra entries, or previews their deletion.
 struct Cleaner<'c> {
     opener: &'c mut BlobOpener,
     problems: &'c ProblemList,
@@ -116,6 +117,7 @@ struct CommonDir {
     handle: OwnedFd,
     path: PathLink,
     node: ChunkId,
+    /// The paths below it that are selected for the restore.
     wanted: Wanted,
     /// Its inode flags in the snapshot.
     flags: u32,
@@ -147,6 +149,7 @@ struct DirInRemoval {
     path: PathLink,
     /// Whether an entry in it is kept.
     has_kept_entry: bool,
+    /// Protection that was lifted to empty the directory, and is put back afterwards.
     unlocked: Unlocked,
 }
 
@@ -188,14 +191,15 @@ impl<'c> Cleaner<'c> {
                 Placement::AsEntry => Some(&selected.entry.name),
                 Placement::AsTarget | Placement::ContentOnly => None,
             };
-            // The ancestors of a tree belong to the operator and may cross mounts. If one is missing, there is nothing
-            // to delete.
+            // Descend to the tree's top directory. Its ancestors belong to the operator and may cross mounts. If one is
+            // missing, there is nothing to delete.
             let handle = target
                 .try_clone()
                 .map_err(|source| RestoreError::io("open", "the target", source))?;
             let (mut dir, mut path) = (handle, PathLink::root(b"/"));
             let mut exists = true;
-            for name in selected.ancestors.iter().chain(top_name.filter(|_| is_dir)) {
+            let top_dir_name = if is_dir { top_name } else { None };
+            for name in selected.ancestors.iter().chain(top_dir_name) {
                 match open_dir(dir.as_fd(), name) {
                     Ok(next) => (dir, path) = (next, path.below(name)),
                     Err(_) => {
@@ -297,8 +301,8 @@ impl<'c> Cleaner<'c> {
         let mut snapshot_entries = Search::new(common.node);
         while common.subdirs.len() < QUEUED_SUBDIRS_MAX {
             check_cancelled(self.cancel)?;
-            let found = match self.lister.next(&mut common.listing, common.handle.as_fd()) {
-                Ok(Some(found)) => found,
+            let target_entry = match self.lister.next(&mut common.listing, common.handle.as_fd()) {
+                Ok(Some(target_entry)) => target_entry,
                 Ok(None) => {
                     common.is_scanned = true;
                     break;
@@ -310,16 +314,14 @@ impl<'c> Cleaner<'c> {
                 }
             };
             // Skip temporary files. Restores clean them up separately, and this one may be waiting for its final name.
-            if !found.is_dir && is_temporary(&found.name) {
+            if !target_entry.is_dir && is_temporary(&target_entry.name) {
                 continue;
             }
-            let entry = snapshot_entries.take(self.opener, &found.name).and_then(|entry| {
-                entry.map_or_else(
-                    || self.find_equivalent(common, &found.name),
-                    |entry| Ok(Some(entry)),
-                )
-            });
-            let entry = match entry {
+            let lookup_result = match snapshot_entries.take(self.opener, &target_entry.name) {
+                Ok(None) => self.find_equivalent(common, &target_entry.name),
+                result => result,
+            };
+            let snapshot_entry = match lookup_result {
                 Ok(entry) => entry,
                 // Keep the remaining entries, because the snapshot may contain them.
                 Err(error) if error.is_local() => {
@@ -329,25 +331,30 @@ impl<'c> Cleaner<'c> {
                 }
                 Err(error) => return Err(error),
             };
-            let wanted = common
-                .wanted
-                .below(entry.as_ref().map_or(&found.name, |entry| &entry.name));
-            let flags = entry.as_ref().map_or(0, Attributes::flags_of);
-            let is_excluded = entry.as_ref().is_some_and(|entry| entry.left_out().is_some());
+            let wanted = common.wanted.below(
+                snapshot_entry
+                    .as_ref()
+                    .map_or(&target_entry.name, |entry| &entry.name),
+            );
+            let flags = snapshot_entry.as_ref().map_or(0, Attributes::flags_of);
+            let is_excluded = snapshot_entry
+                .as_ref()
+                .is_some_and(|entry| entry.left_out().is_some());
             if is_excluded && wanted.is_some() {
                 // Do not count an empty directory, which this restore may just have created.
-                self.excluded_kept += u64::from(!is_empty_dir(common.handle.as_fd(), &found.name));
+                self.excluded_kept += u64::from(!is_empty_dir(common.handle.as_fd(), &target_entry.name));
                 continue;
             }
             let dir = common.handle.as_fd();
-            match (entry.map(|entry| entry.kind), wanted) {
+            match (snapshot_entry.map(|entry| entry.kind), wanted) {
+                // The snapshot lacks the entry. Delete it only if the whole directory is selected.
                 (None, Some(Wanted::All)) if common.wanted.is_whole() => {
-                    self.remove(dir, common.flags, found, &common.path)?
+                    self.remove(dir, common.flags, target_entry, &common.path)?
                 }
                 (None, _) => {}
-                (Some(EntryKind::Dir { node, files, .. }), Some(wanted)) if found.is_dir => {
+                (Some(EntryKind::Dir { node, files, .. }), Some(wanted)) if target_entry.is_dir => {
                     common.subdirs.push(QueuedDir {
-                        name: found.name,
+                        name: target_entry.name,
                         node,
                         is_empty: files == 0,
                         flags,
@@ -355,8 +362,8 @@ impl<'c> Cleaner<'c> {
                     });
                 }
                 // The snapshot has another type of entry here, which cannot be restored while the directory exists.
-                (Some(_), Some(Wanted::All)) if found.is_dir => {
-                    self.remove_conflicting_dir(dir, common.flags, &found.name, &common.path)?
+                (Some(_), Some(Wanted::All)) if target_entry.is_dir => {
+                    self.remove_conflicting_dir(dir, common.flags, &target_entry.name, &common.path)?
                 }
                 _ => {}
             }
@@ -424,15 +431,15 @@ impl<'c> Cleaner<'c> {
         })
     }
 
-    /// Deletes an entry from a restored directory whose inode flags in the snapshot are `flags`. If a restored entry is
-    /// waiting for the name, it is then renamed.
-    fn remove(&mut self, dir: BorrowedFd<'_>, flags: u32, found: DirEntry, path: &PathLink) -> Result<()> {
+    /// Deletes an entry from a restored directory whose inode flags in the snapshot are `flags`. If a restored entry
+    /// was given a temporary name because this one was in its way, it is then renamed.
+    fn remove(&mut self, dir: BorrowedFd<'_>, flags: u32, entry: DirEntry, path: &PathLink) -> Result<()> {
         let Some(target) = self.target else {
-            return self.remove_all(dir, found, path);
+            return self.remove_all(dir, entry, path);
         };
         preserving_attributes(dir, target.trusted_flags(flags), || {
-            let name = found.name.clone();
-            let outcome = self.remove_all(dir, found, path);
+            let name = entry.name.clone();
+            let outcome = self.remove_all(dir, entry, path);
             target
                 .deferred
                 .rename_replacement(dir, &path.path_of(&name)[1..], &name);
@@ -441,9 +448,9 @@ impl<'c> Cleaner<'c> {
     }
 
     /// Deletes an entry recursively, deepest first. Mounts inside it are kept.
-    fn remove_all(&mut self, dir: BorrowedFd<'_>, found: DirEntry, path: &PathLink) -> Result<()> {
+    fn remove_all(&mut self, dir: BorrowedFd<'_>, entry: DirEntry, path: &PathLink) -> Result<()> {
         let mut stack: Vec<DirInRemoval> = Vec::new();
-        if let Removal::Entered(entered) = self.remove_or_enter(dir, found, path) {
+        if let Removal::Entered(entered) = self.remove_or_enter(dir, entry, path) {
             stack.push(entered);
         }
         loop {
@@ -451,8 +458,8 @@ impl<'c> Cleaner<'c> {
             let is_too_deep = stack.len() >= DIR_DEPTH_MAX;
             let Some(top) = stack.last_mut() else { break };
             match self.lister.next(&mut top.listing, top.handle.as_fd()) {
-                Ok(Some(found)) => {
-                    match self.remove_or_enter(top.handle.as_fd(), found, &top.path) {
+                Ok(Some(entry)) => {
+                    match self.remove_or_enter(top.handle.as_fd(), entry, &top.path) {
                         Removal::Removed => {}
                         Removal::Kept => top.has_kept_entry = true,
                         Removal::Entered(entered) if is_too_deep => {
@@ -469,20 +476,21 @@ impl<'c> Cleaner<'c> {
                     top.has_kept_entry = true;
                 }
             }
+            // The listing has ended. Delete the directory itself, unless an entry in it was kept.
             let Some(done) = stack.pop() else { break };
             let DirInRemoval {
                 handle,
                 listing,
                 name,
                 path,
-                has_kept_entry: kept,
+                has_kept_entry,
                 unlocked,
             } = done;
             unlocked.lock(handle.as_fd());
             drop(handle);
             self.lister.release(Some(listing));
             let parent = stack.last().map_or(dir, |parent| parent.handle.as_fd());
-            let removed = !kept && self.unlink(parent, &name, &path, true);
+            let removed = !has_kept_entry && self.unlink(parent, &name, &path, true);
             if !removed && let Some(parent) = stack.last_mut() {
                 parent.has_kept_entry = true;
             }
@@ -491,8 +499,8 @@ impl<'c> Cleaner<'c> {
     }
 
     /// Deletes a non-directory, or enters a directory so that it can be emptied.
-    fn remove_or_enter(&mut self, dir: BorrowedFd<'_>, found: DirEntry, parent: &PathLink) -> Removal {
-        let DirEntry { name, is_dir } = found;
+    fn remove_or_enter(&mut self, dir: BorrowedFd<'_>, entry: DirEntry, parent: &PathLink) -> Removal {
+        let DirEntry { name, is_dir } = entry;
         let path = parent.below(&name);
         if is_mount(dir, &name) {
             self.mounts_kept += 1;
@@ -531,10 +539,10 @@ impl<'c> Cleaner<'c> {
         });
         match entered {
             Ok((listing, handle)) => Removal::Entered(DirInRemoval {
-                unlocked: self
-                    .target
-                    .map(|_| Unlocked::dir(handle.as_fd(), 0))
-                    .unwrap_or_default(),
+                unlocked: match self.target {
+                    Some(_) => Unlocked::dir(handle.as_fd(), 0),
+                    None => Unlocked::default(),
+                },
                 handle,
                 listing,
                 name,

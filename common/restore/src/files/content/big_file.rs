@@ -1,4 +1,5 @@
-//! A large file that several workers write in parallel.
+//! A large file that several workers write in parallel, each its own *region* (a range of bytes). The `rewrite` module
+//! opens such files and reuses existing content.
 
 use super::{direct::FileWriter, rewrite::ReusableFiles, sparse::data_ranges};
 use crate::{
@@ -35,6 +36,7 @@ pub(crate) struct BigFile {
     /// Whether blocks of zeros are skipped. A new file is extended to its final size first, so it already reads as
     /// zeros.
     skips_zeros: bool,
+    /// The number of bytes that are done: written, or already correct.
     written: AtomicU64,
     failed: AtomicBool,
 }
@@ -49,10 +51,10 @@ impl BigFile {
     ) -> Self {
         let attributes = Attributes::from(entry);
         attributes.prepare(file.as_fd());
-        let is_fresh = reusable.overwritten.is_none();
-        let skips_zeros = entry.is_sparse && is_fresh;
+        let is_new_file = reusable.overwritten.is_none();
+        let skips_zeros = entry.is_sparse && is_new_file;
         Self {
-            writer: FileWriter::new(file.as_fd(), is_fresh && !skips_zeros, entry.size()),
+            writer: FileWriter::new(file.as_fd(), is_new_file && !skips_zeros, entry.size()),
             file,
             dir: Arc::clone(dir),
             name: entry.name.clone(),
@@ -141,11 +143,8 @@ impl BigFile {
 
     /// Sets the attributes of the fully written file, and gives it its final name.
     fn complete(&self) -> Result<()> {
-        if let Some(existing) = self
-            .reusable
-            .overwritten
-            .as_ref()
-            .filter(|_| !self.has_temporary_name())
+        if let Some(existing) = &self.reusable.overwritten
+            && !self.has_temporary_name()
         {
             let is_modified = *self.is_modified.lock();
             if !is_modified && existing.has_attributes(&self.attributes, &self.dir.target) {
@@ -175,10 +174,16 @@ impl BigFile {
         let shown = shown(&self.dir.path.path_of(&self.name));
         // Keep a file that was overwritten in place or is resumable. The next in-place restore reuses its correct
         // segments.
-        let resumable = self.dir.target.reuses_existing
-            && !(self.has_failed() || self.dir.target.is_database_cluster && self.has_temporary_name());
-        if (self.is_rewritten() && !self.has_temporary_name()) || (resumable && self.size > REWRITE_MIN) {
+        let target = &self.dir.target;
+        let is_overwritten_in_place = self.is_rewritten() && !self.has_temporary_name();
+        let is_temporary_database_file = target.is_database_cluster && self.has_temporary_name();
+        let is_resumable = target.reuses_existing
+            && self.size > REWRITE_MIN
+            && !self.has_failed()
+            && !is_temporary_database_file;
+        if is_overwritten_in_place || is_resumable {
             tracing::debug!(path = %shown, "keeping an incomplete file for the next in-place restore to complete");
+            // An existing file that was not changed keeps its modification time.
             if !self.is_rewritten() || *self.is_modified.lock() {
                 let _ = self.mark_unfinished();
             }

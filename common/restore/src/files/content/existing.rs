@@ -48,8 +48,8 @@ impl ExistingFile {
         }
         let file = open_below(dir, name, flags | OFlags::NONBLOCK, Mode::empty()).ok()?;
         let stat = fs::fstat(&file).ok()?;
-        let same = (stat.st_dev, stat.st_ino) == (before.st_dev, before.st_ino);
-        (same && is_regular(&stat)).then_some(Self { file, stat })
+        let is_same_inode = (stat.st_dev, stat.st_ino) == (before.st_dev, before.st_ino);
+        (is_same_inode && is_regular(&stat)).then_some(Self { file, stat })
     }
 
     /// The file's status when it was opened.
@@ -69,7 +69,7 @@ impl ExistingFile {
         };
         let needed: u64 = ranges
             .iter()
-            .map(|range| range.1 - range.0 - allocated_len(*range))
+            .map(|&(start, end)| end - start - allocated_len((start, end)))
             .sum();
         if needed == 0 {
             return Ok(());
@@ -135,50 +135,50 @@ impl ExistingFile {
         attributes.are_set(self.file.as_fd(), &self.stat, target)
     }
 
-    /// Whether the file contains the segment's content at `offset`. If so, `raw` holds that content, unless the segment
-    /// is a hole. A read error counts as a difference.
+    /// Whether the file contains the segment's content at `offset`. If so, `buffer` holds that content, unless the
+    /// segment is a hole. A read error counts as a difference.
     pub(crate) fn matches_segment(
         &self,
         offset: u64,
         segment: &Segment,
         keys: &VaultKeys,
-        raw: &mut Vec<u8>,
+        buffer: &mut Vec<u8>,
     ) -> bool {
         match segment.hash() {
-            // A whole chunk's ID is the hash of its content, and a segment of parts records the same kind of hash.
-            Some(id) => self.read(offset, segment.len(), raw) && keys.is_content(&id, raw),
-            None => self.is_zero(offset, segment.len(), raw),
+            // A whole chunk's ID is the hash of its content, and a delta segment records the same kind of hash.
+            Some(id) => self.read(offset, segment.len(), buffer) && keys.is_content(&id, buffer),
+            None => self.is_zero(offset, segment.len(), buffer),
         }
     }
 
-    /// Reads exactly `len` bytes at `offset` into `raw`. Returns false if that fails.
-    fn read(&self, offset: u64, len: u64, raw: &mut Vec<u8>) -> bool {
-        raw.clear();
+    /// Reads exactly `len` bytes at `offset` into `buffer`. Returns false if that fails.
+    fn read(&self, offset: u64, len: u64, buffer: &mut Vec<u8>) -> bool {
+        buffer.clear();
         // Reject a range beyond the end of the file before allocating a buffer for it.
         if offset.checked_add(len).is_none_or(|end| end > self.len()) {
             return false;
         }
-        raw.resize(usize::try_from(len).unwrap_or(0), 0);
+        buffer.resize(usize::try_from(len).unwrap_or(0), 0);
         let mut done = 0;
-        while done < raw.len() {
-            match rustix::io::pread(&self.file, &mut raw[done..], offset + done as u64) {
+        while done < buffer.len() {
+            match rustix::io::pread(&self.file, &mut buffer[done..], offset + done as u64) {
                 Err(Errno::INTR) => {}
                 Ok(0) | Err(_) => return false,
                 Ok(read) => done += read,
             }
         }
-        raw.len() as u64 == len
+        buffer.len() as u64 == len
     }
 
     /// Whether a range contains only zeros. Only allocated extents are read, so a hole of any length is cheap.
-    fn is_zero(&self, offset: u64, len: u64, raw: &mut Vec<u8>) -> bool {
+    fn is_zero(&self, offset: u64, len: u64, buffer: &mut Vec<u8>) -> bool {
         let end = offset.saturating_add(len).min(self.len());
         let mut at = offset;
         while let Some((start, stop)) = next_data(self.file.as_fd(), at, end) {
             let mut from = start;
             while from < stop {
                 let piece = (stop - from).min(ZERO_CHECK_LEN as u64);
-                if !self.read(from, piece, raw) || raw.iter().any(|byte| *byte != 0) {
+                if !self.read(from, piece, buffer) || buffer.iter().any(|byte| *byte != 0) {
                     return false;
                 }
                 from += piece;

@@ -62,29 +62,29 @@ impl BigFile {
             .reuses_existing
             .then(|| ExistingFile::open(dir.fd(), &entry.name))
             .flatten();
-        let mut temporary = dir.target.temporary_name();
+        let mut temporary_name = dir.target.temporary_name();
         if entry.size() > REWRITE_MIN && !dir.target.is_database_cluster {
-            temporary.extend(leftovers::suffix(&entry.name));
+            temporary_name.extend(leftovers::suffix(&entry.name));
             // Resume the incomplete copy that an interrupted restore left, if there is one.
             if let Some(partial) = leftovers::find_partial(&dir.partials, &entry.name)
-                && fs::renameat(dir.fd(), partial, dir.fd(), &temporary[..]).is_ok()
+                && fs::renameat(dir.fd(), partial, dir.fd(), &temporary_name[..]).is_ok()
             {
-                match ExistingFile::open_to_rewrite(dir, &temporary, &entry.into()) {
+                match ExistingFile::open_to_rewrite(dir, &temporary_name, &entry.into()) {
                     Some(resumed) => {
-                        return Self::from_existing(dir, entry, resumed, Some(temporary), replaced);
+                        return Self::from_existing(dir, entry, resumed, Some(temporary_name), replaced);
                     }
-                    None => dir.remove(&temporary),
+                    None => dir.remove(&temporary_name),
                 }
             }
         }
         let file = dir
-            .create_new(&temporary)
+            .create_new(&temporary_name)
             .map_err(|errno| dir.entry_error("create", &entry.name, errno))?;
         Self::with_final_size(Self::new(
             dir,
             entry,
             file,
-            Some(temporary),
+            Some(temporary_name),
             ReusableFiles {
                 overwritten: None,
                 replaced,
@@ -92,11 +92,12 @@ impl BigFile {
         ))
     }
 
+    /// Prepares to write into the existing file `overwritten`, and resizes it if necessary.
     fn from_existing(
         dir: &Arc<Dir>,
         entry: &Entry,
         overwritten: ExistingFile,
-        temporary: Option<Vec<u8>>,
+        temporary_name: Option<Vec<u8>>,
         replaced: Option<ExistingFile>,
     ) -> Result<Arc<Self>> {
         let failed = |doing, errno| dir.entry_error(doing, &entry.name, errno);
@@ -107,7 +108,7 @@ impl BigFile {
             dir,
             entry,
             file,
-            temporary,
+            temporary_name,
             ReusableFiles {
                 overwritten: Some(overwritten),
                 replaced,
@@ -120,17 +121,17 @@ impl BigFile {
         Ok(Arc::new(big_file))
     }
 
-    /// Reuses a segment from the existing files. Returns false if it must be fetched. `raw` is a scratch buffer.
+    /// Reuses a segment from the existing files. Returns false if it must be fetched. `buffer` is scratch space.
     pub(crate) fn reuse_segment(
         &self,
         offset: u64,
         segment: &Segment,
         keys: &VaultKeys,
-        raw: &mut Vec<u8>,
+        buffer: &mut Vec<u8>,
     ) -> Result<bool> {
         let mut has_segment = |file: &Option<ExistingFile>| {
             file.as_ref()
-                .is_some_and(|file| file.matches_segment(offset, segment, keys, raw))
+                .is_some_and(|file| file.matches_segment(offset, segment, keys, buffer))
         };
         if has_segment(&self.reusable.overwritten) {
             self.count_done(segment.len());
@@ -139,7 +140,8 @@ impl BigFile {
         } else if let Segment::Hole(len) = segment {
             self.punch_hole(offset, *len)?;
         } else {
-            self.overwrite(offset, raw)?;
+            // The comparison left the content of the replaced file's segment in `buffer`.
+            self.overwrite(offset, buffer)?;
         }
         self.dir
             .target
@@ -213,6 +215,7 @@ impl BigFile {
 
     /// Marks the file as unfinished again after a region was written.
     pub(crate) fn end_region(&self) -> Result<()> {
+        // Skip a temporary file, and an existing file that is still unchanged.
         if self.has_temporary_name() || (self.is_rewritten() && !*self.is_modified.lock()) {
             return Ok(());
         }
