@@ -1,7 +1,7 @@
 //! The command line of `holdfast-agent`.
 
 use crate::{
-    check::check as would_start,
+    check::check as check_startup,
     config::{Config, DEFAULT_SOCKET},
     daemon,
     error::{AgentError, Result},
@@ -275,53 +275,12 @@ async fn run(command: Command) -> Result<()> {
                 config: absolute(config)?,
                 state_dir: absolute(state_dir)?,
             };
-            let units = if install_unit {
-                Some(Units::prepare(&request.config, &request.state_dir)?)
-            } else {
-                None
-            };
-            let (membership, is_config_new) = join(&request).await?;
-            let disallowed = if is_config_new {
-                Vec::new()
-            } else {
-                disallowed_paths(&request)
-            };
-            let mut output = format!(
-                "joined as {} (vault {})\n{} {}\n",
-                membership.name,
-                membership.vault_name,
-                wrote_or_kept(is_config_new),
-                request.config.display()
-            );
-            if let Some(line) = remove_token(&request.token_file) {
-                output.push_str(&format!("{line}\n"));
-            }
-            if !disallowed.is_empty() {
-                output.push_str(&format!(
-                    "{} does not allow the requested paths: add {} to `allow` in that file\n",
-                    request.config.display(),
-                    disallowed.join(", ")
-                ));
-            }
-            match units {
-                Some(units) => {
-                    for (unit, is_new) in units.install()? {
-                        output.push_str(&format!("{} {}\n", wrote_or_kept(is_new), unit.display()));
-                    }
-                    output.push_str("the agent is running; see: systemctl status holdfast-agent\n");
-                }
-                None => output.push_str(&format!(
-                    "next: holdfast-agent run --config {}\n",
-                    request.config.display()
-                )),
-            }
-            report(&output);
-            Ok(())
+            run_join(&request, install_unit).await
         }
         Command::Run {
             config, check: true, ..
         } => {
-            would_start(&Config::load(&config)?)?;
+            check_startup(&Config::load(&config)?)?;
             report(&format!("{} is valid\n", config.display()));
             Ok(())
         }
@@ -339,4 +298,50 @@ async fn run(command: Command) -> Result<()> {
         }
         Command::ServeRestore { config } => jobs::restore_process::serve(&config).await,
     }
+}
+
+/// Joins the cluster, installs the systemd units if requested, and prints what was done.
+async fn run_join(request: &Join, install_unit: bool) -> Result<()> {
+    let units = if install_unit {
+        Some(Units::prepare(&request.config, &request.state_dir)?)
+    } else {
+        None
+    };
+    let (membership, is_config_new) = join(request).await?;
+    let disallowed = if is_config_new {
+        Vec::new()
+    } else {
+        disallowed_paths(request)
+    };
+    let mut output = format!(
+        "joined as {} (vault {})\n{} {}\n",
+        membership.name,
+        membership.vault_name,
+        wrote_or_kept(is_config_new),
+        request.config.display()
+    );
+    if let Some(line) = remove_token(&request.token_file) {
+        output.push_str(&format!("{line}\n"));
+    }
+    if !disallowed.is_empty() {
+        output.push_str(&format!(
+            "{} does not allow the requested paths: add {} to `allow` in that file\n",
+            request.config.display(),
+            disallowed.join(", ")
+        ));
+    }
+    match units {
+        Some(units) => {
+            for (unit, is_new) in units.install()? {
+                output.push_str(&format!("{} {}\n", wrote_or_kept(is_new), unit.display()));
+            }
+            output.push_str("the agent is running; see: systemctl status holdfast-agent\n");
+        }
+        None => output.push_str(&format!(
+            "next: holdfast-agent run --config {}\n",
+            request.config.display()
+        )),
+    }
+    report(&output);
+    Ok(())
 }

@@ -1,6 +1,9 @@
 //! The context, stream writer and report of a follower task, which continuously copies a source's changes into its
 //! journal. It is unrelated to a Raft follower. `supervisor.rs` runs these tasks; a *run* lasts until the task fails or
 //! is stopped.
+//!
+//! The newest records are held in the *stream tail* at the controllers until they are *sealed*: stored in a journal
+//! page. Opening a writer *fences* the previous one, whose appends are refused from then on.
 
 mod report;
 mod saved;
@@ -67,7 +70,7 @@ impl FollowerContext {
     /// writer.
     pub async fn open_writer(&self, options: WriterOptions) -> Result<(StreamWriter, Option<Resume>)> {
         let shared = &self.shared;
-        let _opening = shared.opening.lock().await;
+        let _open_guard = shared.open_lock.lock().await;
         if self.stop.is_cancelled() {
             return Err(AgentError::Interrupted("the follower was stopped".into()));
         }
@@ -76,9 +79,11 @@ impl FollowerContext {
         shared.end_sealer();
         let (writer, resume) = self.new_writer(options).await?;
         *shared.writer.lock() = Some(writer.clone());
-        let saving = Arc::clone(shared);
+        let task_shared = Arc::clone(shared);
         blocking(move || {
-            saving.saved.update(|saved| saved.system_id = options.system_id);
+            task_shared
+                .saved
+                .update(|saved| saved.system_id = options.system_id);
             Ok(())
         })
         .await?;
@@ -147,14 +152,14 @@ impl FollowerContext {
         if shared.has_writer() || (self.kind.is_none() && system_id == 0) {
             return Ok(());
         }
-        let Some(last) = journal::tail_end(&shared.journal).await? else {
+        let Some(last_frame) = journal::tail_end(&shared.journal).await? else {
             return Ok(());
         };
-        let idle = Duration::from_millis(self.now().saturating_sub(last.last_time));
-        if *last_sealed == Some(last) || idle < page_interval() {
+        let idle = Duration::from_millis(self.now().saturating_sub(last_frame.last_time));
+        if *last_sealed == Some(last_frame) || idle < page_interval() {
             return Ok(());
         }
-        let opening = shared.opening.lock().await;
+        let open_guard = shared.open_lock.lock().await;
         if shared.has_writer() {
             return Ok(());
         }
@@ -165,9 +170,9 @@ impl FollowerContext {
         };
         let (writer, _) = self.new_writer(options).await?;
         *shared.sealer.lock() = Some(writer.clone());
-        drop(opening);
+        drop(open_guard);
         writer.close().await?;
-        *last_sealed = Some(last);
+        *last_sealed = Some(last_frame);
         Ok(())
     }
 
@@ -184,7 +189,7 @@ pub(crate) struct SharedFollower {
     pub saved: SavedFile,
     data_dir: PathBuf,
     /// Held while a writer is opened.
-    opening: tokio::sync::Mutex<()>,
+    open_lock: tokio::sync::Mutex<()>,
     writer: Mutex<Option<StreamWriter>>,
     /// The writer that is sealing an abandoned tail. The follower's own writer replaces it.
     sealer: Mutex<Option<StreamWriter>>,
@@ -198,7 +203,7 @@ impl SharedFollower {
             status: Mutex::default(),
             saved: SavedFile::load(dir),
             data_dir: dir.join(DATA_SUBDIR),
-            opening: tokio::sync::Mutex::default(),
+            open_lock: tokio::sync::Mutex::default(),
             writer: Mutex::default(),
             sealer: Mutex::default(),
         })

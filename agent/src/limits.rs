@@ -42,9 +42,9 @@ struct State {
 #[derive(Debug)]
 struct Worker {
     thread: Pid,
-    nice: i32,
-    /// The original I/O class, read before it is first changed.
-    io: Option<IoClass>,
+    original_nice: i32,
+    /// Read before the I/O class is first changed; `None` until then.
+    original_io: Option<IoClass>,
 }
 
 /// The priorities that the kernel reports for the worker threads.
@@ -95,8 +95,8 @@ impl JobLimits {
                 let first_new = state.workers.len();
                 state.workers.push(Worker {
                     thread,
-                    nice,
-                    io: None,
+                    original_nice: nice,
+                    original_io: None,
                 });
                 state.apply(first_new);
             }
@@ -139,8 +139,12 @@ impl State {
     fn apply(&mut self, first_worker: usize) {
         let requested = self.requested;
         for index in first_worker..self.workers.len() {
-            let Worker { thread, nice, .. } = self.workers[index];
-            let wanted = requested.cpu_weight.map_or(nice, nice_of_weight);
+            let Worker {
+                thread,
+                original_nice,
+                ..
+            } = self.workers[index];
+            let wanted = requested.cpu_weight.map_or(original_nice, nice_of_weight);
             if let Err(error) = set_nice(thread, wanted) {
                 self.record_error(error);
             }
@@ -158,11 +162,11 @@ impl State {
         };
         let threads: Vec<Pid> = workers.iter().map(|worker| worker.thread).collect();
         // All threads start with the agent's own I/O class, so the first one represents them all.
-        let wanted = match (self.requested.io, first.io) {
+        let wanted = match (self.requested.io, first.original_io) {
             (Some(requested), Some(_)) => requested,
             (Some(requested), None) => {
                 for (worker, class) in workers.iter_mut().zip(io_classes_of(&threads)?) {
-                    worker.io.get_or_insert(class);
+                    worker.original_io.get_or_insert(class);
                 }
                 requested
             }
@@ -191,7 +195,10 @@ impl State {
             let Ok(nice) = nice_of(worker.thread) else {
                 continue;
             };
-            let wanted = self.requested.cpu_weight.map_or(worker.nice, nice_of_weight);
+            let wanted = self
+                .requested
+                .cpu_weight
+                .map_or(worker.original_nice, nice_of_weight);
             if nice != wanted {
                 observed.mismatch = Some(format!("a thread runs at nice {nice} instead of {wanted}"));
             }

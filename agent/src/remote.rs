@@ -46,7 +46,7 @@ pub trait Remote: Send + Sync {
 pub struct GrpcRemote {
     handle: Handle,
     connections: Vec<Connection>,
-    next: AtomicUsize,
+    next_connection: AtomicUsize,
     session: SessionRef,
     vault: VaultId,
     /// Set if nothing has been stored yet, so that deduplication queries can be skipped.
@@ -74,7 +74,7 @@ impl GrpcRemote {
         Self {
             handle,
             connections,
-            next: AtomicUsize::new(0),
+            next_connection: AtomicUsize::new(0),
             session,
             vault,
             nothing_known,
@@ -99,7 +99,7 @@ impl GrpcRemote {
     }
 
     fn client(&self) -> DataServiceClient<Connection> {
-        let index = self.next.fetch_add(1, Ordering::Relaxed) % self.connections.len();
+        let index = self.next_connection.fetch_add(1, Ordering::Relaxed) % self.connections.len();
         data_client(self.connections[index].clone())
     }
 
@@ -211,7 +211,7 @@ impl Remote for GrpcRemote {
                         message
                             .blobs
                             .into_iter()
-                            .map(|b| (!b.blob.is_empty()).then_some(b.blob)),
+                            .map(|fetched| (!fetched.blob.is_empty()).then_some(fetched.blob)),
                     );
                     if blobs.len() > ids.len() {
                         break;

@@ -158,6 +158,7 @@ async fn start(context: &JobContext, section: &StandbyConfig, major: u32) -> Res
     .await
 }
 
+/// Polls the standby until it streams from its primary. Fails after [`STALL_TIMEOUT`] without replay progress.
 async fn wait_until_streaming(section: &StandbyConfig) -> Result<()> {
     let (mut progressed_at, mut replayed, mut was_streaming) = (Instant::now(), None, false);
     loop {

@@ -1,4 +1,7 @@
 //! The sections `[action.NAME]`, `[check.NAME]` and `[standby.NAME]` of `agent.toml`, and the rules for their use.
+//!
+//! Recovery plans refer to these sections by name. A `drill` argument is the name of the plan if the job is part of a
+//! drill, and `None` otherwise.
 
 use crate::{
     config::{
@@ -245,13 +248,13 @@ impl StandbyConfig {
 /// The section `[action.NAME]`, if the job may use it.
 pub(crate) fn action<'c>(config: &'c Config, name: &str, drill: Option<&str>) -> Result<&'c ActionConfig> {
     let section = find(&config.action, "action", name)?;
-    permit(section.drill, "action", name, drill).map(|()| section)
+    check_drill_allowed(section.drill, "action", name, drill).map(|()| section)
 }
 
 /// The section `[check.NAME]`, if the job may use it.
 pub(crate) fn check<'c>(config: &'c Config, name: &str, drill: Option<&str>) -> Result<&'c CheckConfig> {
     let section = find(&config.check, "check", name)?;
-    permit(section.drill, "check", name, drill).map(|()| section)
+    check_drill_allowed(section.drill, "check", name, drill).map(|()| section)
 }
 
 /// The section `[standby.NAME]`. Drills may not use it: a standby connects to production and inherits its archive.
@@ -290,7 +293,7 @@ fn find<'c, T>(sections: &'c BTreeMap<Name, T>, table: &str, name: &str) -> Resu
 }
 
 /// Fails if the job belongs to a drill and the section does not allow drills.
-fn permit(allows_drills: bool, table: &str, name: &str, drill: Option<&str>) -> Result<()> {
+fn check_drill_allowed(allows_drills: bool, table: &str, name: &str, drill: Option<&str>) -> Result<()> {
     if drill.is_some() && !allows_drills {
         return Err(AgentError::NotAllowed(format!(
             "[{table}.{name}] in agent.toml is for production and cannot run in a drill; set `drill = true` there only \

@@ -174,7 +174,10 @@ pub fn section_of<'c>(
         .iter()
         .filter(|(_, section)| section.source.is_none());
     let named = unassigned.clone().find(|(name, _)| **name == source.source);
-    named.or_else(|| unassigned.next().filter(|_| config.postgres.len() == 1))
+    if named.is_none() && config.postgres.len() == 1 {
+        return unassigned.next();
+    }
+    named
 }
 
 /// Returns the section through which a source's WAL is archived. This is the result of [`section_of`], except for a
@@ -186,15 +189,17 @@ pub(crate) fn archiving_section<'c>(
     source: &SourceRef,
 ) -> Option<(&'c Name, &'c ClusterConfig)> {
     let this_agent = &state.membership.name;
-    let by_name = section_of(config, this_agent, source);
-    if source.agent != *this_agent || by_name.is_some_and(|(_, section)| section.source.is_some()) {
-        return by_name;
+    let default_section = section_of(config, this_agent, source);
+    if source.agent != *this_agent || default_section.is_some_and(|(_, section)| section.source.is_some()) {
+        return default_section;
     }
-    let named = state
+    let recorded_section = state
         .servers
         .get(source)
         .and_then(|record| config.postgres.get_key_value(&record.section?));
-    named.filter(|(_, section)| section.source.is_none()).or(by_name)
+    recorded_section
+        .filter(|(_, section)| section.source.is_none())
+        .or(default_section)
 }
 
 /// Returns the section with which a source is backed up: the section `name` for a source of this agent, and the section

@@ -54,7 +54,7 @@ struct State {
     end: u64,
     buffer: Vec<u8>,
     /// No more records are added, because the file could not be opened or cannot grow.
-    is_closed: bool,
+    is_write_disabled: bool,
 }
 
 /// The cache of one source.
@@ -82,7 +82,7 @@ impl RecordCache {
             index,
             end: end.max(MAGIC.len() as u64),
             buffer: Vec::new(),
-            is_closed: file.is_none(),
+            is_write_disabled: file.is_none(),
         };
         Self {
             path: path.to_owned(),
@@ -96,20 +96,20 @@ impl RecordCache {
     /// Returns a record, if it is cached, and marks it as used.
     pub fn get(&self, id: &ChunkId) -> Option<Vec<u8>> {
         let mut state = self.state.lock();
-        let flushed = state.end - state.buffer.len() as u64;
+        let flushed_len = state.end - state.buffer.len() as u64;
         let location = state.index.get_mut(&index_key(id))?;
         location.used = true;
         let location = *location;
         let mut record = vec![0; ChunkId::LEN + location.len as usize];
         // The ID directly precedes the content.
-        let from = location.offset - ChunkId::LEN as u64;
-        if from >= flushed {
-            let start = (from - flushed) as usize;
+        let id_offset = location.offset - ChunkId::LEN as u64;
+        if id_offset >= flushed_len {
+            let start = (id_offset - flushed_len) as usize;
             let end = start + record.len();
             record.copy_from_slice(state.buffer.get(start..end)?);
         } else {
             drop(state);
-            self.file.as_ref()?.read_exact_at(&mut record, from).ok()?;
+            self.file.as_ref()?.read_exact_at(&mut record, id_offset).ok()?;
         }
         let content = record.split_off(ChunkId::LEN);
         (record == id.as_bytes()).then_some(content)
@@ -132,7 +132,7 @@ impl RecordCache {
         }
         let is_full =
             state.end + (RECORD_HEADER_LEN + len) as u64 > self.max_len || state.index.len() >= RECORDS_MAX;
-        if is_full || state.is_closed || len > RECORD_MAX as usize {
+        if is_full || state.is_write_disabled || len > RECORD_MAX as usize {
             return;
         }
         state.buffer.extend_from_slice(&(len as u32).to_le_bytes());
@@ -158,7 +158,7 @@ impl RecordCache {
             warn(&self.path, &error);
             state.index.retain(|_, location| location.offset < offset);
             state.end = offset;
-            state.is_closed = true;
+            state.is_write_disabled = true;
             // An error is harmless, because the next run also truncates a torn end.
             let _ = file.set_len(offset);
         }
@@ -186,8 +186,8 @@ impl RecordCache {
         let mut locations: Vec<RecordLocation> = state.index.values().copied().collect();
         let used_bytes: u64 = locations
             .iter()
-            .filter(|p| p.used)
-            .map(|p| u64::from(p.len))
+            .filter(|location| location.used)
+            .map(|location| u64::from(location.len))
             .sum();
         // The bytes of unused records that may be kept, newest first.
         let mut budget = match self.keep {

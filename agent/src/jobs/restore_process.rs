@@ -94,8 +94,8 @@ async fn handle_connection(
         .and_then(|request| request.job);
     let job_request = job_request
         .ok_or_else(|| AgentError::Invalid("the agent disconnected without sending a request".into()))?;
-    let (updates, outbox) = mpsc::channel(QUEUED_UPDATES_MAX);
-    let outbox = tokio::spawn(send_updates(output, outbox));
+    let (updates, queued_updates) = mpsc::channel(QUEUED_UPDATES_MAX);
+    let send_task = tokio::spawn(send_updates(output, queued_updates));
     let result = match run_job(config, job_request, input, &updates, &stop).await {
         Ok(result) => result,
         Err(error) => {
@@ -106,7 +106,7 @@ async fn handle_connection(
     // If the agent has exited, the result is discarded and the job ends as interrupted.
     let _ = updates.send(job_update::What::Result(result)).await;
     drop(updates);
-    let _ = outbox.await;
+    let _ = send_task.await;
     Ok(())
 }
 
@@ -141,7 +141,7 @@ async fn run_job(
             job_request.agent
         )));
     }
-    // A request without a job asks for the scratch directory to be cleared.
+    // A request without a job offer asks for the scratch directory to be cleared.
     let Some(offer) = job_request.offer else {
         return clear_scratch(&config).await;
     };

@@ -1,5 +1,8 @@
 //! Stores a stream writer's journal pages: range entries (contiguous runs of stream records) when they are due, and
 //! finished WAL files on request.
+//!
+//! A journal page is a batch of files that is appended to the journal in one step. Its files are first *sealed*:
+//! compressed and encrypted into packs.
 
 use super::{
     buffer,
@@ -21,22 +24,23 @@ use std::{
 
 /// How often the age of the buffered records is checked.
 const AGE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long archiving a WAL file is retried, and the maximum pause between attempts. Synchronous commits may be
-/// waiting.
-const WAL_RETRY: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(1));
+/// How long archiving a WAL file is retried.
+const WAL_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum pause between attempts to archive a WAL file. It is short because synchronous commits may be waiting.
+const WAL_RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Stores pages of range entries until one fails permanently.
 pub(super) async fn run(shared: &Shared) -> Result<Infallible> {
     let check_interval = AGE_CHECK_INTERVAL.min(page_interval());
-    let wal = shared.wal_sealing();
+    let wal_settings = shared.wal_sealing();
     let sealing = Sealing {
         level: if shared.options.is_wal {
-            wal.level
+            wal_settings.level
         } else {
             shared.config.pipeline.levels().content
         },
         workers: 1,
-        ..wal
+        ..wal_settings
     };
     loop {
         let _ = tokio::time::timeout(check_interval, shared.wake_sealer.notified()).await;
@@ -45,7 +49,7 @@ pub(super) async fn run(shared: &Shared) -> Result<Infallible> {
             let page = shared.buffer.lock().take_page(now);
             let Some(page) = page else { break };
             let entries = {
-                let _memory = shared.journal.page_memory.lock().await;
+                let _memory_guard = shared.journal.page_memory.lock().await;
                 Arc::new(blocking(move || encode(page)).await?)
             };
             let backoff = Backoff::within(INTERRUPTION_MAX);
@@ -62,7 +66,7 @@ pub(super) async fn run(shared: &Shared) -> Result<Infallible> {
 pub(super) async fn archive(shared: &Shared, name: WalFile, path: &Path) -> Result<()> {
     let path = path.to_owned();
     let file = blocking(move || FinishedWal::open(name, &path)).await?;
-    let backoff = Backoff::within(WAL_RETRY.0).at_most(WAL_RETRY.1);
+    let backoff = Backoff::within(WAL_RETRY_TIMEOUT).at_most(WAL_RETRY_PAUSE_MAX);
     store(
         shared,
         &shared.wal_sealing(),
@@ -75,7 +79,9 @@ pub(super) async fn archive(shared: &Shared, name: WalFile, path: &Path) -> Resu
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PageContent {
+    /// Range entries, made from the buffered stream records.
     Ranges,
+    /// A finished WAL file.
     Wal,
 }
 
@@ -87,11 +93,11 @@ async fn store<F: PageFile + Send + 'static>(
     content: PageContent,
     mut backoff: Backoff,
 ) -> Result<()> {
-    let mut is_first = true;
+    let mut is_first_failure = true;
     loop {
         let mut page_session = shared.journal.page_session.lock().await;
         let Err(error) = store_once(shared, &mut page_session, sealing, files, content).await else {
-            shared.sealing.succeeded();
+            shared.page_failures.succeeded();
             return Ok(());
         };
         if is_session_ended(&error) {
@@ -103,11 +109,11 @@ async fn store<F: PageFile + Send + 'static>(
         }
         // The session usually ends because another member of the source has appended a page. A new session then
         // succeeds at once, so the first retry needs no pause.
-        if std::mem::take(&mut is_first) && is_session_ended(&error) {
+        if std::mem::take(&mut is_first_failure) && is_session_ended(&error) {
             continue;
         }
         if shared
-            .sealing
+            .page_failures
             .failed(format!("cannot store a journal page: {error}"))
         {
             tracing::warn!(%error, source = %shared.journal.source, "cannot store a journal page");
@@ -131,6 +137,8 @@ async fn store_once<F: PageFile + Send + 'static>(
     let journal = &*shared.journal;
     let session = journal.open(page_session, shared.options.system_id).await?;
     shared.check_generation(session.generation)?;
+
+    // Select the new files. A file that is already in the journal must have the same content.
     let names: Vec<String> = files.iter().map(PageFile::name).collect();
     let existing = journal.find_files(&session.connections[0], names.clone()).await?;
     let mut new_indexes = Vec::new();
@@ -143,7 +151,7 @@ async fn store_once<F: PageFile + Send + 'static>(
                 let (sealing, files) = (sealing.clone(), Arc::clone(files));
                 let hash = blocking(move || sealing.content_hash(&files[index])).await?;
                 if stored.content[..] != hash {
-                    return Err(conflict(shared, name));
+                    return Err(conflict_error(shared, name));
                 }
             }
         }
@@ -151,14 +159,16 @@ async fn store_once<F: PageFile + Send + 'static>(
     if new_indexes.is_empty() {
         return Ok(());
     }
-    let memory = match content {
+
+    // Upload the new files, and append the page that lists them.
+    let memory_guard = match content {
         PageContent::Ranges => Some(journal.page_memory.lock().await),
         PageContent::Wal => None,
     };
     let mut sealed = journal
         .upload(session, sealing, Arc::clone(files), new_indexes.clone())
         .await?;
-    drop(memory);
+    drop(memory_guard);
     if let (Some(kind), Some(first)) = (&shared.kind, sealed.first_mut()) {
         first.tree.entry.tree_attributes().source_kind = Some(kind.clone());
     }
@@ -167,20 +177,20 @@ async fn store_once<F: PageFile + Send + 'static>(
         return Err(shared.failure());
     }
     let response = journal.append_page(session, &sealed, true).await?;
-    for (number, index) in new_indexes.iter().enumerate() {
+    for (position_in_page, index) in new_indexes.iter().enumerate() {
         let outcome = response
             .outcomes
-            .get(number)
+            .get(position_in_page)
             .map(|outcome| outcome.state.as_str());
         // "kept" means that the file was stored, and "there" that an identical file was already in the journal.
         if !matches!(outcome, Some("kept" | "there")) {
-            return Err(conflict(shared, &names[*index]));
+            return Err(conflict_error(shared, &names[*index]));
         }
     }
     Ok(())
 }
 
-fn conflict(shared: &Shared, name: &str) -> AgentError {
+fn conflict_error(shared: &Shared, name: &str) -> AgentError {
     let text = format!(
         "{name} is already in the journal with different content, which is retained; this server was rolled back, or a \
          copy of it is also running. If this is the correct server, stop any others and run `holdfastctl journal reset {}`",

@@ -215,7 +215,7 @@ impl Sealing {
             files,
             pieces: &pieces,
             remote,
-            next: AtomicUsize::new(0),
+            next_piece: AtomicUsize::new(0),
             stop: AtomicBool::new(false),
             ids: Mutex::new(vec![ChunkId([0; 32]); pieces.len()]),
             open_pack: Mutex::new(PackWriter::new(self.keys.vault(), Vec::new())),
@@ -244,8 +244,10 @@ struct SealingRun<'a, F> {
     files: &'a [&'a F],
     pieces: &'a [Piece],
     remote: &'a dyn Remote,
-    next: AtomicUsize,
+    /// The index in `pieces` of the next piece to seal.
+    next_piece: AtomicUsize,
     stop: AtomicBool,
+    /// The chunk ID of each piece, filled in as it is sealed.
     ids: Mutex<Vec<ChunkId>>,
     open_pack: Mutex<PackWriter>,
     /// The buffer of an uploaded pack, for reuse.
@@ -268,7 +270,7 @@ impl<F: PageFile> SealingRun<'_, F> {
         let mut sealer = Sealer::new(Arc::clone(keys), self.sealing.level)?;
         let mut raw = Vec::new();
         while !self.stop.load(Ordering::Relaxed) {
-            let index = self.next.fetch_add(1, Ordering::Relaxed);
+            let index = self.next_piece.fetch_add(1, Ordering::Relaxed);
             let Some(piece) = self.pieces.get(index) else {
                 break;
             };
@@ -276,16 +278,16 @@ impl<F: PageFile> SealingRun<'_, F> {
             let id = keys.data_id(&raw);
             self.ids.lock()[index] = id;
             let blob = sealer.seal_data(id, &raw)?;
-            let mut open = self.open_pack.lock();
-            if open.is_empty() {
-                *open = PackWriter::new(keys.vault(), std::mem::take(&mut *self.spare.lock()));
-                open.reserve(PACK_TARGET + CHUNK_MAX);
+            let mut open_pack = self.open_pack.lock();
+            if open_pack.is_empty() {
+                *open_pack = PackWriter::new(keys.vault(), std::mem::take(&mut *self.spare.lock()));
+                open_pack.reserve(PACK_TARGET + CHUNK_MAX);
             }
-            open.push(&blob);
-            if open.is_full() {
+            open_pack.push(&blob);
+            if open_pack.is_full() {
                 // The lock stays held, so that the next pack is not filled before the uploading thread has taken this
                 // one.
-                let pack = std::mem::replace(&mut *open, PackWriter::new(keys.vault(), Vec::new()));
+                let pack = std::mem::replace(&mut *open_pack, PackWriter::new(keys.vault(), Vec::new()));
                 if full_packs.send(pack).is_err() {
                     // The uploading thread records why it has ended.
                     break;
@@ -306,34 +308,39 @@ impl<F: PageFile> SealingRun<'_, F> {
         Ok(())
     }
 
+    /// Builds the entry of each file from its pieces, and uploads the last data pack and the nodes.
     fn finish(self) -> Result<Vec<SealedFile>> {
         if let Some(failure) = self.failure.into_inner() {
             return Err(failure);
         }
         let keys = &self.sealing.keys;
-        let ids = self.ids.into_inner();
-        let open = self.open_pack.into_inner();
+        let piece_ids = self.ids.into_inner();
+        let data_pack = self.open_pack.into_inner();
         // Nodes go into a separate pack, as they do in backups.
-        let mut nodes = PackWriter::new(keys.vault(), Vec::new());
+        let mut node_pack = PackWriter::new(keys.vault(), Vec::new());
         let mut sealer = Sealer::new(Arc::clone(keys), self.sealing.level)?;
         let mut sealed = Vec::with_capacity(self.files.len());
-        let mut index = 0;
-        for (number, file) in self.files.iter().enumerate() {
-            let first = index;
+        let mut piece_index = 0;
+        for (file_index, file) in self.files.iter().enumerate() {
+            let first_piece = piece_index;
             let mut builder = FileBuilder::default();
-            while let Some(piece) = self.pieces.get(index).filter(|piece| piece.file == number) {
+            while let Some(piece) = self
+                .pieces
+                .get(piece_index)
+                .filter(|piece| piece.file == file_index)
+            {
                 let chunk = ChunkRef {
-                    id: ids[index],
+                    id: piece_ids[piece_index],
                     len: u32::try_from(piece.len).unwrap_or(u32::MAX),
                 };
                 builder.push(keys, chunk)?;
-                index += 1;
+                piece_index += 1;
             }
             let (content, drafts) = builder.finish(keys)?;
             for draft in drafts {
-                nodes.push(&sealer.seal_node(draft)?);
+                node_pack.push(&sealer.seal_node(draft)?);
             }
-            let (ids, metadata) = (ids[first..index].to_vec(), file.about()?);
+            let (ids, metadata) = (piece_ids[first_piece..piece_index].to_vec(), file.about()?);
             sealed.push(SealedFile {
                 tree: root_tree(&file.name(), file.size(), metadata, content),
                 content: journal_content(keys, file.size(), &ids),
@@ -342,7 +349,7 @@ impl<F: PageFile> SealingRun<'_, F> {
                 metadata,
             });
         }
-        for pack in [open, nodes] {
+        for pack in [data_pack, node_pack] {
             if !pack.is_empty() {
                 let (id, bytes) = pack.finish();
                 self.remote.upload(id, Bytes::from(bytes))?;
@@ -352,6 +359,7 @@ impl<F: PageFile> SealingRun<'_, F> {
     }
 }
 
+/// Builds the tree under which a file appears in the root object of its journal page.
 fn root_tree(name: &str, len: u64, metadata: FileMetadata, content: holdfast_repo::Content) -> RootTree {
     let mtime = Timestamp {
         secs: metadata.secs,

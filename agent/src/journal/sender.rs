@@ -1,4 +1,7 @@
 //! Sends a stream's frames to the stream tail at the controllers, and reconnects after a change of leader or session.
+//!
+//! A *frame* is an encrypted batch of stream records. The controllers acknowledge frames in order, and keep them in the
+//! *stream tail* until they are stored in a journal page.
 
 use super::{
     buffer::FRAMES_IN_FLIGHT,
@@ -7,7 +10,7 @@ use super::{
     shared::{Shared, WriterOptions},
 };
 use crate::error::{AgentError, Result};
-use holdfast_core::{ErrorKind, HasKind as _, limits::INTERRUPTION_MAX};
+use holdfast_core::{ErrorKind, HasKind as _, StreamRange, limits::INTERRUPTION_MAX};
 use holdfast_net::{
     Fault,
     client::{ConnectOptions, Connection, connect},
@@ -30,7 +33,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(90);
 /// Maximum pause between attempts to reconnect. It is short because synchronous commits are waiting.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// An `AppendStream` call whose first response has arrived, so that the previous writer is fenced.
+/// An `AppendStream` call whose first response has arrived, so the controllers now refuse the previous writer.
 pub(super) struct AppendCall {
     pub session: Arc<Session>,
     /// A dedicated connection, because frames would queue behind packs on the session's connections.
@@ -52,7 +55,7 @@ impl AppendCall {
         let session = journal.session(options.system_id).await?;
         let opened = within(
             RESPONSE_TIMEOUT,
-            Self::open_in(journal, Arc::clone(&session), options),
+            Self::open_in_session(journal, Arc::clone(&session), options),
         )
         .await;
         opened.inspect_err(|error| {
@@ -62,7 +65,11 @@ impl AppendCall {
         })
     }
 
-    async fn open_in(journal: &Journal, session: Arc<Session>, options: WriterOptions) -> Result<Self> {
+    async fn open_in_session(
+        journal: &Journal,
+        session: Arc<Session>,
+        options: WriterOptions,
+    ) -> Result<Self> {
         let connection = connect(&journal.state.addresses, &journal.tls, &ConnectOptions::default()).await?;
         let (requests, queued) = mpsc::channel(FRAMES_IN_FLIGHT + 1);
         let first = AppendStreamRequest {
@@ -106,7 +113,7 @@ pub(super) async fn run(shared: &Shared, mut call: AppendCall) -> Result<Infalli
     loop {
         let acknowledged_before = shared.buffer.lock().acknowledged();
         let opened_at = Instant::now();
-        let Err(mut error) = send(shared, &mut call, &mut codec).await;
+        let Err(error) = send(shared, &mut call, &mut codec).await;
         drop(call);
         if error.kind() == ErrorKind::Conflict {
             // Another writer has archived the segment that these frames belong to. Report a transient error, so that a
@@ -114,42 +121,56 @@ pub(super) async fn run(shared: &Shared, mut call: AppendCall) -> Result<Infalli
             return Err(Fault::new(ErrorKind::Unavailable, error.to_string()).into());
         }
         // A call that made progress or lasted long starts a new series of retries.
-        let mut may_retry_immediately = shared.buffer.lock().acknowledged() > acknowledged_before
+        let may_retry_immediately = shared.buffer.lock().acknowledged() > acknowledged_before
             || opened_at.elapsed() > RESPONSE_TIMEOUT;
         if may_retry_immediately {
             backoff = new_backoff();
         }
         let journal_end;
-        (call, journal_end) = loop {
-            let can_retry = error.kind().is_transient() || error.kind() == ErrorKind::Fenced;
-            if !can_retry || !(std::mem::take(&mut may_retry_immediately) || backoff.pause().await) {
-                return Err(error);
-            }
-            if shared
-                .sending
-                .failed(format!("cannot send the stream to the controllers: {error}"))
-            {
-                tracing::info!(%error, source = %shared.journal.source, "the stream was interrupted; reconnecting");
-            }
-            let reopened = async {
-                let call = AppendCall::open(&shared.journal, options).await?;
-                let (connection, last_entry) = (call.connection.clone(), *shared.last_entry.lock());
-                let journal_end = resume::end_after(&shared.journal, &connection, last_entry);
-                Ok::<_, AgentError>((call, within(RESPONSE_TIMEOUT, journal_end).await?))
-            };
-            match reopened.await {
-                Ok(reopened) => break reopened,
-                Err(next) => error = next,
-            }
-        };
+        (call, journal_end) = reconnect(shared, options, error, &mut backoff, may_retry_immediately).await?;
         shared.check_generation(call.session.generation)?;
-        if !shared
-            .buffer
-            .lock()
-            .resend(journal_end.map(|range| range.end_position()))
-        {
+        let end_position = journal_end.map(|range| range.end_position());
+        let can_resend = shared.buffer.lock().resend(end_position);
+        if !can_resend {
             let text = "the journal changed while the stream was disconnected; resuming from its end";
             return Err(Fault::new(ErrorKind::Fenced, text).into());
+        }
+    }
+}
+
+/// Opens a new call after `error` has ended the previous one. Also returns the last range in the journal.
+async fn reconnect(
+    shared: &Shared,
+    options: WriterOptions,
+    mut error: AgentError,
+    backoff: &mut Backoff,
+    mut may_retry_immediately: bool,
+) -> Result<(AppendCall, Option<StreamRange>)> {
+    loop {
+        let can_retry = error.kind().is_transient() || error.kind() == ErrorKind::Fenced;
+        if !can_retry {
+            return Err(error);
+        }
+        if may_retry_immediately {
+            may_retry_immediately = false;
+        } else if !backoff.pause().await {
+            return Err(error);
+        }
+        let is_first_failure = shared
+            .send_failures
+            .failed(format!("cannot send the stream to the controllers: {error}"));
+        if is_first_failure {
+            tracing::info!(%error, source = %shared.journal.source, "the stream was interrupted; reconnecting");
+        }
+        let attempt = async {
+            let call = AppendCall::open(&shared.journal, options).await?;
+            let (connection, last_entry) = (call.connection.clone(), *shared.last_entry.lock());
+            let journal_end = resume::end_after(&shared.journal, &connection, last_entry);
+            Ok::<_, AgentError>((call, within(RESPONSE_TIMEOUT, journal_end).await?))
+        };
+        match attempt.await {
+            Ok(reopened) => return Ok(reopened),
+            Err(next) => error = next,
         }
     }
 }
@@ -158,7 +179,9 @@ pub(super) async fn run(shared: &Shared, mut call: AppendCall) -> Result<Infalli
 async fn send(shared: &Shared, call: &mut AppendCall, codec: &mut FrameCodec) -> Result<Infallible> {
     let mut tick = tokio::time::interval(FLUSH_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut acknowledged, mut answered_at, mut flush) = (0, Instant::now(), true);
+    let (mut acknowledged, mut answered_at) = (0, Instant::now());
+    // Whether to send a frame that is not full yet: always for a synchronous writer, and otherwise once per tick.
+    let mut flush = true;
     loop {
         loop {
             let next = shared.buffer.lock().next_frame(flush);
@@ -181,14 +204,14 @@ async fn send(shared: &Shared, call: &mut AppendCall, codec: &mut FrameCodec) ->
                 shared.buffer.lock().acknowledge(count, now)?;
                 (acknowledged, answered_at) = (acknowledged + count, Instant::now());
                 shared.announce_durable();
-                shared.sending.succeeded();
+                shared.send_failures.succeeded();
             }
             () = shared.wake_sender.notified() => {}
             _ = tick.tick() => {
                 flush = true;
                 if !shared.buffer.lock().is_awaiting_acknowledgement() {
                     answered_at = Instant::now();
-                    shared.sending.succeeded();
+                    shared.send_failures.succeeded();
                 } else if answered_at.elapsed() >= RESPONSE_TIMEOUT {
                     return Err(timed_out());
                 }

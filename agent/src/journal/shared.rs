@@ -1,4 +1,7 @@
 //! The state that a stream writer shares with its two tasks, which send frames and store pages.
+//!
+//! The *sender* task sends records in *frames* to the stream tail at the controllers, which makes them durable. The
+//! *sealer* task later stores them in journal pages.
 
 use super::{buffer::Buffer, sealing::Sealing, session::Journal};
 use crate::{
@@ -75,6 +78,7 @@ impl FailureTracker {
         *self.0.lock() = None;
     }
 
+    /// Returns the latest message, once the failures have lasted for [`REPORT_AFTER`].
     fn problem(&self) -> Option<String> {
         let failure = self.0.lock().clone();
         failure
@@ -94,15 +98,17 @@ pub(super) struct Shared {
     pub buffer: Mutex<Buffer>,
     /// The newest range entry that is known to be in the journal.
     pub last_entry: Mutex<Option<StreamRange>>,
+    /// Publishes the end of the records that the controllers have acknowledged.
     pub durable: watch::Sender<Option<StreamPosition>>,
     pub wake_sender: Notify,
     pub wake_sealer: Notify,
     /// Notified when frames were acknowledged or memory was freed.
     pub progress: Notify,
-    pub sending: FailureTracker,
-    pub sealing: FailureTracker,
+    pub send_failures: FailureTracker,
+    pub page_failures: FailureTracker,
     /// Cancelled when the writer has failed or was closed.
     pub ended: CancellationToken,
+    /// The error that ended the writer.
     failure: Mutex<Option<Fault>>,
 }
 
@@ -127,8 +133,8 @@ impl Shared {
             wake_sender: Notify::new(),
             wake_sealer: Notify::new(),
             progress: Notify::new(),
-            sending: FailureTracker::default(),
-            sealing: FailureTracker::default(),
+            send_failures: FailureTracker::default(),
+            page_failures: FailureTracker::default(),
             ended: CancellationToken::new(),
             failure: Mutex::default(),
         }
@@ -212,13 +218,17 @@ impl Shared {
 
     pub fn status(&self) -> WriterStatus {
         let is_open = !self.ended.is_cancelled();
-        let problems = [self.sending.problem(), self.sealing.problem()];
+        let mut problems = Vec::new();
+        if is_open {
+            problems.extend(self.send_failures.problem());
+            problems.extend(self.page_failures.problem());
+        }
         let buffer = self.buffer.lock();
         WriterStatus {
             durable: buffer.durable(),
             lag_bytes: if is_open { buffer.lag() } else { 0 },
             is_synchronous: self.options.is_synchronous,
-            problems: problems.into_iter().flatten().filter(|_| is_open).collect(),
+            problems,
         }
     }
 }

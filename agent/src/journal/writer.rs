@@ -1,4 +1,7 @@
-//! The interface through which a follower writes its source's stream.
+//! The interface through which a follower task appends its source's changes to the journal.
+//!
+//! A stream is a sequence of *records*. A record may carry a *cursor*: opaque bytes from which the follower task
+//! resumes reading its source after a restart.
 
 use super::{
     pages,
@@ -35,7 +38,7 @@ pub struct StreamWriter {
 }
 
 impl StreamWriter {
-    /// Opens a writer, which fences the previous one and takes over its stream tail. Also returns where the journal
+    /// Opens a writer, which locks out the previous one and takes over its stream tail. Also returns where the journal
     /// ends.
     pub(crate) async fn open(
         journal: Arc<Journal>,
@@ -50,16 +53,16 @@ impl StreamWriter {
             shared: Arc::clone(&shared),
             _tasks: Arc::new(shared.ended.clone().drop_guard()),
         };
-        let sealer = Arc::clone(&shared);
-        spawn(&shared, async move { pages::run(&sealer).await });
+        let sealer_shared = Arc::clone(&shared);
+        spawn(&shared, async move { pages::run(&sealer_shared).await });
         let resume = within(ADOPT_TIMEOUT, resume::adopt(&shared, &connection)).await?;
         shared.announce_durable();
         *shared.journal.writer.lock() = Some(WriterProgress {
             durable: writer.durable(),
             ended: shared.ended.clone(),
         });
-        let sending = Arc::clone(&shared);
-        spawn(&shared, async move { sender::run(&sending, call).await });
+        let sender_shared = Arc::clone(&shared);
+        spawn(&shared, async move { sender::run(&sender_shared, call).await });
         Ok((writer, resume))
     }
 
@@ -150,10 +153,10 @@ impl StreamWriter {
     /// # Errors
     /// If the writer has failed.
     pub async fn flush(&self) -> Result<()> {
-        let frames = self.shared.buffer.lock().close_frame();
+        let frame_count = self.shared.buffer.lock().close_frame();
         self.wake_sender();
         self.shared
-            .wait_for(|buffer| (buffer.acknowledged() >= frames).then_some(()))
+            .wait_for(|buffer| (buffer.acknowledged() >= frame_count).then_some(()))
             .await
     }
 

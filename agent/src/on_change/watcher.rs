@@ -138,7 +138,7 @@ impl Watcher {
     /// Watches a root and its subdirectories. `paths` holds the root's path as written and with symbolic links
     /// resolved.
     fn add_tree(&mut self, paths: [&Path; 2], spec: &FilesSpec, state_dir: &Path) -> Result<()> {
-        let root = paths[1];
+        let [_, root] = paths;
         let root_has_entry = |name: &Path| root.join(name).symlink_metadata().is_ok();
         let lines = spec
             .exclude

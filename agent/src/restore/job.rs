@@ -53,7 +53,7 @@ pub(crate) async fn execute(
     spec: &RestoreSpec,
 ) -> Result<JobResult> {
     let RestoreSpec {
-        snapshot,
+        snapshot: id_bytes,
         target,
         paths,
         in_place,
@@ -63,11 +63,13 @@ pub(crate) async fn execute(
     let requested = requested.clone().unwrap_or_default();
     let (target, allowed) = (Path::new(target), allowed_targets(context));
     check_target(target, &allowed)?;
-    let id = snapshot_id(snapshot)?;
+    let id = snapshot_id(id_bytes)?;
     let opened = open(context, id).await?;
     opened.check_source(source)?;
-    let opened = opened.snapshot;
+    let snapshot = opened.snapshot;
     let progress = Arc::new(Progress::default());
+    let restores_privileges =
+        is_own_snapshot(context, &snapshot) || context.config.restore_foreign_privileges;
     let options = RestoreOptions {
         paths: paths.iter().map(|path| path.as_bytes().to_vec()).collect(),
         in_place: *in_place,
@@ -77,7 +79,7 @@ pub(crate) async fn execute(
             Owners::ByName
         },
         allowed: Some(allowed),
-        unprivileged: !(is_own_snapshot(context, &opened) || context.config.restore_foreign_privileges),
+        unprivileged: !restores_privileges,
         if_exists: IfExists::of(requested.keep_newer, requested.only_missing),
         overwrite: requested.overwrite,
         no_space_check: requested.no_space_check,
@@ -88,13 +90,13 @@ pub(crate) async fn execute(
         },
         ..options(context, &progress, requested.dry_run)
     };
-    let extra = describe_extra_paths(&opened, target, &options).await;
+    let extra = describe_extra_paths(&snapshot, target, &options).await;
     let report = tokio::select! {
-        report = restore(&opened, target, options) => report.map_err(error_with_hint)?,
+        report = restore(&snapshot, target, options) => report.map_err(error_with_hint)?,
         never = track_progress(context, &progress) => match never {},
     };
     Ok(JobResult {
-        snapshot: snapshot.clone(),
+        snapshot: id_bytes.clone(),
         stats: Some(restore_stats(&report)),
         findings: privileges_finding(&report)
             .into_iter()
@@ -148,14 +150,14 @@ async fn describe_extra_paths(
 /// key is not compared then, because it changes each time the agent joins. A PostgreSQL source also accepts snapshots
 /// from its member agents, so for such a source the signer must match too.
 pub(crate) fn is_own_snapshot(context: &JobContext, snapshot: &Snapshot) -> bool {
-    let (clear, state) = (&snapshot.root().clear, &context.state);
+    let (public_root, state) = (&snapshot.root().clear, &context.state);
     let mut clusters = context.config.postgres.iter();
     let may_have_members = clusters.any(|(name, cluster)| match &cluster.source {
-        Some(source) => *source == clear.source,
-        None => *name == clear.source.source,
+        Some(source) => *source == public_root.source,
+        None => *name == public_root.source.source,
     });
-    clear.source.agent == state.membership.name
-        && (clear.signer == state.signing.public() || !may_have_members)
+    public_root.source.agent == state.membership.name
+        && (public_root.signer == state.signing.public() || !may_have_members)
 }
 
 /// The finding that lists the entries whose privileges were not restored, up to a limit.

@@ -86,13 +86,11 @@ impl RestoreService {
         };
         send(&mut output, &Request::from(job_request)).await?;
         let result = await_result(&mut input, |_| {}).await?;
-        match ErrorKind::from_wire(&result.error_kind) {
-            _ if result.has_succeeded() => Ok(true),
-            kind => Err(AgentError::Remote(Fault::new(
-                kind.unwrap_or(ErrorKind::Internal),
-                result.error,
-            ))),
+        if result.has_succeeded() {
+            return Ok(true);
         }
+        let kind = ErrorKind::from_wire(&result.error_kind).unwrap_or(ErrorKind::Internal);
+        Err(AgentError::Remote(Fault::new(kind, result.error)))
     }
 
     /// Connects to the service. Returns `None` if it is not listening and this process can write to `target` itself.

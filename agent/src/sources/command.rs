@@ -119,21 +119,23 @@ impl Backup {
 impl Capture for Backup {
     async fn read(&mut self, writer: &SnapshotWriter<'_>) -> Result<Outcome> {
         let (backup, cancel) = (self.clone(), Arc::clone(&writer.context.cancel));
-        let stored = writer.streams(move |streams| {
+        let upload = writer.streams(move |streams| {
             let process = Process::start(&backup.invocation, Stdio::null(), true, &cancel)?;
             let mut output = Output::new(process, &backup.config);
             let stored = streams.stream(&backup.path, &mut output);
             // If the command failed, report its error instead of the generic read error that it caused.
-            let failure = output.failure.take();
-            failure.map_or(stored, |failure| Err(failure.into()))?;
+            if let Some(failure) = output.failure.take() {
+                return Err(failure.into());
+            }
+            stored?;
             Ok(output.process.messages_note())
         });
         // `Process` enforces the timeout only while its output is being read. This outer timeout covers a blocked
         // upload, and the time after the output has ended.
-        let (mut stored, limit) = (pin!(stored), self.config.timeout());
-        let Ok(stored) = tokio::time::timeout(limit.saturating_add(UPLOAD_GRACE), &mut stored).await else {
+        let (mut upload, limit) = (pin!(upload), self.config.timeout());
+        let Ok(stored) = tokio::time::timeout(limit.saturating_add(UPLOAD_GRACE), &mut upload).await else {
             writer.context.cancel.store(true, Ordering::Relaxed);
-            let _ = stored.await;
+            let _ = upload.await;
             let message = format!(
                 "{} exceeded its timeout of {} s while its output was being uploaded; check the connection to the controllers, or raise `timeout`",
                 self.invocation.label,
@@ -172,8 +174,8 @@ pub(super) fn restorer(
             .into_iter()
             .chain(sections)
             .find_map(|(name, config)| {
-                let command_line = config.test.as_ref().filter(|_| accepts(name, config))?;
-                Some(config.invocation(state_dir, name, "test", command_line))
+                let command_line = config.test.as_ref()?;
+                accepts(name, config).then(|| config.invocation(state_dir, name, "test", command_line))
             });
         return Ok(CommandRestorer::testing(test_command));
     };

@@ -50,7 +50,11 @@ impl<'h> Hooks<'h> {
     pub fn of(config: &'h Config, state: &'h State, source: &'h SourceRef) -> Option<Self> {
         // A section is named `AGENT/NAME`, or just `NAME` for this agent's own sources.
         let is_own = source.agent == state.membership.name;
-        let by_short_name = config.hooks.get(source.source.as_str()).filter(|_| is_own);
+        let by_short_name = if is_own {
+            config.hooks.get(source.source.as_str())
+        } else {
+            None
+        };
         Some(Self {
             config: config.hooks.get(&source.to_string()).or(by_short_name)?,
             state,
@@ -60,7 +64,7 @@ impl<'h> Hooks<'h> {
 
     /// Runs the pre-hook. The caller must call [`Self::run_post`], even after an error.
     pub async fn run_pre(&self, cancel: &Arc<AtomicBool>) -> Result<()> {
-        // The result is a placeholder, because the post-hook is only checked here.
+        // The empty backup result is a placeholder, because the post-hook is only checked here, not run.
         if let Some(post) = self.post_hook("", None) {
             let marker = self.marker_path();
             blocking(move || {
@@ -130,7 +134,8 @@ impl<'h> Hooks<'h> {
             )
             .await;
             let is_stopping = !was_cancelled && cancel.load(Ordering::Relaxed);
-            if outcome.is_ok() || !(is_stopping || was_killed.load(Ordering::Relaxed)) {
+            let should_retry = outcome.is_err() && (is_stopping || was_killed.load(Ordering::Relaxed));
+            if !should_retry {
                 let _ = tokio::fs::remove_file(self.marker_path()).await;
                 break;
             }
@@ -140,8 +145,8 @@ impl<'h> Hooks<'h> {
 
     /// Returns a finding for each hook that cannot be started.
     pub fn check(&self) -> impl Iterator<Item = CheckFinding> + use<> {
-        let both = [self.pre_hook(), self.post_hook("", None)];
-        both.into_iter().flatten().filter_map(|hook| finding(&hook))
+        let hooks = [self.pre_hook(), self.post_hook("", None)];
+        hooks.into_iter().flatten().filter_map(|hook| finding(&hook))
     }
 
     fn pre_hook(&self) -> Option<Invocation> {

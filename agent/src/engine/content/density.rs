@@ -2,6 +2,7 @@
 //!
 //! A file is judged by its first bytes, because photos and archives are incompressible too, and only their headers
 //! distinguish them from ciphertext. Databases and streams have no such headers, so samples of them are compressed.
+//! Data is *dense* if it hardly shrinks when compressed.
 
 use crate::selection::Rules;
 use holdfast_policy::{DENSITY_PERCENT, Measures, Tally};
@@ -123,18 +124,20 @@ pub(crate) struct Density {
 #[derive(Default)]
 struct Counters {
     total: AtomicU64,
+    /// The part of `total` that was reused from the previous snapshot.
     kept: AtomicU64,
+    /// The part of `total` that reached each threshold in `DENSITY_PERCENT`.
     dense: [AtomicU64; 4],
 }
 
 impl Density {
-    /// Adds an input to the totals. `is_kept` means that it is reused from the previous snapshot instead of being read.
-    pub fn count(&self, method: Method, size: u64, is_kept: bool) {
+    /// Adds an input to the totals. `is_reused` means that it comes from the previous snapshot instead of being read.
+    pub fn count(&self, method: Method, size: u64, is_reused: bool) {
         if method != Method::Skip {
-            self.bytes.count(size, is_kept);
+            self.bytes.count(size, is_reused);
         }
         if method == Method::Head {
-            self.files.count(1, is_kept);
+            self.files.count(1, is_reused);
         }
     }
 
@@ -165,9 +168,9 @@ impl Density {
 }
 
 impl Counters {
-    fn count(&self, amount: u64, is_kept: bool) {
+    fn count(&self, amount: u64, is_reused: bool) {
         self.total.fetch_add(amount, Ordering::Relaxed);
-        if is_kept {
+        if is_reused {
             self.kept.fetch_add(amount, Ordering::Relaxed);
         }
     }

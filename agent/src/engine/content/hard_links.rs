@@ -1,6 +1,8 @@
 //! Reads a large file with several hard links only once. The other links reuse the resulting entry.
 //!
 //! Small files are read once per link, which costs less than tracking them.
+//!
+//! A link is identified by its *slot*: its index in a [`Section`], which is a range of a directory's entries.
 
 use super::store_chunk::Sink;
 use crate::{
@@ -69,9 +71,13 @@ impl HardLinkTracker {
         index: u32,
         observed: Entry,
     ) -> LinkAction {
-        let Some(link) = hard_link(shared, stat).filter(|_| !section.directory.is_top()) else {
+        let Some(link) = hard_link(shared, stat) else {
             return LinkAction::Read(None);
         };
+        // A file that is itself a backup root is not tracked.
+        if section.directory.is_top() {
+            return LinkAction::Read(None);
+        }
         let key = (link, observed.inode);
         let mut files = self.0.lock();
         let Some(file) = files.get_mut(&key) else {

@@ -1,7 +1,10 @@
-//! Assembles a large file from its pieces. Workers finish pieces in any order, and their segments are added to the file
-//! in offset order.
+//! Assembles the snapshot entry of a large file from the results of several workers.
 //!
-//! The new bytes of partly changed segments are collected in shared chunks, called patches.
+//! - A *segment* is a range of the file that is deduplicated as a unit.
+//! - A *piece* is a run of consecutive segments that one worker stores. Pieces are numbered in file order, but finish
+//!   in any order.
+//! - A *patch* is a chunk that collects the new bytes of several partly changed segments. Its ID is known only once it
+//!   is sealed, so those segments wait until then.
 
 use super::{hard_links::LinkKey, store_chunk::Sink};
 use crate::{
@@ -51,6 +54,7 @@ pub(crate) enum DraftPart {
 /// A file whose pieces are being stored.
 pub(crate) struct LargeFile {
     section: Arc<Section>,
+    /// The index of the file's entry in `section`.
     index: u32,
     /// Set if other hard links to the file may be waiting for its entry.
     link: Option<LinkKey>,
@@ -157,14 +161,15 @@ fn store_patches_and_nodes(
 /// Puts segments into file order, and passes them to the builder as they become complete.
 #[derive(Default)]
 struct Assembly {
+    /// The number of the piece that the builder needs next.
     next_piece: u32,
     /// The pieces that cannot be passed to the builder yet, by piece number.
     waiting: BTreeMap<u32, Vec<PendingSegment>>,
     builder: FileBuilder,
     /// The bytes of the open patch.
-    patch: Vec<u8>,
+    open_patch: Vec<u8>,
     /// The IDs of the sealed patches, indexed by patch number.
-    patches: Vec<ChunkId>,
+    sealed_patch_ids: Vec<ChunkId>,
 }
 
 /// A segment that waits for earlier pieces, or for the ID of its patch.
@@ -181,7 +186,7 @@ enum PendingPart {
 impl Assembly {
     /// Adds a piece. Returns the patches that are now full.
     fn add(&mut self, keys: &VaultKeys, number: u32, drafts: Vec<Draft>) -> Result<Vec<Patch>> {
-        let mut full = Vec::new();
+        let mut full_patches = Vec::new();
         let mut pending = Vec::with_capacity(drafts.len());
         for draft in drafts {
             pending.push(match draft {
@@ -191,48 +196,48 @@ impl Assembly {
                     parts,
                     literals,
                 } => {
-                    if self.patch.len() + literals.len() > CHUNK_MAX {
-                        full.extend(self.seal_patch(keys));
+                    if self.open_patch.len() + literals.len() > CHUNK_MAX {
+                        full_patches.extend(self.seal_patch(keys));
                     }
                     let parts = self.assign_offsets(parts);
-                    self.patch.extend_from_slice(&literals);
+                    self.open_patch.extend_from_slice(&literals);
                     PendingSegment::Delta { hash, parts }
                 }
             });
         }
         self.waiting.insert(number, pending);
-        if self.patch.len() >= PATCH_TARGET || self.waiting.len() > WAITING_PIECES_MAX {
-            full.extend(self.seal_patch(keys));
+        if self.open_patch.len() >= PATCH_TARGET || self.waiting.len() > WAITING_PIECES_MAX {
+            full_patches.extend(self.seal_patch(keys));
         }
         self.drain(keys)?;
-        Ok(full)
+        Ok(full_patches)
     }
 
     /// Assigns offsets to the new bytes of `parts`, starting at the end of the open patch.
     fn assign_offsets(&self, parts: Vec<DraftPart>) -> Vec<PendingPart> {
-        let mut offset = self.patch.len() as u32;
-        let placed = parts.into_iter().map(|part| match part {
+        let mut offset = self.open_patch.len() as u32;
+        let pending_parts = parts.into_iter().map(|part| match part {
             DraftPart::Old(extent) => PendingPart::Old(extent),
             DraftPart::New(len) => {
                 offset += len;
                 PendingPart::Patch {
-                    number: self.patches.len(),
+                    number: self.sealed_patch_ids.len(),
                     offset: offset - len,
                     len,
                 }
             }
         });
-        placed.collect()
+        pending_parts.collect()
     }
 
     /// Closes the open patch and returns it, unless it is empty.
     fn seal_patch(&mut self, keys: &VaultKeys) -> Option<Patch> {
-        if self.patch.is_empty() {
+        if self.open_patch.is_empty() {
             return None;
         }
-        let bytes = std::mem::take(&mut self.patch);
+        let bytes = std::mem::take(&mut self.open_patch);
         let id = keys.data_id(&bytes);
-        self.patches.push(id);
+        self.sealed_patch_ids.push(id);
         Some((id, bytes))
     }
 
@@ -243,7 +248,7 @@ impl Assembly {
                 PendingSegment::Done(_) => true,
                 PendingSegment::Delta { parts, .. } => parts.iter().all(|part| match part {
                     PendingPart::Old(_) => true,
-                    PendingPart::Patch { number, .. } => *number < self.patches.len(),
+                    PendingPart::Patch { number, .. } => *number < self.sealed_patch_ids.len(),
                 }),
             };
             if *first.key() != self.next_piece || !first.get().iter().all(is_complete) {
@@ -264,11 +269,12 @@ impl Assembly {
         Ok(())
     }
 
+    /// Converts a part to a range of a chunk. Returns `None` if its patch is not sealed yet.
     fn extent(&self, part: PendingPart) -> Option<Extent> {
         match part {
             PendingPart::Old(extent) => Some(extent),
             PendingPart::Patch { number, offset, len } => Some(Extent {
-                chunk: *self.patches.get(number)?,
+                chunk: *self.sealed_patch_ids.get(number)?,
                 offset,
                 len,
             }),

@@ -65,42 +65,43 @@ impl Packer {
     /// Adds a blob, and queues its pack for upload if the pack is now full.
     pub fn push(&self, blob: &SealedBlob<'_>) {
         let is_node = blob.header.kind.is_node();
-        let mut open = if is_node {
+        let mut open_pack = if is_node {
             self.nodes.lock()
         } else {
             self.data.lock()
         };
-        if open.is_empty() && !is_node {
+        if open_pack.is_empty() && !is_node {
             if let Some(spare) = self.spares.lock().pop() {
-                *open = PackWriter::new(self.vault, spare);
+                *open_pack = PackWriter::new(self.vault, spare);
             }
-            open.reserve(limits::PACK_TARGET + limits::CHUNK_MAX);
+            open_pack.reserve(limits::PACK_TARGET + limits::CHUNK_MAX);
         }
-        open.push(blob);
-        if open.is_full() || is_node && open.len() >= NODE_PACK_TARGET {
+        open_pack.push(blob);
+        if open_pack.is_full() || (is_node && open_pack.len() >= NODE_PACK_TARGET) {
             // Keep the lock while queueing, so that no worker fills the next pack before this one is accepted.
-            self.enqueue(&mut open, !is_node);
+            self.enqueue(&mut open_pack, !is_node);
         }
     }
 
     /// Queues the remaining packs after the last blob. The upload threads exit once they have sent them.
     pub fn close(&self) {
-        for (open, is_pooled) in [(&self.data, true), (&self.nodes, false)] {
-            let mut open = open.lock();
-            if !open.is_empty() {
-                self.enqueue(&mut open, is_pooled);
+        for (open_pack, is_pooled) in [(&self.data, true), (&self.nodes, false)] {
+            let mut open_pack = open_pack.lock();
+            if !open_pack.is_empty() {
+                self.enqueue(&mut open_pack, is_pooled);
             }
         }
         self.uploads.lock().closed = true;
         self.changed.notify_all();
     }
 
-    fn enqueue(&self, open: &mut PackWriter, is_pooled: bool) {
+    /// Moves the content of `open_pack` to the upload queue. Blocks while the queue is full.
+    fn enqueue(&self, open_pack: &mut PackWriter, is_pooled: bool) {
         let mut uploads = self.uploads.lock();
         while uploads.in_flight >= limits::UPLOADS_IN_FLIGHT && !uploads.stopped {
             self.changed.wait(&mut uploads);
         }
-        let writer = std::mem::replace(open, PackWriter::new(self.vault, Vec::new()));
+        let writer = std::mem::replace(open_pack, PackWriter::new(self.vault, Vec::new()));
         if uploads.stopped {
             return;
         }

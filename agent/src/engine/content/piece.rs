@@ -1,5 +1,9 @@
 //! Stores one piece of a large file. Data that the previous version already contains is referenced, and the rest is
 //! written to packs.
+//!
+//! A *piece* is a run of consecutive *segments*, the units of deduplication. A partly changed segment is stored as a
+//! *delta*: ranges of old chunks plus new bytes. The changes are located with the old segment's cached *signature*, a
+//! list of block hashes, so the old bytes are not needed.
 
 use super::{
     large_file::{Draft, DraftPart, LargeFile},
@@ -63,11 +67,11 @@ impl Piece {
         for len in &self.lens {
             let (segment, tail) = rest.split_at(*len as usize);
             rest = tail;
-            let draft = match self.strategy {
+            let comparison = match self.strategy {
                 Strategy::Fixed => self.compare_in_place(shared, offset, segment)?,
                 Strategy::ContentDefined => self.search_nearby(shared, offset, segment)?,
             };
-            drafts.push(match draft {
+            drafts.push(match comparison {
                 Comparison::Draft(draft) => draft,
                 Comparison::New(id) => {
                     new_segments.push((id, segment));
@@ -103,7 +107,7 @@ impl Piece {
         }
         let mut draft = None;
         if let Some(old) = old
-            && let Some(Signature::Aligned(old_signature)) = self.signature(shared, old)
+            && let Some(Signature::Aligned(old_signature)) = self.cached_signature(shared, old)
             && let Signature::Aligned(new_signature) = &signature
         {
             let parts = delta::compare_aligned(&old_signature, new_signature, bytes.len());
@@ -137,7 +141,9 @@ impl Piece {
         let candidates: Vec<_> = self
             .old
             .iter()
-            .filter_map(|old_segment| Some((self.signature(shared, old_segment)?, old_segment.clone())))
+            .filter_map(|old_segment| {
+                Some((self.cached_signature(shared, old_segment)?, old_segment.clone()))
+            })
             .collect();
         if candidates.is_empty() {
             return Ok(Comparison::New(id));
@@ -159,7 +165,7 @@ impl Piece {
     }
 
     /// Returns the cached signature of an old segment.
-    fn signature(&self, shared: &Shared, old: &OldSegment) -> Option<Signature> {
+    fn cached_signature(&self, shared: &Shared, old: &OldSegment) -> Option<Signature> {
         let hash = old.segment.hash()?;
         let record = shared.signatures.get(&hash)?;
         Signature::decode(&shared.settings.keys, &hash, &record)
@@ -175,12 +181,12 @@ impl Piece {
         parts: &[Part],
         bytes: &[u8],
     ) -> Option<Draft> {
-        let (mut drafts, mut literals, mut chunks) = (Vec::new(), Vec::new(), HashSet::new());
+        let (mut draft_parts, mut literals, mut chunks) = (Vec::new(), Vec::new(), HashSet::new());
         for part in parts {
             match *part {
                 Part::New { offset, len } => {
                     literals.extend_from_slice(bytes.get(offset as usize..(offset + len) as usize)?);
-                    drafts.push(DraftPart::New(len));
+                    draft_parts.push(DraftPart::New(len));
                 }
                 Part::Old { segment, offset, len } => {
                     for extent in old.get(segment)?.segment.slice(offset, len)? {
@@ -188,18 +194,18 @@ impl Piece {
                             return None;
                         }
                         chunks.insert(extent.chunk);
-                        drafts.push(DraftPart::Old(extent));
+                        draft_parts.push(DraftPart::Old(extent));
                     }
                 }
             }
-            if literals.len() > bytes.len() / 2 || drafts.len() > SEGMENT_EXTENTS_MAX {
+            if literals.len() > bytes.len() / 2 || draft_parts.len() > SEGMENT_EXTENTS_MAX {
                 return None;
             }
         }
         // `<` rather than `<=`, because the patch with the new bytes is one more chunk.
         (chunks.len() < shared.settings.segment_chunks).then_some(Draft::Delta {
             hash,
-            parts: drafts,
+            parts: draft_parts,
             literals,
         })
     }

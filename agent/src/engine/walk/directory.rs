@@ -1,7 +1,8 @@
 //! Backs up one directory: lists its names, compares them section by section with the parent snapshot's entries, queues
 //! the resulting tasks and assembles the directory's nodes.
 //!
-//! A *root* here is a backup root: one of the paths that the source lists.
+//! A *root* here is a backup root: one of the paths that the source lists. A [`Section`] is a range of consecutive
+//! names that is processed as a unit. A *node* is a stored block of directory entries.
 
 use super::{
     classify::{Classifier, NO_NODE, entry_from_stat, file_kind, pending_dir},
@@ -189,6 +190,7 @@ impl Directory {
                     return parent.part_done(shared, sink);
                 }
                 directory.report_omitted(shared, &path, &error.to_string());
+                // Discard any names that were read before the error.
                 names.begin(0);
                 None
             }
@@ -215,11 +217,13 @@ impl Directory {
         if let Some(staged) = staged {
             return next_stage(shared, sink, self, *staged);
         }
+        // If the previous listing was cut off and all its names are used up, list the names that follow.
         let resume_name = self.assembly.lock().take_resume_name();
         if let Some(after) = resume_name {
             let mut names = Names::default();
             let read = |names: &mut Names| read_names(shared, self, &self.open(shared)?, Some(&after), names);
             if let Err(error) = read(&mut names) {
+                // Discard any names that were read before the error.
                 names.begin(0);
                 if error != rustix::io::Errno::NOENT {
                     self.report_omitted(shared, &self.path(), &error.to_string());
@@ -269,7 +273,7 @@ impl Directory {
             Some(dir) => Classifier::new(shared, self, dir).classify(sink, names, range)?,
             None => (Vec::new(), SectionTasks::default()),
         };
-        section.begin(shared, sink, slots, tasks)
+        section.start(shared, sink, slots, tasks)
     }
 
     /// Records a finished section. Returns the directory's kind if the directory is now complete.
@@ -281,6 +285,7 @@ impl Directory {
         mut slots: Vec<Slot>,
     ) -> Result<Option<EntryKind>> {
         let mut staged = self.staged.lock().take();
+        // A staged read collects the entries of all stages, and finishes them as one section after the last stage.
         if let Some(progress) = &mut staged {
             progress.entries.extend(slots.into_iter().flatten());
             if !progress.is_last {

@@ -32,6 +32,7 @@ pub(crate) struct Section {
     pub directory: Arc<Directory>,
     /// The section's position among the sections of its directory.
     number: usize,
+    /// One slot for each name. Tasks fill in the finished entries.
     pub slots: Mutex<Vec<Slot>>,
     /// The number of unfinished parts: one for each task, and one for the classification.
     pending: AtomicUsize,
@@ -47,7 +48,7 @@ pub(crate) struct SectionTasks {
 }
 
 impl Section {
-    /// Creates a section whose entries are set later by [`Self::begin`].
+    /// Creates a section whose entries are set later by [`Self::start`].
     pub fn new(directory: &Arc<Directory>, number: usize) -> Arc<Self> {
         Arc::new(Self {
             directory: Arc::clone(directory),
@@ -68,7 +69,7 @@ impl Section {
     }
 
     /// Sets the section's entries and queues the tasks that complete them.
-    pub fn begin(
+    pub fn start(
         self: &Arc<Self>,
         shared: &Shared,
         sink: &mut Sink,
@@ -132,7 +133,7 @@ impl Section {
                 );
                 directory.report_lost(shared, &directory.path(), directory.unmounted_files, &reason);
             } else if let EntryKind::Dir { files, .. } = kind
-                && parent.directory.parent.is_some()
+                && !parent.directory.is_top()
                 && directory.dev != parent.directory.dev
             {
                 directory.count_files(shared, &directory.path(), files, false);

@@ -119,8 +119,8 @@ pub(crate) async fn build_request(
         start: _,
     } = spec;
     let recover_to = match recovery {
-        Some(to) => Some(RecoverTo {
-            recovery: recovery_target::recovery(to, recovery_target::action(action)?, !exclusive)?,
+        Some(recovery_spec) => Some(RecoverTo {
+            recovery: recovery_target::recovery(recovery_spec, recovery_target::action(action)?, !exclusive)?,
             journal: journal(source, opened, &context.state.keys).await?,
         }),
         None => None,
@@ -192,7 +192,8 @@ pub(crate) fn describe_incomplete(restored: &PostgresReport, backup: &Backup) ->
 fn truncate_lists(mut report: ClusterReport) -> ClusterReport {
     report.damaged.truncate(LISTED_PROBLEMS_MAX);
     if let Some(recovery) = &mut report.recovery {
-        // Replace the excess by a summary line, unless that line would replace only one item.
+        // Both lists name unarchived WAL segments of the replaced PostgreSQL cluster: those that recovery uses, and
+        // those that it does not. Replace the excess by a summary line, unless it would replace only one item.
         for segments in [&mut recovery.taken_over, &mut recovery.left_aside] {
             let more = segments.len().saturating_sub(LISTED_PROBLEMS_MAX - 1);
             if more > 1 {

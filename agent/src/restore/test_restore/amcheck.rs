@@ -115,7 +115,7 @@ fn record_outcome(
     mismatches: &CollationMismatches,
     findings: &mut Findings,
 ) {
-    const ALL: &str = "all databases, heaps against indexes (--heapallindexed)";
+    const SCOPE: &str = "all databases, heaps against indexes (--heapallindexed)";
     let count_before = findings.count;
     let unlisted = damage.count.saturating_sub(damage.listed.len() as u64);
     for (relation, message) in damage.listed {
@@ -123,8 +123,9 @@ fn record_outcome(
     }
     findings.add_unlisted(unlisted);
     match exit_code {
-        Some(0) => findings.checked(NAME, count_before, ALL),
+        Some(0) => findings.checked(NAME, count_before, SCOPE),
         // Exit code 2 means that problems were found. The ones that were printed have been added above.
+        // If some indexes only disagree with this host's collations, the check counts as not run.
         Some(2) if damage.out_of_order > 0 => {
             findings.not_run(NAME, mismatches.describe(damage.out_of_order))
         }
@@ -132,7 +133,7 @@ fn record_outcome(
             if findings.count == count_before {
                 findings.add("pg_amcheck", "it reported corruption without details", FIX);
             }
-            findings.checked(NAME, count_before, ALL);
+            findings.checked(NAME, count_before, SCOPE);
         }
         exit_code => {
             let termination = exit_code.map_or_else(
@@ -194,8 +195,8 @@ impl Damage {
     }
 
     /// Counts a parsed location and its message, unless a collation mismatch explains the message.
-    fn add(&mut self, location: Option<(String, String)>, mismatches: &CollationMismatches) {
-        let Some((relation, message)) = location else {
+    fn add(&mut self, parsed: Option<(String, String)>, mismatches: &CollationMismatches) {
+        let Some((relation, message)) = parsed else {
             return;
         };
         if mismatches.explains(&relation, &message) {

@@ -1,4 +1,7 @@
 //! The SQL checks of a scratch server: invalid constraints and indexes, and the row count of every table.
+//!
+//! A *scratch server* is the temporary PostgreSQL server of a test restore. A problem in its data is a *finding*; any
+//! other failure marks the check as *not run*.
 
 use super::findings::Findings;
 use crate::{
@@ -130,35 +133,32 @@ impl Server<'_> {
     /// If the job is cancelled. A failed query is recorded as a finding, or as a check that was not run.
     pub async fn check_databases(&self, role: &str, findings: &mut Findings) -> Result<RowCounts> {
         let mut counts = RowCounts::default();
-        let mut open = Vec::new();
-        match self.databases(role).await {
-            Ok(databases) => {
-                counts.databases = u32::try_from(databases.len()).unwrap_or(u32::MAX);
-                open.extend(
-                    databases
-                        .into_iter()
-                        .filter(|(_, open)| *open)
-                        .map(|(name, _)| name),
-                );
-            }
+        let databases = match self.databases(role).await {
+            Ok(databases) => databases,
             Err(error) => {
-                let why = unless_interrupted(error)?;
+                let why = message_unless_interrupted(error)?;
                 for name in ["constraints", "indexes", "rows"] {
                     findings.not_run(name, format!("the databases cannot be listed: {why}"));
                 }
                 return Ok(counts);
             }
-        }
-        let (checked, closed) = (open.len(), counts.databases as usize - open.len());
+        };
+        counts.databases = u32::try_from(databases.len()).unwrap_or(u32::MAX);
+        let connectable: Vec<String> = databases
+            .into_iter()
+            .filter(|(_, accepts_connections)| *accepts_connections)
+            .map(|(name, _)| name)
+            .collect();
         let scope = format!(
             "{checked}, {closed} skipped for not accepting connections",
-            checked = count_of(checked, "database")
+            checked = count_of(connectable.len(), "database"),
+            closed = counts.databases as usize - connectable.len()
         );
-        self.check_validity(role, &open, &scope, "constraints", CONSTRAINTS, findings)
+        self.check_validity(role, &connectable, &scope, "constraints", CONSTRAINTS, findings)
             .await?;
-        self.check_validity(role, &open, &scope, "indexes", INDEXES, findings)
+        self.check_validity(role, &connectable, &scope, "indexes", INDEXES, findings)
             .await?;
-        self.count_rows(role, &open, &scope, &mut counts, findings)
+        self.count_rows(role, &connectable, &scope, &mut counts, findings)
             .await?;
         Ok(counts)
     }
@@ -353,7 +353,7 @@ fn record_failure(
     incomplete_reason: &mut Option<String>,
 ) -> Result<()> {
     let kind = error.kind();
-    let text = unless_interrupted(error)?;
+    let text = message_unless_interrupted(error)?;
     // An extension's library is not installed on this host.
     let is_missing_library = text.contains("$libdir");
     if matches!(kind, ErrorKind::Corrupt | ErrorKind::Io) && !is_missing_library {
@@ -365,7 +365,7 @@ fn record_failure(
 }
 
 /// Returns the error's message, but propagates a cancellation.
-fn unless_interrupted(error: AgentError) -> Result<String> {
+fn message_unless_interrupted(error: AgentError) -> Result<String> {
     match error.kind() {
         ErrorKind::Interrupted => Err(error),
         _ => Ok(error.to_string()),

@@ -44,10 +44,10 @@ pub fn check_conclusive(report: &TestReport, findings: &Findings) -> Result<(), 
         .checks
         .iter()
         .find(|check| check.name == "rows" && check.state == "not-run");
-    let skipped_row_check =
-        skipped_row_check.filter(|check| report.tables == 0 || check.detail.contains(LOCALE_MISSING));
     match skipped_row_check {
-        Some(check) if findings.count == 0 => {
+        Some(check)
+            if findings.count == 0 && (report.tables == 0 || check.detail.contains(LOCALE_MISSING)) =>
+        {
             let text = format!(
                 "not tested: the server recovered, but its data could not be read on this host; fix the host, or \
                  choose another with --agent: {}",

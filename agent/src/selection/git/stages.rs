@@ -3,6 +3,8 @@
 //! Git writes objects before the refs that point to them, and packs a ref before it deletes the loose
 //! one. Reading loose refs, packed refs and objects in that order therefore yields every object that
 //! the refs need, unless an object file is deleted in the meantime. In that case the read restarts.
+//!
+//! An *alternate* is an object directory from which other repositories borrow objects. It has no refs.
 
 use super::{GitRules, ReadResult, is_object_dir, is_object_file};
 use holdfast_fs::{open_below, open_file};
@@ -60,6 +62,7 @@ pub(crate) struct StagedRead {
     /// Hashes that identify the object files that must still exist after the `Objects` stage.
     required_files: Vec<u64>,
     object_count: u64,
+    /// The content of [`TABLES_FILE`] at the start, which must be unchanged after the `LooseRefs` stage.
     initial_reftables: Vec<u8>,
     problem: Option<String>,
 }
@@ -128,7 +131,7 @@ impl StagedRead {
     /// Stores the result in `GitRules::results`.
     pub fn finish(self, is_unchanged: bool) {
         let problem = self.problem;
-        (self.rules.results.lock()).insert(
+        self.rules.results.lock().insert(
             self.path,
             ReadResult {
                 problem,
@@ -141,22 +144,22 @@ impl StagedRead {
     /// Returns whether the stage that just ended read a consistent state. Also records the state that later stages are
     /// compared with.
     fn check_stage(&mut self, dir: &OwnedFd) -> io::Result<bool> {
-        let objects: &[u8] = if self.rules.is_alternate { b"" } else { b"objects" };
+        let objects_path: &[u8] = if self.rules.is_alternate { b"" } else { b"objects" };
         match self.stage {
             Stage::Start => {
-                (self.required_files, self.object_count) = object_files(dir, objects)?;
+                (self.required_files, self.object_count) = object_files(dir, objects_path)?;
                 self.initial_reftables = read_small(dir, TABLES_FILE)?;
             }
             Stage::LooseRefs => return Ok(read_small(dir, TABLES_FILE)? == self.initial_reftables),
             // The refs that were just read may point to objects that were added since the start.
-            Stage::PackedRefs => self.required_files.extend(object_files(dir, objects)?.0),
+            Stage::PackedRefs => self.required_files.extend(object_files(dir, objects_path)?.0),
             Stage::Objects => {
                 if let Some(expected) = self.rules.repositories.get(&self.path)
                     && read_small(dir, ALTERNATES_FILE)? != *expected
                 {
                     self.fail("its alternates changed during the backup");
                 }
-                let (remaining, _) = object_files(dir, objects)?;
+                let (remaining, _) = object_files(dir, objects_path)?;
                 let required = std::mem::take(&mut self.required_files);
                 return Ok(required.iter().all(|file| remaining.binary_search(file).is_ok()));
             }

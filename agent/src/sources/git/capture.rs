@@ -1,5 +1,8 @@
-//! Backs up the discovered Git repositories: first the repositories, then the alternates that they borrow objects from,
-//! and the manifest.
+//! Backs up the discovered Git repositories, then their alternates and the manifest.
+//!
+//! An *alternate* is an object directory from which a repository borrows objects. The *manifest* is a file in the
+//! snapshot that lists the repositories and their problems. A *tree* is a top-level path of the snapshot, not a Git
+//! tree object.
 
 use super::{
     alternates::host_path_of,
@@ -44,6 +47,8 @@ pub(super) async fn store(writer: &SnapshotWriter<'_>, mut inventory: Inventory)
         trees.push((root.name, rules));
     }
     let mut outcome = writer.files(Arc::new(Selection::of_roots(roots, &[]))).await?;
+
+    // Record the first problem of each repository in the manifest.
     let mut results = take_results(&trees);
     outcome.measures.items = Some(results.values().map(|result| result.objects).sum());
     let mut unchanged = 0;
@@ -87,39 +92,44 @@ async fn store_alternates_and_manifest(
     manifest: &mut Manifest,
     outcome: &mut Outcome,
 ) -> Result<()> {
-    let names: BTreeSet<String> = (manifest.repositories.iter())
+    let names: BTreeSet<String> = manifest
+        .repositories
+        .iter()
         .flat_map(|repository| repository.alternates.iter().cloned())
         .collect();
+    let allow = writer.context.config.allow.clone();
     // One tree is reserved for the manifest.
-    let (allow, free_trees) = (
-        writer.context.config.allow.clone(),
-        ROOTS_MAX - 1 - outcome.trees.len(),
-    );
-    let (roots, trees) = blocking(move || Ok(open_alternates(names, &allow, free_trees))).await?;
+    let alternates_max = ROOTS_MAX - 1 - outcome.trees.len();
+    let (roots, trees) = blocking(move || Ok(open_alternates(names, &allow, alternates_max))).await?;
     let selection = Arc::new(Selection::of_roots(roots, &[]));
-    let mut added = writer
+    let mut alternates_pass = writer
         .run(Pass::Additional, selection, Some(manifest_producer(manifest)?))
         .await?;
 
     let results = take_results(&trees);
-    let borrowed: u64 = results.values().map(|result| result.objects).sum();
-    let problems: BTreeMap<_, _> = (results.into_iter())
+    let borrowed_objects: u64 = results.values().map(|result| result.objects).sum();
+    // A repository inherits the first problem of its alternates. Alternates that were not read have no key here.
+    let problem_by_alternate: BTreeMap<_, _> = results
+        .into_iter()
         .map(|(tree, result)| (tree, result.problem))
         .collect();
     let mut is_manifest_outdated = false;
     for repository in &mut manifest.repositories {
-        let problem = repository
-            .alternates
-            .iter()
-            .find_map(|tree| match problems.get(Path::new(tree)) {
-                Some(problem) => problem.clone().or_else(|| unreadable_below(&added, tree)),
-                None => Some("it is missing, or the source has too many alternates".into()),
-            });
+        let problem =
+            repository
+                .alternates
+                .iter()
+                .find_map(|tree| match problem_by_alternate.get(Path::new(tree)) {
+                    Some(problem) => problem
+                        .clone()
+                        .or_else(|| unreadable_below(&alternates_pass, tree)),
+                    None => Some("it is missing, or the source has too many alternates".into()),
+                });
         if let Some(problem) = problem {
             repository
                 .alternates
-                .retain(|tree| problems.contains_key(Path::new(tree)));
-            (repository.problem).get_or_insert(format!(
+                .retain(|tree| problem_by_alternate.contains_key(Path::new(tree)));
+            repository.problem.get_or_insert(format!(
                 "cannot back up an object directory that it borrows from: {problem}"
             ));
             is_manifest_outdated = true;
@@ -135,17 +145,24 @@ async fn store_alternates_and_manifest(
                 Some(manifest_producer(manifest)?),
             )
             .await?;
-        added.trees.retain(|tree| tree.path != manifest::PATH.as_bytes());
-        added.trees.extend(rewritten.trees);
+        alternates_pass
+            .trees
+            .retain(|tree| tree.path != manifest::PATH.as_bytes());
+        alternates_pass.trees.extend(rewritten.trees);
     }
-    outcome.trees.extend(added.trees);
-    outcome.measures.items = outcome.measures.items.map(|own| own + borrowed);
-    outcome.problems.extend(added.problems);
+
+    // Merge the result of this pass into that of the repositories.
+    outcome.trees.extend(alternates_pass.trees);
+    outcome.measures.items = outcome
+        .measures
+        .items
+        .map(|own_objects| own_objects + borrowed_objects);
+    outcome.problems.extend(alternates_pass.problems);
     outcome
         .problems
         .truncate(holdfast_core::limits::LISTED_PROBLEMS_MAX);
-    outcome.uids.extend(added.uids);
-    outcome.gids.extend(added.gids);
+    outcome.uids.extend(alternates_pass.uids);
+    outcome.gids.extend(alternates_pass.gids);
     Ok(())
 }
 
@@ -228,7 +245,9 @@ fn count_repositories(
         }
     }
     for (name, rules) in trees {
-        (outcome.file_counts).push(count(name.as_bytes(), rules.repositories.len() as u64, false));
+        outcome
+            .file_counts
+            .push(count(name.as_bytes(), rules.repositories.len() as u64, false));
     }
     // Sort the lost roots first, so that the truncation keeps them.
     outcome.file_counts.sort_by_key(|count| !count.is_lost);

@@ -1,6 +1,9 @@
 //! Mirrors of remote repositories, in the agent's cache directory.
 //!
 //! The agent creates and owns each mirror, and a fetch transfers neither configuration nor hooks.
+//!
+//! Two files beside each mirror let an unchanged remote be skipped. The *stamp* identifies the remote's refs at the
+//! last complete fetch, and the *fingerprint* identifies the mirror's own files after the last fetch.
 
 use super::{
     discover::{Inventory, Scope},
@@ -45,6 +48,7 @@ const SSH_COMMAND: &str = "ssh -o BatchMode=yes -o StrictHostKeyChecking=yes -o 
     -o ServerAliveInterval=60 ${HOLDFAST_SSH_KEY:+-o IdentitiesOnly=yes -i \"$HOLDFAST_SSH_KEY\"} \
     ${HOLDFAST_KNOWN_HOSTS:+-o \"UserKnownHostsFile=$HOLDFAST_KNOWN_HOSTS\"}";
 
+/// The name and the error message of each remote that failed.
 type Failures = Vec<(Name, String)>;
 
 /// The mirrors of one source.
@@ -76,7 +80,9 @@ impl Mirrors {
         self.remove_unlisted(remotes)
             .map_err(AgentError::io("clean", &self.dir))?;
         let failures = for_each_remote(remotes, |name, remote| self.fetch(name, remote))?;
-        if let Some((name, reason)) = failures.first().filter(|_| failures.len() == remotes.len()) {
+        if failures.len() == remotes.len()
+            && let Some((name, reason)) = failures.first()
+        {
             return Err(AgentError::Server {
                 action: "fetch the remote repositories",
                 message: format!("all of them failed; [git.{name}]: {reason}"),
@@ -104,7 +110,8 @@ impl Mirrors {
                 format!("{REMOTES_DIR}/{name}.git"),
                 format!("cannot fetch it: {reason}"),
             );
-            match (inventory.manifest.repositories.iter_mut()).find(|repository| repository.path == path) {
+            let repositories = &mut inventory.manifest.repositories;
+            match repositories.iter_mut().find(|repository| repository.path == path) {
                 Some(repository) => repository.problem = Some(reason),
                 None => inventory.problems.push((path, reason)),
             }
@@ -126,12 +133,11 @@ impl Mirrors {
         // Compare the mirror's files with the fingerprint of the last fetch. Unchanged refs do not prove that the
         // mirror still has its objects.
         let fingerprint_file = self.dir.join(format!("{name}.files"));
-        let is_untouched = integrity::fingerprint(&dir)
+        let is_mirror_unchanged = integrity::fingerprint(&dir)
             .is_ok_and(|current| fs::read(&fingerprint_file).is_ok_and(|recorded| recorded == current));
         let refs = list_refs(&mut self.git(Path::new("/"), remote), remote)?;
-        // The stamp identifies the refs of the last complete fetch.
         let stamp = format!("{} {:?} {}", self.keys.data_id(&refs), remote.lfs, remote.url);
-        if is_untouched && fs::read(&stamp_file).is_ok_and(|previous| previous == stamp.as_bytes()) {
+        if is_mirror_unchanged && fs::read(&stamp_file).is_ok_and(|previous| previous == stamp.as_bytes()) {
             return Ok(());
         }
         // Fetching from a remote that has lost all its refs would prune every ref of the mirror.
@@ -154,7 +160,7 @@ impl Mirrors {
         drop(refs);
         // Clear the stamp, so that an interrupted fetch is repeated.
         durable::write(&stamp_file, b"", 0o600)?;
-        if !is_untouched
+        if !is_mirror_unchanged
             && dir.exists()
             && let Some(damage) = integrity::find_damage(&self.git(&dir, remote), &dir)?
         {
@@ -174,6 +180,7 @@ impl Mirrors {
         Ok(durable::write(&stamp_file, stamp.as_bytes(), 0o600)?)
     }
 
+    /// Creates the mirror in `dir` if necessary, fetches all refs and LFS objects, and sets its HEAD.
     fn fetch_into(
         &self,
         dir: &Path,
@@ -205,7 +212,9 @@ impl Mirrors {
             "+refs/*:refs/*",
         ];
         // A detached HEAD may point to a commit that no ref contains.
-        fetch.extend((branch.is_none() && head.is_some()).then_some("HEAD"));
+        if branch.is_none() && head.is_some() {
+            fetch.push("HEAD");
+        }
         git.run(&fetch)?;
         match (branch, head) {
             (Some(branch), _) => git.run(&["symbolic-ref", "HEAD", &branch])?,
@@ -379,15 +388,16 @@ impl AdvertisedRefs {
     fn parse(refs: &[u8]) -> Self {
         let refs = String::from_utf8_lossy(refs);
         let pairs = || refs.lines().filter_map(|line| line.split_once('\t'));
-        let of_head = || {
+        let head_values = || {
             pairs()
                 .filter(|(_, name)| *name == "HEAD")
                 .map(|(value, _)| value)
         };
         let is_id = |value: &&str| value.bytes().all(|byte| byte.is_ascii_hexdigit());
         Self {
-            branch: of_head().find_map(|value| Some(format!("refs/{}", value.strip_prefix("ref: refs/")?))),
-            head: of_head().find(is_id).map(String::from),
+            branch: head_values()
+                .find_map(|value| Some(format!("refs/{}", value.strip_prefix("ref: refs/")?))),
+            head: head_values().find(is_id).map(String::from),
             is_sha256: pairs()
                 .map(|(value, _)| value)
                 .find(is_id)

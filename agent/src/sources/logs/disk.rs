@@ -1,5 +1,8 @@
 //! The log tracker's access to the file system. Recent files stay open, so that they can be read to the end after their
 //! deletion.
+//!
+//! A *log* is a file together with its rotated copies, and is identified by its path. A file is *detached* if it was
+//! deleted or moved away, but is still open.
 
 use super::{
     decoder::Decoder,
@@ -35,6 +38,7 @@ struct OpenFile {
 pub(super) struct Disk {
     scanner: Scanner,
     stop: CancellationToken,
+    /// The path of each file in the last scan.
     paths: HashMap<FileKey, PathBuf>,
     open_files: HashMap<FileKey, OpenFile>,
     /// The decoder of the compressed file that is being read, cached for the next read.
@@ -57,6 +61,7 @@ impl Disk {
     pub fn scan(&mut self, is_followed: &dyn Fn(&[u8]) -> bool) -> (Scan, Vec<Vec<u8>>) {
         let mut scan = self.scanner.scan(is_followed);
         self.paths = std::mem::take(&mut scan.paths);
+        // Drop the cached decoder if its file has changed or disappeared.
         let is_listed = |stamp: Stamp| {
             scan.listing
                 .logs
@@ -65,6 +70,7 @@ impl Disk {
                 .any(|file| file.stamp == stamp)
         };
         self.decoder = self.decoder.take().filter(|decoder| is_listed(decoder.stamp));
+        // Add the detached files to the listing, or close them after `HOLD_MAX`.
         let mut abandoned = Vec::new();
         self.open_files.retain(|key, open_file| {
             if self.paths.contains_key(key) {
@@ -76,7 +82,10 @@ impl Disk {
             };
             let file = describe(open_file.name.clone(), Role::Detached, &metadata);
             if open_file.detached_at.get_or_insert_with(Instant::now).elapsed() >= HOLD_MAX {
-                abandoned.extend((file.idle < SETTLE_TIME).then(|| open_file.log.clone()));
+                let is_being_written = file.idle < SETTLE_TIME;
+                if is_being_written {
+                    abandoned.push(open_file.log.clone());
+                }
                 return false;
             }
             scan.listing
@@ -114,7 +123,7 @@ impl Disk {
     }
 
     /// Calls `work` with an uncompressed file, which is opened unless it is being held open.
-    fn with_plain<T>(
+    fn with_uncompressed<T>(
         &self,
         file: &File,
         work: impl FnOnce(&fs::File) -> io::Result<T>,
@@ -125,7 +134,7 @@ impl Disk {
         }
     }
 
-    fn decode(&self, file: &File) -> Result<Decoder, ReadError> {
+    fn open_decoder(&self, file: &File) -> Result<Decoder, ReadError> {
         Decoder::new(self.open(file)?, file.encoding, file.stamp, self.stop.clone())
             .map_err(to_read_error(file))
     }
@@ -134,7 +143,7 @@ impl Disk {
 impl Files for Disk {
     fn read(&mut self, file: &File, offset: u64, len: usize) -> Result<Vec<u8>, ReadError> {
         if file.encoding == Encoding::Plain {
-            return self.with_plain(file, |opened| read_at(opened, offset, len));
+            return self.with_uncompressed(file, |opened| read_at(opened, offset, len));
         }
         let cached = self
             .decoder
@@ -142,7 +151,7 @@ impl Files for Disk {
         let should_cache = cached.is_some() || len > PROBE_MAX;
         let mut decoder = match cached {
             Some(decoder) => decoder,
-            None => self.decode(file)?,
+            None => self.open_decoder(file)?,
         };
         let bytes = decoder.read_at(offset, len).map_err(to_read_error(file))?;
         if should_cache && bytes.len() == len {
@@ -153,9 +162,11 @@ impl Files for Disk {
 
     fn content_len(&mut self, file: &File) -> Result<u64, ReadError> {
         if file.encoding == Encoding::Plain {
-            return self.with_plain(file, |opened| Ok(opened.metadata()?.len()));
+            return self.with_uncompressed(file, |opened| Ok(opened.metadata()?.len()));
         }
-        self.decode(file)?.content_len().map_err(to_read_error(file))
+        self.open_decoder(file)?
+            .content_len()
+            .map_err(to_read_error(file))
     }
 
     fn hold(&mut self, log: &[u8], file: &File) {

@@ -1,5 +1,8 @@
 //! Appends new log data to the source's stream. Each record is stored with a *cursor*: the read positions from which
 //! the follower resumes after that record.
+//!
+//! The follower works in *rounds*: it reads the new data of the log files, then that of the systemd journal
+//! (`journald`), and appends one record for each.
 
 use super::{
     super::Follower,
@@ -54,24 +57,24 @@ impl LogFollower {
             let stream = StreamId(writer.now());
             writer.switch(StreamPosition { stream, offset: 0 }, None).await?;
         }
-        let (cursor, time) = resume
+        let (cursor, last_record_at) = resume
             .map(|resume| (resume.cursor, resume.time))
             .unwrap_or_default();
         let scanner = Scanner::new(&self.0, &context.config, context.state.dir());
-        let mut tracker = Tracker::resume(&cursor, time).map_err(cursor_format_error)?;
+        let mut tracker = Tracker::resume(&cursor, last_record_at).map_err(cursor_format_error)?;
         tracker.retain(|log| scanner.selects(log));
-        let journald = self.0.journald.as_ref();
+        let journald_settings = self.0.journald.as_ref();
         let mut session = LogSession {
             context,
             writer: writer.clone(),
-            journal: journald.map(|settings| Journal::new(settings, &context.config.journald)),
+            journald: journald_settings.map(|settings| Journal::new(settings, &context.config.journald)),
             cursor,
             cursor_stored_at: Instant::now(),
         };
         let disk = Disk::new(scanner, context.stop.clone());
         tokio::select! {
             error = writer.failed() => Err(error),
-            result = session.follow(tracker, disk, time) => result,
+            result = session.follow(tracker, disk, last_record_at) => result,
         }
     }
 }
@@ -81,17 +84,16 @@ struct LogSession<'a> {
     context: &'a FollowerContext,
     writer: StreamWriter,
     /// The reader of the systemd journal, if the source includes it.
-    journal: Option<Journal>,
+    journald: Option<Journal>,
     /// The cursor that was appended last, and when.
     cursor: Vec<u8>,
     cursor_stored_at: Instant,
 }
 
 impl LogSession<'_> {
-    /// Runs the polling loop. Each iteration is a *round*, which stores the new data. `stopped_at` is the time of the
-    /// stream's last record, or 0.
+    /// Runs rounds until an error occurs. `stopped_at` is the time of the stream's last record, or 0.
     async fn follow(&mut self, mut tracker: Tracker, mut disk: Disk, stopped_at: UnixMillis) -> Result<()> {
-        let (mut previous_round_at, mut journal_read_at) = (None, stopped_at);
+        let (mut previous_round_at, mut journald_read_at) = (None, stopped_at);
         loop {
             let now = self.writer.now();
             let mut round = Round::default();
@@ -101,6 +103,8 @@ impl LogSession<'_> {
                 Event::Resumed { since }.encode(&mut round.record);
             }
             previous_round_at = Some(now);
+
+            // Read the log files. The blocking task takes ownership of the state and returns it.
             let (mut problems, mut warnings);
             (tracker, disk, round, problems, warnings) = blocking(move || {
                 let (scan, abandoned) = disk.scan(&|log| tracker.follows(log));
@@ -120,6 +124,7 @@ impl LogSession<'_> {
                 ));
             }
 
+            // Read the systemd journal until the next round is due.
             let deadline = Instant::now()
                 + if round.has_more {
                     BUSY_INTERVAL
@@ -127,21 +132,23 @@ impl LogSession<'_> {
                     POLL_INTERVAL
                 };
             let mut is_behind = round.has_more;
-            if let Some(journal) = &mut self.journal {
-                let entries = journal.collect(&mut tracker, journal_read_at, deadline).await;
-                problems.extend(journal.problem.clone());
-                warnings.extend(journal.warnings());
-                if !entries.record.is_empty() {
-                    journal_read_at = now;
+            if let Some(journald) = &mut self.journald {
+                let journald_round = journald.collect(&mut tracker, journald_read_at, deadline).await;
+                problems.extend(journald.problem.clone());
+                warnings.extend(journald.warnings());
+                if !journald_round.record.is_empty() {
+                    journald_read_at = now;
                 }
-                is_behind |= entries.has_more;
-                self.store(&entries, &tracker, &mut disk).await?;
+                is_behind |= journald_round.has_more;
+                self.store(&journald_round, &tracker, &mut disk).await?;
             }
+
+            // Report the progress.
             if !is_behind && problems.is_empty() {
-                // Everything that was logged before this round has been read.
+                // Mark the stream as complete up to `now`: everything logged before this round has been read.
                 self.writer.heartbeat_at(now);
             }
-            let journal = if self.journal.is_some() {
+            let journal = if self.journald.is_some() {
                 " and the systemd journal"
             } else {
                 ""
@@ -153,7 +160,7 @@ impl LogSession<'_> {
                 (report.problems, report.warnings) = (problems, warnings);
             });
             // With a systemd journal, `collect` has already waited for the deadline.
-            if self.journal.is_none() {
+            if self.journald.is_none() {
                 sleep_until(deadline).await;
             }
         }
@@ -166,14 +173,14 @@ impl LogSession<'_> {
         }
         self.report_gaps(round).await?;
         let cursor = tracker.cursor().map_err(cursor_format_error)?;
-        let has_moved = cursor != self.cursor;
+        let has_cursor_changed = cursor != self.cursor;
         let writer = self.writer.clone();
         let append = async {
             if !round.record.is_empty() {
                 writer
-                    .append(&round.record, has_moved.then_some(cursor.as_slice()))
+                    .append(&round.record, has_cursor_changed.then_some(cursor.as_slice()))
                     .await?;
-            } else if has_moved {
+            } else if has_cursor_changed {
                 writer.set_cursor(&cursor).await?;
             }
             Ok::<(), AgentError>(())
@@ -183,9 +190,10 @@ impl LogSession<'_> {
             if let Ok(result) = timeout(HOLD_MAX, &mut append).await {
                 result?;
             } else {
-                // The controllers are unreachable and the buffer is full. Deleted files must not fill the disk meanwhile.
+                // The controllers are unreachable and the buffer is full. Close all files, so that deleted ones do not
+                // fill the disk meanwhile.
                 disk.release_all();
-                self.journal.iter_mut().for_each(Journal::pause);
+                self.journald.iter_mut().for_each(Journal::pause);
                 append.await?;
             }
         }
@@ -194,7 +202,7 @@ impl LogSession<'_> {
     }
 
     async fn report_gaps(&self, round: &Round) -> Result<()> {
-        let to = self.writer.now();
+        let now = self.writer.now();
         let losses = round
             .gaps
             .iter()
@@ -203,8 +211,8 @@ impl LogSession<'_> {
             .take(REPORTED_GAPS_MAX)
             .map(|gap| Gap {
                 // 0 means that the start of the gap is unknown.
-                from: if gap.since == 0 { to } else { gap.since },
-                to,
+                from: if gap.since == 0 { now } else { gap.since },
+                to: now,
                 reason: format!("{}: {}", shown(&gap.log), gap.reason.description()),
             })
             .collect();

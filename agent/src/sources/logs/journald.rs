@@ -1,4 +1,7 @@
 //! Follows the systemd journal through `journalctl`.
+//!
+//! In this file, *journal* means the systemd journal, and a *cursor* is journald's identifier of an entry. An entry is
+//! *late* if it appears after `journalctl` has delivered newer ones; it is then skipped and recorded as a gap.
 
 use super::journal_files::JournalFiles;
 use crate::{blocking::blocking, config::journald::JournaldConfig};
@@ -31,7 +34,7 @@ pub(super) const STDERR_MAX: usize = 500;
 /// The pause before `journalctl` is started again.
 const RESTART_DELAY: Duration = Duration::from_secs(5);
 /// How often the journal's directories are checked for late entries and namespaces.
-const INSPECT_INTERVAL: Duration = Duration::from_secs(2);
+const SCAN_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(super) const NOT_ALLOWED: &str = "reading the systemd journal is not allowed on this host; set `allow = true` under [journald] in agent.toml";
 
@@ -67,7 +70,7 @@ pub(super) struct Journal {
     settings: JournaldSettings,
     config: JournaldConfig,
     files: JournalFiles,
-    inspect_at: Instant,
+    next_scan_at: Instant,
     /// The systemd units to store. They are filtered here instead of by `journalctl`, so that the cursor keeps moving
     /// while the selected units are silent.
     units: PathFilter,
@@ -84,7 +87,7 @@ impl Journal {
             settings: settings.clone(),
             config: config.clone(),
             files: JournalFiles::default(),
-            inspect_at: Instant::now(),
+            next_scan_at: Instant::now(),
             units: PathFilter::new(patterns.iter().map(String::as_bytes)),
             process: None,
             restart_at: Instant::now(),
@@ -115,9 +118,9 @@ impl Journal {
     /// `since` is when the systemd journal was last read, which is the start time of any gap.
     pub async fn collect(&mut self, tracker: &mut Tracker, since: u64, deadline: Instant) -> Round {
         let mut round = Round::default();
-        let is_inspected = Instant::now() >= self.inspect_at;
-        if is_inspected {
-            self.inspect().await;
+        let is_scan_due = Instant::now() >= self.next_scan_at;
+        if is_scan_due {
+            self.scan_directories().await;
         }
         if self.process.is_none() && Instant::now() >= self.restart_at {
             match self.start(tracker) {
@@ -127,7 +130,7 @@ impl Journal {
         }
         // One gap covers everything that is skipped in a round.
         let mut has_gap =
-            is_inspected && self.process.is_some() && tracker.skip_late_entries(&self.files.headers);
+            is_scan_due && self.process.is_some() && tracker.skip_late_entries(&self.files.headers);
         if has_gap {
             round.add_gap(journald::NAME, GapReason::Vacuumed, since);
         }
@@ -139,6 +142,7 @@ impl Journal {
                 }
                 return round;
             };
+            // A closed channel or an entry without a valid cursor means that `journalctl` has failed.
             let next_cursor = received.as_ref().and_then(cursor_of);
             let (Some(entry), Some(next_cursor)) = (received, next_cursor) else {
                 let problem = format!(
@@ -151,7 +155,7 @@ impl Journal {
             self.problem = None;
             let is_backlogged = !process.entries.is_empty();
             if tracker.needs_journal_headers(&next_cursor) {
-                self.inspect().await;
+                self.scan_directories().await;
             }
             match tracker.advance_journal(next_cursor, &self.files.headers) {
                 Continuity::Repeated => continue,
@@ -185,13 +189,13 @@ impl Journal {
             .map_err(|error| format!("cannot run journalctl: {error}"))
     }
 
-    /// Scans the journal directories again.
-    async fn inspect(&mut self) {
+    /// Lists the journal files again, and reads their headers.
+    async fn scan_directories(&mut self) {
         let (settings, config) = (self.settings.clone(), self.config.clone());
         if let Ok(files) = blocking(move || Ok(JournalFiles::find(&settings, &config))).await {
             self.files = files;
         }
-        self.inspect_at = Instant::now() + INSPECT_INTERVAL;
+        self.next_scan_at = Instant::now() + SCAN_INTERVAL;
     }
 
     fn schedule_restart(&mut self, problem: String) {
