@@ -132,8 +132,8 @@ impl DataDir {
         Ok(rdb::VerifyingReader::new(current))
     }
 
-    /// Returns the parts of the AOF as of one point in time, in loading order, and whether its commands may concern hash
-    /// fields with an expiry time.
+    /// Returns the parts of the AOF as of one point in time, in loading order, and whether its commands may concern
+    /// hash fields with an expiry time.
     pub fn aof_parts(mut self) -> Result<(Vec<Box<dyn Read>>, bool)> {
         for _ in 0..AOF_ATTEMPTS {
             let before = self.connection.wait_until_idle()?;
