@@ -2,6 +2,8 @@
 //!
 //! The store is not trusted. Keys must be signed by an administrator named in the kit, root objects (*roots*) must
 //! carry their vault's MAC, and blobs must match their IDs. Objects that fail these checks are refused and reported.
+//!
+//! The *inventory* lists what the store should contain, according to the newest catalog backup in it.
 
 mod gaps;
 mod inventory;
@@ -112,7 +114,8 @@ impl OfflineRepository {
         Ok(repository)
     }
 
-    /// Reads the keys, the root of one snapshot and its journal's tail. The journal has no files until [`Self::read_journal`] is called.
+    /// Reads the keys, the root of one snapshot and its journal's stream tail. The journal has no files until
+    /// [`Self::read_journal`] is called.
     ///
     /// # Errors
     /// As [`Self::open`].
@@ -223,7 +226,8 @@ impl OfflineRepository {
                 .as_ref()
                 .and_then(|inventory| inventory.root_len(id));
             // The root is truncated if it is shorter than the catalog backup records, or empty.
-            let cause = Cause::of(&error, len < expected.unwrap_or(1));
+            let is_truncated = len < expected.unwrap_or(1);
+            let cause = Cause::of(&error, is_truncated);
             self.refused.push(Refused::new(&name, cause, &error));
         }
         Ok(())
@@ -233,13 +237,15 @@ impl OfflineRepository {
     /// those roots.
     fn rank(&self, vault: VaultId, id: SnapshotId) -> (usize, usize) {
         let read = self.roots.values().chain(self.pages.values());
-        let read = read.map(|root| (root.clear.vault, root.clear.snapshot));
-        let of_vault = read
-            .chain(self.unread_roots.keys().copied())
-            .filter(|root| root.0 == vault);
-        of_vault.fold((0, 0), |(rank, all), root| {
-            (rank + usize::from(root.1 <= id), all + 1)
-        })
+        let read_ids = read.map(|root| (root.clear.vault, root.clear.snapshot));
+        let (mut rank, mut count) = (0, 0);
+        for (root_vault, root_id) in read_ids.chain(self.unread_roots.keys().copied()) {
+            if root_vault == vault {
+                rank += usize::from(root_id <= id);
+                count += 1;
+            }
+        }
+        (rank, count)
     }
 
     /// The snapshots, sorted by source and sequence number.
@@ -263,20 +269,18 @@ impl OfflineRepository {
     pub async fn snapshot(&self, id: SnapshotId) -> Result<Snapshot> {
         let Some(root) = self.roots.get(&id) else {
             let suffix = format!("/{id}");
-            return Err(
-                match self
-                    .refused
-                    .iter()
-                    .find(|refused| refused.object.ends_with(&suffix))
-                {
-                    Some(refused) => RestoreError::Refused {
-                        object: refused.object.clone(),
-                        reason: refused.reason.clone(),
-                        kind: refused.kind,
-                    },
-                    None => RestoreError::NoSuchSnapshot(id),
+            let refused = self
+                .refused
+                .iter()
+                .find(|refused| refused.object.ends_with(&suffix));
+            return Err(match refused {
+                Some(refused) => RestoreError::Refused {
+                    object: refused.object.clone(),
+                    reason: refused.reason.clone(),
+                    kind: refused.kind,
                 },
-            );
+                None => RestoreError::NoSuchSnapshot(id),
+            });
         };
         let RecoveredVault { keys, .. } = self
             .vaults
@@ -304,19 +308,21 @@ impl OfflineRepository {
     #[must_use]
     pub fn wal_refused_at(&self, snapshot: &Snapshot) -> Option<UnixMillis> {
         let mut first_content = HashMap::new();
-        let refused = self
+        let first_conflict = self
             .pages_in(&streams::journal_of(snapshot.root()))
             .into_iter()
             .find(|&page| {
+                // Each tree of a journal page is an archived file, or a range of a stream, which is skipped here.
                 let trees = page.sealed.trees.iter();
                 let mut trees = trees.filter(|tree| {
                     !is_range_entry(String::from_utf8_lossy(&tree.path).trim_start_matches('/'))
                 });
                 trees.any(|tree| {
-                    *first_content.entry(&tree.path).or_insert(&tree.entry.kind) != &tree.entry.kind
+                    let content = &tree.entry.kind;
+                    *first_content.entry(&tree.path).or_insert(content) != content
                 })
             });
-        refused.map(|page| page.clear.finished_at)
+        first_conflict.map(|page| page.clear.finished_at)
     }
 
     async fn list(&self, area: Area) -> Result<Vec<Listed>> {
@@ -336,8 +342,8 @@ impl OfflineRepository {
     /// Loads the keys of all vaults from the catalog backup and from the key objects. Returns, by vault, why key
     /// objects were refused.
     async fn read_keys(&mut self, kit: &RecoveryKit) -> Result<HashMap<VaultId, Cause>> {
-        let in_catalog = self.inventory.iter().flat_map(|inventory| &inventory.contents);
-        let in_catalog: HashMap<_, _> = in_catalog
+        let vault_contents = self.inventory.iter().flat_map(|inventory| &inventory.contents);
+        let in_catalog: HashMap<_, _> = vault_contents
             .map(|content| (content.vault, content.key_objects.clone()))
             .collect();
         for (vault, objects) in &in_catalog {
@@ -363,10 +369,8 @@ impl OfflineRepository {
             let objects_in_catalog = in_catalog.get(&vault).map_or(&[][..], Vec::as_slice);
             // The kit cannot open this object, but the catalog backup lists it and the vault has usable keys. So it is
             // not refused.
-            if let Some(opened) = self
-                .vaults
-                .get_mut(&vault)
-                .filter(|_| objects_in_catalog.contains(&bytes))
+            if objects_in_catalog.contains(&bytes)
+                && let Some(opened) = self.vaults.get_mut(&vault)
             {
                 opened.objects.push(bytes);
                 continue;
@@ -374,10 +378,11 @@ impl OfflineRepository {
             let cause = match sealed::signer(&bytes, vault) {
                 // The object is intact and signed, so it belongs to another kit.
                 Some(_) => Cause::OtherKit,
-                None => Cause::of(
-                    &error,
-                    bytes.is_empty() || objects_in_catalog.iter().any(|object| object.starts_with(&bytes)),
-                ),
+                None => {
+                    let is_truncated = bytes.is_empty()
+                        || objects_in_catalog.iter().any(|object| object.starts_with(&bytes));
+                    Cause::of(&error, is_truncated)
+                }
             };
             causes.insert(vault, cause);
             self.refused.push(Refused::new(&name, cause, &error));
@@ -411,6 +416,7 @@ impl OfflineRepository {
         Ok(())
     }
 
+    /// Authenticates a root object, and records it as a snapshot or as a journal page.
     fn add_root(&mut self, bytes: &[u8], keys: &VaultKeys, snapshot: SnapshotId) -> Result<()> {
         let root = Root::open(bytes, keys)?;
         if root.clear.snapshot != snapshot {

@@ -1,5 +1,5 @@
-//! The plan of a file restore, which is known before the first write. This module does no I/O; a survey of the target
-//! fills in the plan.
+//! The plan of a file restore, which is known before the first write. This module does no I/O; a read-only walk of
+//! the snapshot and the target directory (`files::survey`) fills in the plan.
 
 mod disk_space;
 mod step;

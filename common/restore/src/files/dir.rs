@@ -1,4 +1,7 @@
 //! An open directory in the restore target, and the operations that create entries in it.
+//!
+//! The *target* is the directory that is restored to. A *tree* is one of the paths that a snapshot backed up, with
+//! everything below it. A *problem* is a failure of one entry: it is reported, and the restore continues.
 
 use super::{
     leftovers, lookup,
@@ -71,7 +74,8 @@ impl Dir {
     pub(super) fn of_target(target: &Arc<Target>, selected: &SelectedTree<'_>) -> Result<Arc<Self>> {
         let mut dir = Self::from_handle(
             target.handle()?,
-            (PathLink::root(&selected.base), names(&selected.base).len()),
+            PathLink::root(&selected.base),
+            names(&selected.base).len(),
             target,
         );
         dir.is_fully_selected = selected.placement != Placement::AsEntry && selected.wanted.is_whole();
@@ -89,7 +93,7 @@ impl Dir {
         Ok(dir.init_existing())
     }
 
-    fn from_handle(handle: OwnedFd, (path, base_depth): (PathLink, usize), target: &Arc<Target>) -> Self {
+    fn from_handle(handle: OwnedFd, path: PathLink, base_depth: usize, target: &Arc<Target>) -> Self {
         target.open_dirs.fetch_add(1, Relaxed);
         Self {
             handle,
@@ -128,7 +132,11 @@ impl Dir {
         let step = match collision {
             Some(first) => Step::Refuse(Conflict::NameCollision(first)),
             None if self.is_new || !target.in_place || target.is_database_cluster => Step::Create,
-            None => lookup::decide_step(self.fd(), entry, !self.is_fully_selected, target.rules).0,
+            None => {
+                let is_named = !self.is_fully_selected;
+                let (step, _) = lookup::decide_step(self.fd(), entry, is_named, target.rules);
+                step
+            }
         };
         if let Step::Refuse(conflict) = &step {
             self.report_conflict(name, conflict);
@@ -184,11 +192,8 @@ impl Dir {
             // no modes.
             let _ = fs::fchmod(&handle, ANCESTOR_MODE);
         }
-        let path = (self.path.below(name), self.base_depth);
-        Ok((
-            Self::from_handle(handle, path, &self.target).init_existing(),
-            is_new,
-        ))
+        let dir = Self::from_handle(handle, self.path.below(name), self.base_depth, &self.target);
+        Ok((dir.init_existing(), is_new))
     }
 
     /// Creates a directory of the snapshot, or merges it with an existing one. An existing directory keeps its
@@ -212,15 +217,16 @@ impl Dir {
         let handle = open_dir(self.fd(), name).map_err(|errno| self.entry_error("enter", name, errno))?;
         let target = &self.target;
         target.counts.dirs.fetch_add(1, Relaxed);
-        let mut dir = Self::from_handle(handle, (path, self.base_depth), target);
+        let mut dir = Self::from_handle(handle, path, self.base_depth, target);
         (dir.is_new, dir.is_fully_selected) = (created.is_ok(), is_fully_selected);
         let replaces_attributes = is_fully_selected && target.rules.if_exists == IfExists::Replace;
         dir.attributes =
             (replaces_attributes || dir.is_new || !target.in_place).then(|| Attributes::from(entry));
-        if let Some(attributes) = dir.attributes.as_ref().filter(|_| !replaces_attributes) {
+        if !replaces_attributes && let Some(attributes) = &dir.attributes {
             attributes.set_provisional(dir.fd(), target);
         }
         if dir.is_new {
+            // A new directory is checked for name collisions if its parent is.
             dir.collisions = self.collisions.as_ref().map(|_| Mutex::default());
             return Ok(Arc::new(dir));
         }
@@ -366,6 +372,7 @@ impl Dir {
         Ok(())
     }
 
+    /// Removes an incomplete entry. A failure is only logged.
     pub(super) fn remove(&self, name: &[u8]) {
         if let Err(errno) = fs::unlinkat(self.fd(), name, AtFlags::empty()) {
             tracing::warn!(path = %shown(&self.path.path_of(name)), error = %errno, "cannot remove an incomplete file");
@@ -437,6 +444,7 @@ impl Dir {
         }
     }
 
+    /// The error for a failed operation on the entry `name`. Sentinel errors get their own variants.
     pub(super) fn entry_error(&self, doing: &'static str, name: &[u8], errno: Errno) -> RestoreError {
         let path = shown(&self.path.path_of(name));
         match errno {

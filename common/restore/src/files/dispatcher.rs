@@ -1,5 +1,7 @@
 //! Turns the tree walk into tasks for the workers. Directories, symlinks and devices are created immediately, small
 //! files are batched, and large files are split into regions.
+//!
+//! A *segment* is a range of a file: a whole chunk, a hole, or parts of chunks. A *region* is a run of segments.
 
 use super::{
     content::{big_file::BigFile, existing::ExistingFile},
@@ -32,6 +34,7 @@ pub(super) struct Dispatcher<'p> {
     dirs_max: usize,
 }
 
+/// Small files that will be queued as one task, and their totals.
 #[derive(Default)]
 struct Batch {
     files: Vec<(Arc<Dir>, Entry)>,
@@ -99,17 +102,17 @@ impl<'p> Dispatcher<'p> {
             return Ok(false);
         }
         let mut segments: Vec<Segment> = Vec::new();
-        let (mut bytes, mut count) = (0, 0);
+        let (mut bytes, mut segment_count) = (0, 0);
         let outcome = file_segments::visit(opener, content, entry.size(), &mut |_, segment: Segment| {
-            count += 1;
-            if count <= IDS_PER_QUERY {
+            segment_count += 1;
+            if segment_count <= IDS_PER_QUERY {
                 bytes += memory_len(&segment);
                 segments.push(segment);
             }
             Ok(())
         });
         match outcome {
-            Ok(()) if count > IDS_PER_QUERY => return Ok(false),
+            Ok(()) if segment_count > IDS_PER_QUERY => return Ok(false),
             Ok(()) => self.pool.push(Task::Replace {
                 dir: Arc::clone(dir),
                 entry: entry.clone(),
@@ -170,30 +173,30 @@ impl<'p> Dispatcher<'p> {
         let mut ranges: Vec<(u64, u64)> = Vec::new();
         let keys = Arc::clone(opener.reader().keys());
         let mut reader = SegmentReader::new(opener.reader(), Arc::default())?;
-        let (mut region, mut raw) = (Region::default(), Vec::new());
-        let mut read = |region: Region, raw: &mut Vec<u8>| {
+        let (mut region, mut buffer) = (Region::default(), Vec::new());
+        let mut verify_region = |region: Region, buffer: &mut Vec<u8>| {
             let fetched = reader.fetch(&region.segments)?;
             region
                 .segments
                 .iter()
-                .try_for_each(|segment| reader.read(segment, &fetched, raw))
+                .try_for_each(|segment| reader.read(segment, &fetched, buffer))
         };
         file_segments::visit(opener, content, size, &mut |offset, segment: Segment| {
             if !matches!(segment, Segment::Hole(_))
-                && !existing.matches_segment(offset, &segment, &keys, &mut raw)
+                && !existing.matches_segment(offset, &segment, &keys, &mut buffer)
             {
                 match ranges.last_mut() {
                     Some((_, end)) if *end == offset => *end += segment.len(),
                     _ => ranges.push((offset, offset + segment.len())),
                 }
                 if !region.can_add(&segment) {
-                    read(std::mem::take(&mut region), &mut raw)?;
+                    verify_region(std::mem::take(&mut region), &mut buffer)?;
                 }
                 region.add(offset, segment);
             }
             self.pool.check()
         })?;
-        read(region, &mut raw).map(|()| ranges)
+        verify_region(region, &mut buffer).map(|()| ranges)
     }
 
     /// Queues the last batch, and restores the hard links whose first link could not be created.
@@ -233,14 +236,14 @@ impl<'p> Dispatcher<'p> {
                 segments,
                 start,
                 bytes,
-                parts,
+                part_chunks,
             } = std::mem::take(region);
             pool.push(Task::Region {
                 file: Arc::clone(&file),
                 offset: start,
                 segments,
                 // The chunks behind `Segment::Parts` have unknown sizes, so an estimate is reserved for each.
-                bytes: bytes + parts.len() * PART_CHUNK,
+                bytes: bytes + part_chunks.len() * PART_CHUNK,
             })
         };
         let outcome = file_segments::visit(opener, content, entry.size(), &mut |offset, segment: Segment| {
@@ -265,16 +268,18 @@ struct Region {
     start: u64,
     bytes: usize,
     /// The chunks that the region's `Segment::Parts` refer to.
-    parts: HashSet<ChunkId>,
+    part_chunks: HashSet<ChunkId>,
 }
 
 impl Region {
     fn can_add(&self, segment: &Segment) -> bool {
-        let parts = parts_of(segment).filter(|id| !self.parts.contains(id)).count();
+        let new_chunks = part_chunks_of(segment)
+            .filter(|id| !self.part_chunks.contains(id))
+            .count();
         self.segments.is_empty()
             || (self.bytes + memory_len(segment) <= REGION_BYTES
                 && self.segments.len() < IDS_PER_QUERY
-                && self.parts.len() + parts <= REGION_PART_CHUNKS)
+                && self.part_chunks.len() + new_chunks <= REGION_PART_CHUNKS)
     }
 
     fn add(&mut self, offset: u64, segment: Segment) {
@@ -282,12 +287,12 @@ impl Region {
             self.start = offset;
         }
         self.bytes += memory_len(&segment);
-        self.parts.extend(parts_of(&segment));
+        self.part_chunks.extend(part_chunks_of(&segment));
         self.segments.push(segment);
     }
 }
 
-fn parts_of(segment: &Segment) -> impl Iterator<Item = ChunkId> {
+fn part_chunks_of(segment: &Segment) -> impl Iterator<Item = ChunkId> {
     let parts = match segment {
         Segment::Parts(parts) => parts.chunks(),
         Segment::Whole(_) | Segment::Hole(_) => Vec::new(),

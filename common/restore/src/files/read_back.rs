@@ -63,7 +63,8 @@ struct Comparison {
 
 impl Comparison {
     fn compare(&self, opener: &mut BlobOpener, path: &[u8], entry: &Entry) -> Result<()> {
-        if !self.record(path, self.metadata_difference(path, entry)) {
+        let is_metadata_same = self.record(path, self.metadata_difference(path, entry));
+        if !is_metadata_same {
             return Ok(());
         }
         let EntryKind::File { size, content, .. } = &entry.kind else {

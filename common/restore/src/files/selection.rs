@@ -1,4 +1,7 @@
 //! Resolves the requested paths into the selected entries of each tree, and determines where each tree is restored.
+//!
+//! A *tree* is one of the paths that a snapshot backed up, with everything below it. The *target* is the directory that
+//! is restored to.
 
 use super::{Layout, RestoreOptions};
 use crate::{
@@ -23,6 +26,7 @@ pub(super) struct SelectedTree<'s> {
     pub(super) path: Vec<u8>,
     /// The snapshot path that corresponds to the target.
     pub(super) base: Vec<u8>,
+    /// The selected entries below the top entry.
     pub(super) wanted: Wanted,
     /// The names of the directories between the target and the top entry.
     pub(super) ancestors: Vec<Vec<u8>>,
@@ -65,12 +69,13 @@ impl<'s> SelectedTree<'s> {
         };
         let is_dir = matches!(entry.kind, EntryKind::Dir { .. });
         // An entry that is not a directory keeps its name.
-        let (mut base, rest) = path.split_at(if is_dir {
+        let base_len = if is_dir {
             stripped
         } else {
             stripped.min(path.len().saturating_sub(1))
-        });
-        let (ancestors, placement) = match (layout, rest.split_last()) {
+        };
+        let (mut base, path_in_target) = path.split_at(base_len);
+        let (ancestors, placement) = match (layout, path_in_target.split_last()) {
             (Layout::Tree { .. }, _) if !is_dir => {
                 return Err(RestoreError::BadTree("found a file instead of a directory tree"));
             }
@@ -118,17 +123,12 @@ pub(super) fn select_trees<'s>(
         Layout::Tree { path, .. } => tree.path == *path,
         Layout::Paths | Layout::Content | Layout::Below(_) => true,
     };
-    let mut wanted: BTreeMap<usize, Wanted> = BTreeMap::new();
-    let mut total = (0_u64, 0_u64);
-    let mut count = |files, bytes| total = (total.0.saturating_add(files), total.1.saturating_add(bytes));
     let paths = match &options.layout {
         Layout::Below(prefix) if options.paths.is_empty() => std::slice::from_ref(prefix),
         _ => &options.paths[..],
     };
-    let mut add = |tree: usize, below: &[Vec<u8>], (files, bytes): (u64, u64)| {
-        wanted.entry(tree).or_insert_with(Wanted::nothing).add(below);
-        count(files, bytes);
-    };
+
+    // Separate the literal paths from the patterns.
     let mut patterns = Vec::new();
     let mut literal = Vec::new();
     for path in paths {
@@ -141,25 +141,40 @@ pub(super) fn select_trees<'s>(
     literal.sort_by(|a, b| (a.tree, &a.below).cmp(&(b.tree, &b.below)));
     // A selected directory already includes the paths below it.
     literal.dedup_by(|next, first| next.tree == first.tree && next.below.starts_with(&first.below));
-    for chosen in &literal {
-        add(chosen.tree, &chosen.below, totals(&chosen.entry));
+
+    // Merge all selections by the index of their tree, and add up their sizes.
+    let mut wanted_by_tree: BTreeMap<usize, Wanted> = BTreeMap::new();
+    let (mut total_files, mut total_bytes) = (0_u64, 0_u64);
+    let mut add_to_totals = |files: u64, bytes: u64| {
+        total_files = total_files.saturating_add(files);
+        total_bytes = total_bytes.saturating_add(bytes);
+    };
+    let mut select = |tree_index: usize, below: &[Vec<u8>], entry: &Entry| {
+        let (files, bytes) = totals(entry);
+        let wanted = wanted_by_tree.entry(tree_index).or_insert_with(Wanted::nothing);
+        wanted.add(below);
+        add_to_totals(files, bytes);
+    };
+    for resolved in &literal {
+        select(resolved.tree, &resolved.below, &resolved.entry);
     }
     if paths.is_empty() {
         for (tree_index, tree) in trees.iter().enumerate().filter(|(_, tree)| is_in_layout(tree)) {
-            add(tree_index, &[], totals(&tree.entry));
+            select(tree_index, &[], &tree.entry);
         }
     }
     for pattern in patterns {
-        for (tree, (found, files, bytes)) in snapshot.matches(opener, pattern, &options.cancel)?.trees {
-            count(files, bytes);
-            let wanted = wanted.entry(tree).or_insert_with(Wanted::nothing);
+        for (tree_index, (found, files, bytes)) in snapshot.matches(opener, pattern, &options.cancel)?.trees {
+            add_to_totals(files, bytes);
+            let wanted = wanted_by_tree.entry(tree_index).or_insert_with(Wanted::nothing);
             wanted.merge(found);
         }
     }
-    let wanted = wanted
+
+    // Determine where each selected tree is restored.
+    let selected_trees: Vec<SelectedTree<'_>> = wanted_by_tree
         .into_iter()
-        .map(|(tree_index, wanted)| (&trees[tree_index], wanted));
-    let selected_trees: Vec<SelectedTree<'_>> = wanted
+        .map(|(tree_index, wanted)| (&trees[tree_index], wanted))
         .filter(|(tree, _)| is_in_layout(tree))
         .map(|(tree, wanted)| {
             SelectedTree::new(opener, tree, wanted.except(&options.except), &options.layout)
@@ -170,6 +185,6 @@ pub(super) fn select_trees<'s>(
     {
         return Err(RestoreError::NoSuchPath(path.clone()));
     }
-    options.progress.add_totals(total.0, total.1);
-    Ok((selected_trees, total))
+    options.progress.add_totals(total_files, total_bytes);
+    Ok((selected_trees, (total_files, total_bytes)))
 }

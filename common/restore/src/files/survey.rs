@@ -1,5 +1,5 @@
 //! The survey: a read-only walk before the first write, which compares the snapshot, the target and the store to build
-//! a [`Plan`].
+//! a [`Plan`]. The *target* is the directory that is restored to, and a [`Step`] is the action for one path in it.
 
 mod free_space;
 mod survey_dir;
@@ -78,12 +78,13 @@ struct Surveyor<'s> {
     rules: Rules,
     result: Survey,
     problems: ProblemList,
+    /// The space on each file system, by device number.
     spaces: BTreeMap<u64, DiskSpace>,
     /// The allocation unit of each file system.
     block_sizes: BTreeMap<u64, u64>,
     /// Small files whose chunks will be looked up in one query.
-    waiting: Vec<PlannedWrite>,
-    /// Its reference count is the number of open directories.
+    pending_writes: Vec<PlannedWrite>,
+    /// Each open `SurveyDir` holds a clone, so the reference count tracks the number of open directories.
     open_count: Rc<()>,
     open_dirs_max: usize,
     compare_buffer: Vec<u8>,
@@ -105,7 +106,7 @@ pub(super) fn survey(
         problems: ProblemList::default(),
         spaces: BTreeMap::new(),
         block_sizes: BTreeMap::new(),
-        waiting: Vec::new(),
+        pending_writes: Vec::new(),
         open_count: Rc::default(),
         open_dirs_max: super::target::open_dirs_max(),
         compare_buffer: Vec::new(),
@@ -113,7 +114,7 @@ pub(super) fn survey(
     for selected in selected_trees {
         surveyor.survey_tree(opener, selected, location)?;
     }
-    surveyor.flush(opener)?;
+    surveyor.check_pending_writes(opener)?;
     let Surveyor {
         mut result,
         problems,
@@ -160,7 +161,7 @@ impl Surveyor<'_> {
             return self.entry(opener, &dir, selected.entry.clone());
         };
         let top = if !is_entry {
-            self.count(&selected.entry);
+            self.add_to_report(&selected.entry);
             Some(dir)
         } else if self.wants(&dir, &selected.entry)? {
             self.enter(&dir, &selected.entry, selected.wanted.is_whole())?
@@ -185,7 +186,8 @@ impl Surveyor<'_> {
         self.spaces
             .entry(device)
             .or_insert_with(|| disk_space_of(handle.as_fd(), &host_path.path()));
-        (self.block_sizes.entry(device)).or_insert_with(|| block_size(handle.as_fd()));
+        let block_size_entry = self.block_sizes.entry(device);
+        block_size_entry.or_insert_with(|| block_size(handle.as_fd()));
         // Ignore denials that the restore lifts itself: the mode of a directory that it owns, and protection flags.
         let write_error = fs::accessat(&handle, ".", Access::WRITE_OK, AtFlags::empty())
             .err()
@@ -252,10 +254,8 @@ impl Surveyor<'_> {
     }
 
     fn report_conflict(&mut self, dir: &SurveyDir, name: &[u8], entry: &Entry, conflict: &Conflict) {
-        self.result
-            .plan
-            .conflicts
-            .add(totals(entry).1, || dir.path.path_of(name));
+        let (_, bytes) = totals(entry);
+        self.result.plan.conflicts.add(bytes, || dir.path.path_of(name));
         self.problems
             .push(conflict.problem(dir.path.path_of(name), &shown(&dir.host_path.path_of(name))));
     }
@@ -302,8 +302,8 @@ impl Surveyor<'_> {
         };
         // If this is the unchanged inode that was backed up, a small file need not be read, because the restore
         // compares it again. For large files the restore trusts this survey, so they are always compared here.
-        let is_untouched =
-            (stat.st_ino, lookup::times(stat).1) == (entry.inode, entry.ctime) && !entry.changed_while_read;
+        let (_, ctime) = lookup::times(stat);
+        let is_untouched = (stat.st_ino, ctime) == (entry.inode, entry.ctime) && !entry.changed_while_read;
         if *size <= REWRITE_MIN && is_untouched && looks_same(dir, entry, stat) {
             return Ok(true);
         }
@@ -323,17 +323,17 @@ impl Surveyor<'_> {
         Ok(is_same)
     }
 
-    /// Checks that the store has the chunks of the waiting small files.
-    fn flush(&mut self, opener: &mut BlobOpener) -> Result<()> {
-        let waiting = std::mem::take(&mut self.waiting);
+    /// Checks that the store has the chunks of the pending small files, and adds those files to the plan.
+    fn check_pending_writes(&mut self, opener: &mut BlobOpener) -> Result<()> {
+        let writes = std::mem::take(&mut self.pending_writes);
         let ids = |write: &PlannedWrite| {
             super::worker::inline_chunks(&write.entry)
                 .iter()
                 .map(|chunk| chunk.id)
                 .collect::<Vec<_>>()
         };
-        let missing = opener.missing(&waiting.iter().flat_map(ids).collect::<Vec<_>>())?;
-        for write in waiting {
+        let missing = opener.missing(&writes.iter().flat_map(ids).collect::<Vec<_>>())?;
+        for write in writes {
             let missing_chunk = ids(&write).into_iter().find(|id| missing.contains(id));
             self.record_write(
                 &write,
@@ -390,19 +390,11 @@ impl Surveyor<'_> {
     }
 
     /// Adds a write to the plan, or records why its content is unavailable.
-    fn record_write(
-        &mut self,
-        PlannedWrite {
-            dir,
-            entry,
-            step,
-            existing,
-        }: &PlannedWrite,
-        stored: Result<()>,
-    ) -> Result<()> {
+    fn record_write(&mut self, write: &PlannedWrite, stored: Result<()>) -> Result<()> {
+        let (dir, entry) = (&write.dir, &write.entry);
         let (plan, size) = (&mut self.result.plan, totals(entry).1);
         let path = || dir.path.path_of(&entry.name);
-        match (stored, step) {
+        match (stored, &write.step) {
             (Err(error), _) if !error.is_local() => return Err(error),
             (Err(error), _) => {
                 plan.missing.add(size, path);
@@ -413,11 +405,17 @@ impl Surveyor<'_> {
             (Ok(()), Step::Replace { is_newer: false }) => plan.older.add(size, path),
             (Ok(()), _) => plan.new.add(size, path),
         }
-        self.count(entry);
+        self.add_to_report(entry);
+        self.record_space(dir, entry, write.existing.as_ref());
+        Ok(())
+    }
+
+    /// Records the disk space and the inode that writing `entry` needs, and the space that replacing `existing` frees.
+    fn record_space(&mut self, dir: &SurveyDir, entry: &Entry, existing: Option<&Stat>) {
+        let (_, size) = totals(entry);
         // A replaced file frees its blocks unless a hard link outside the snapshot keeps them.
         let allocated = |stat: &Stat| u64::try_from(stat.st_blocks).unwrap_or(0).saturating_mul(512);
         let old_bytes = existing
-            .as_ref()
             .filter(|existing| existing.st_nlink == 1 || LinkKey::of(entry).is_some())
             .map_or(0, allocated);
         let link_count = entry
@@ -433,6 +431,7 @@ impl Surveyor<'_> {
             let block = self.block_sizes.get(&dir.device).copied().unwrap_or(1);
             size.checked_next_multiple_of(block).unwrap_or(size) / link_count
         };
+        // An interrupted restore may have left part of a large file, whose space is already allocated.
         let partial = dir.fd().filter(|_| size > REWRITE_MIN).and_then(|fd| {
             let temporary_names = dir.leftovers.get_or_init(|| leftovers::list_temporary(fd));
             lookup::stat(fd, leftovers::find_partial(temporary_names, &entry.name)?)
@@ -442,27 +441,25 @@ impl Surveyor<'_> {
         space.written = space.written.saturating_add(new_bytes);
         space.freed = space.freed.saturating_add(old_bytes / link_count);
         if let Some(existing) = existing {
-            self.result
-                .large
-                .record_replaced(existing, entry, (dir.device, old_bytes.min(new_bytes)), path);
+            let path = || dir.path.path_of(&entry.name);
+            let large = &mut self.result.large;
+            large.record_replaced(existing, entry, (dir.device, old_bytes.min(new_bytes)), path);
         }
-        Ok(())
     }
 
+    /// Lists the entry in the plan if its existing mode or owner will be reset.
     fn compare_permissions(&mut self, dir: &SurveyDir, entry: &Entry, existing: Option<Stat>) {
         let Some(existing) = existing else { return };
         let owner = self.owners.map(|owners| owners.local_ids(entry.uid, entry.gid));
         if existing.st_mode & 0o7777 != entry.mode
             || owner.is_some_and(|owner| owner != (existing.st_uid, existing.st_gid))
         {
-            self.result
-                .plan
-                .permissions
-                .add(0, || dir.path.path_of(&entry.name));
+            let plan = &mut self.result.plan;
+            plan.permissions.add(0, || dir.path.path_of(&entry.name));
         }
     }
 
-    fn count(&mut self, entry: &Entry) {
+    fn add_to_report(&mut self, entry: &Entry) {
         if let Some(owners) = self.owners {
             owners.count(entry.uid, entry.gid);
         }
@@ -483,11 +480,9 @@ impl Visitor for Surveyor<'_> {
     type Dir = Rc<SurveyDir>;
 
     fn wants(&mut self, parent: &Rc<SurveyDir>, entry: &Entry) -> Result<bool> {
-        if entry.left_out().is_some()
-            && parent
-                .fd()
-                .is_some_and(|fd| lookup::stat(fd, &entry.name).is_some())
-        {
+        // The snapshot has no content for an excluded directory, so an existing entry with its name is kept.
+        let is_excluded = entry.left_out().is_some();
+        if is_excluded && parent.fd().and_then(|fd| lookup::stat(fd, &entry.name)).is_some() {
             return Ok(false);
         }
         let step = self.plan_step(parent, entry);
@@ -519,7 +514,7 @@ impl Visitor for Surveyor<'_> {
             let existing = subdir.as_ref().and_then(|subdir| fs::fstat(subdir.fd()?).ok());
             self.compare_permissions(parent, entry, existing);
         }
-        Ok(subdir.inspect(|_| self.count(entry)).map(Rc::new))
+        Ok(subdir.inspect(|_| self.add_to_report(entry)).map(Rc::new))
     }
 
     fn entry(&mut self, opener: &mut BlobOpener, dir: &Rc<SurveyDir>, entry: Entry) -> Result<()> {
@@ -536,42 +531,39 @@ impl Visitor for Surveyor<'_> {
             existing,
         };
         let entry = &write.entry;
-        match (is_same, dir.write_error, &entry.kind) {
-            (Err(error), ..) => self.record_write(&write, Err(error))?,
-            (Ok(true), ..) => {
+        match is_same {
+            Err(error) => return self.record_write(&write, Err(error)),
+            Ok(true) => {
                 self.result.plan.same += 1;
                 self.compare_permissions(dir, entry, existing);
                 self.result.report.bytes_kept += entry.size();
-                self.count(entry);
+                self.add_to_report(entry);
+                return Ok(());
             }
-            (_, Some(errno), _) => self.report_denied(dir, &entry.name, entry.size(), errno),
-            _ if existing.is_some()
-                && !self.lifts_protection(Attributes::flags_of(entry))
-                && is_protected(dir, &entry.name) =>
-            {
-                self.report_conflict(dir, &entry.name, entry, &Conflict::Protected);
-            }
-            (
-                ..,
-                EntryKind::File {
-                    content: content @ Content::Node(_),
-                    ..
-                },
-            ) => {
-                let stored = self.check_stored(opener, &write, content);
-                self.record_write(&write, stored)?;
-            }
-            _ => {
-                self.waiting.push(write);
-                // Each waiting file keeps its directory open.
-                let limit = if self.is_crowded() {
-                    BATCH_DIRS.min(self.open_dirs_max)
-                } else {
-                    IDS_PER_QUERY
-                };
-                if self.waiting.len() >= limit {
-                    self.flush(opener)?;
-                }
+            Ok(false) => {}
+        }
+        if let Some(errno) = dir.write_error {
+            self.report_denied(dir, &entry.name, entry.size(), errno);
+        } else if existing.is_some()
+            && !self.lifts_protection(Attributes::flags_of(entry))
+            && is_protected(dir, &entry.name)
+        {
+            self.report_conflict(dir, &entry.name, entry, &Conflict::Protected);
+        } else if let EntryKind::File { content, .. } = &entry.kind
+            && matches!(content, Content::Node(_))
+        {
+            let stored = self.check_stored(opener, &write, content);
+            self.record_write(&write, stored)?;
+        } else {
+            self.pending_writes.push(write);
+            // Each pending write keeps its directory open.
+            let limit = if self.is_crowded() {
+                BATCH_DIRS.min(self.open_dirs_max)
+            } else {
+                IDS_PER_QUERY
+            };
+            if self.pending_writes.len() >= limit {
+                self.check_pending_writes(opener)?;
             }
         }
         Ok(())

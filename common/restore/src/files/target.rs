@@ -1,4 +1,6 @@
 //! The target directory of a restore: how it is opened, and the state that all workers share.
+//!
+//! A [`Destination`] is the directory as the caller specifies it. A [`Target`] is that directory during the restore.
 
 use super::{
     content::large::LargeFiles,
@@ -128,7 +130,8 @@ impl Destination {
         Ok(true)
     }
 
-    /// The location for the survey. Existing entries are compared only if `is_compared` is set.
+    /// The location for the survey, the read-only walk that builds the restore plan. Existing entries are compared only
+    /// if `is_compared` is set.
     pub(super) fn location(&self, dir: Option<&OwnedFd>, is_compared: bool) -> Result<RestoreLocation<'_>> {
         let nearest_ancestor = || {
             let flags = OFlags::DIRECTORY | OFlags::CLOEXEC;
@@ -163,6 +166,7 @@ pub(super) struct Target {
     pub(super) is_database_cluster: bool,
     pub(super) rules: Rules,
     pub(super) start_time: StartTime,
+    /// The large files that are already identical or are overwritten in place, as the restore plan determined.
     pub(super) large: LargeFiles,
     pub(super) deferred: Deferred,
     /// Whether entries may replace existing ones, and are therefore created under a temporary name.
@@ -191,8 +195,9 @@ pub(super) struct Target {
     /// The number of open directories. Beyond `open_dirs_max`, the walk narrows to one branch.
     pub(super) open_dirs: AtomicUsize,
     pub(super) open_dirs_max: usize,
-    /// The prefix of temporary names, and the number of the next one.
-    temporary: (String, AtomicU64),
+    temporary_prefix: String,
+    /// The number in the next temporary name.
+    next_temporary: AtomicU64,
     /// A handle for each file system that the restore has entered, with its device number.
     file_systems: Mutex<Vec<(u64, OwnedFd)>>,
 }
@@ -226,6 +231,7 @@ impl Target {
                 });
             }
         } else {
+            // Fails unless the directory is empty.
             destination.is_empty(&root, false)?;
         }
         let (uid, gid) = (rustix::process::geteuid(), rustix::process::getegid());
@@ -259,7 +265,8 @@ impl Target {
             open_dirs: AtomicUsize::new(0),
             open_dirs_max: open_dirs_max(),
             // The prefix is unique, so a temporary file cannot be mistaken for an entry of the snapshot.
-            temporary: (format!("{PREFIX}{}", SnapshotId::generate()), AtomicU64::new(0)),
+            temporary_prefix: format!("{PREFIX}{}", SnapshotId::generate()),
+            next_temporary: AtomicU64::new(0),
             file_systems: Mutex::new(vec![(device, sync_handle)]),
         }))
     }
@@ -282,12 +289,12 @@ impl Target {
 
     /// The prefix of this restore's temporary names.
     pub(super) fn temporary_prefix(&self) -> String {
-        self.temporary.0.clone()
+        self.temporary_prefix.clone()
     }
 
     pub(super) fn temporary_name(&self) -> Vec<u8> {
-        let n = self.temporary.1.fetch_add(1, Relaxed);
-        format!("{}-{n}", self.temporary.0).into_bytes()
+        let n = self.next_temporary.fetch_add(1, Relaxed);
+        format!("{}-{n}", self.temporary_prefix).into_bytes()
     }
 
     /// Remembers the file system of an existing directory, so that it is synced at the end.

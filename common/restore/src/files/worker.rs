@@ -65,8 +65,8 @@ impl WrittenFile {
     }
 
     /// Syncs and commits all files, continuing after an error. Returns the first error.
-    fn commit_all(waiting: &mut Vec<Self>) -> Result<()> {
-        let outcomes: Vec<_> = waiting.drain(..).map(|written| written.commit(true)).collect();
+    fn commit_all(unsynced: &mut Vec<Self>) -> Result<()> {
+        let outcomes: Vec<_> = unsynced.drain(..).map(|written| written.commit(true)).collect();
         outcomes.into_iter().collect()
     }
 }
@@ -96,7 +96,8 @@ pub(super) enum Task {
 
 pub(super) struct Worker {
     reader: SegmentReader,
-    raw: Vec<u8>,
+    /// The decrypted content of the current segment.
+    plaintext: Vec<u8>,
     /// A buffer for the content of existing files.
     compare_buffer: Vec<u8>,
     staging: Staging,
@@ -106,7 +107,7 @@ impl Worker {
     pub(super) fn new(reader: &ChunkReader, cache: &Arc<PartsCache>) -> Result<Self> {
         Ok(Self {
             reader: SegmentReader::new(reader, Arc::clone(cache))?,
-            raw: Vec::new(),
+            plaintext: Vec::new(),
             compare_buffer: Vec::new(),
             staging: Staging::default(),
         })
@@ -117,43 +118,12 @@ impl Worker {
         match task {
             Task::Files { mut files, bytes } => {
                 files.retain(|(dir, entry)| {
-                    !dir.target.reuses_existing
-                        || !self.reuse_if_identical(dir, entry, &inline_segments(entry))
+                    let is_reused = dir.target.reuses_existing
+                        && self.reuse_if_identical(dir, entry, &inline_segments(entry));
+                    !is_reused
                 });
                 let _reservation = pool.reserve(bytes);
-                let segments: Vec<Segment> = files
-                    .iter()
-                    .flat_map(|(_, entry)| inline_segments(entry))
-                    .collect();
-                let fetched = self.reader.fetch(&segments)?;
-                let mut waiting = Vec::new();
-                let outcome = files.into_iter().try_for_each(|(dir, entry)| {
-                    pool.check()?;
-                    let (file, temporary) = match self.write_small_file(&dir, &entry, &fetched) {
-                        Ok(created) => created,
-                        Err(error) => return dir.abandon_entry(&entry, error),
-                    };
-                    let written = WrittenFile {
-                        dir,
-                        entry,
-                        file,
-                        temporary,
-                    };
-                    if !written.dir.replaces(&written.entry.name) {
-                        return written.commit(false);
-                    }
-                    // Starts writeback without waiting for it.
-                    let _ = rustix::fs::fadvise(&written.file, 0, None, rustix::fs::Advice::DontNeed);
-                    // Each waiting file stays open, so use smaller batches if the limit on open files is low.
-                    let batch_len = SYNC_BATCH_FILES.min(written.dir.target.open_dirs_max / SYNC_BATCH_FILES);
-                    waiting.push(written);
-                    if waiting.len() < batch_len {
-                        Ok(())
-                    } else {
-                        WrittenFile::commit_all(&mut waiting)
-                    }
-                });
-                outcome.and(WrittenFile::commit_all(&mut waiting))
+                self.write_batch(files, pool)
             }
             Task::Replace {
                 dir,
@@ -185,6 +155,43 @@ impl Worker {
                 outcome.or_else(|error| file.fail(error))
             }
         }
+    }
+
+    /// Fetches and writes small files. Those that replace an existing entry are synced in groups before their rename.
+    fn write_batch(&mut self, files: Vec<(Arc<Dir>, Entry)>, pool: &Pool<'_, Task>) -> Result<()> {
+        let segments: Vec<Segment> = files
+            .iter()
+            .flat_map(|(_, entry)| inline_segments(entry))
+            .collect();
+        let fetched = self.reader.fetch(&segments)?;
+        let mut unsynced = Vec::new();
+        let outcome = files.into_iter().try_for_each(|(dir, entry)| {
+            pool.check()?;
+            let (file, temporary) = match self.write_small_file(&dir, &entry, &fetched) {
+                Ok(created) => created,
+                Err(error) => return dir.abandon_entry(&entry, error),
+            };
+            let written = WrittenFile {
+                dir,
+                entry,
+                file,
+                temporary,
+            };
+            if !written.dir.replaces(&written.entry.name) {
+                return written.commit(false);
+            }
+            // Starts writeback without waiting for it.
+            let _ = rustix::fs::fadvise(&written.file, 0, None, rustix::fs::Advice::DontNeed);
+            // Each unsynced file stays open, so use smaller batches if the limit on open files is low.
+            let batch_len = SYNC_BATCH_FILES.min(written.dir.target.open_dirs_max / SYNC_BATCH_FILES);
+            unsynced.push(written);
+            if unsynced.len() < batch_len {
+                Ok(())
+            } else {
+                WrittenFile::commit_all(&mut unsynced)
+            }
+        });
+        outcome.and(WrittenFile::commit_all(&mut unsynced))
     }
 
     /// Whether an identical file already exists. If so, its attributes are corrected and it counts as restored.
@@ -235,13 +242,13 @@ impl Worker {
             }
             // A run of identical segments, as in a zero-filled disk image, is decrypted only once.
             if last != Some(segment) {
-                self.reader.read(segment, &fetched, &mut self.raw)?;
+                self.reader.read(segment, &fetched, &mut self.plaintext)?;
                 last = Some(segment);
             }
             if file.is_rewritten() {
-                file.overwrite(offset, &self.raw)?;
+                file.overwrite(offset, &self.plaintext)?;
             } else {
-                self.staging.write(file, offset, &self.raw)?;
+                self.staging.write(file, offset, &self.plaintext)?;
             }
         }
         Ok(())
@@ -259,7 +266,7 @@ impl Worker {
         if let [first, ..] = chunks {
             self.reader
                 .opener()
-                .open_data(first, fetched.get(&first.id), &mut self.raw)?;
+                .open_data(first, fetched.get(&first.id), &mut self.plaintext)?;
         }
         let (file, temporary) = dir.create_file(&entry.name)?;
         let attributes = Attributes::from(entry);
@@ -274,11 +281,11 @@ impl Worker {
                 if n > 0 {
                     self.reader
                         .opener()
-                        .open_data(chunk, fetched.get(&chunk.id), &mut self.raw)?;
+                        .open_data(chunk, fetched.get(&chunk.id), &mut self.plaintext)?;
                 }
-                write_all(file.as_fd(), offset, &self.raw, entry.is_sparse)
+                write_all(file.as_fd(), offset, &self.plaintext, entry.is_sparse)
                     .map_err(|errno| dir.entry_error("write", &entry.name, errno))?;
-                offset += self.raw.len() as u64;
+                offset += self.plaintext.len() as u64;
             }
             dir.set_attributes(file.as_fd(), &entry.name, &attributes)
         };

@@ -1,4 +1,5 @@
-//! Logical restores into a running PostgreSQL server: databases from a dump, and a table from a dump or a physical backup.
+//! Logical restores into a running PostgreSQL server: databases from a dump, and a table from a dump or a physical
+//! backup. A *scratch server* is a temporary PostgreSQL server that loads the backup for a table restore or a test.
 
 mod archives;
 mod databases;
@@ -161,7 +162,7 @@ impl DumpRestorer {
                 Ok(dumped)
             })?;
         }
-        let databases = dump.manifest.databases.len() as u64;
+        let database_count = dump.manifest.databases.len() as u64;
         let verb = if dump.manifest.content == Content::Data {
             "read, but did not load,"
         } else {
@@ -171,11 +172,11 @@ impl DumpRestorer {
             summary: format!(
                 "PostgreSQL {} {verb} {} with {}",
                 client.major,
-                count_of(databases, "database"),
+                count_of(database_count, "database"),
                 count_of(rows, "row")
             ),
             notes,
-            counts: [("databases", databases), ("rows", rows)].into(),
+            counts: [("databases", database_count), ("rows", rows)].into(),
         })
     }
 }

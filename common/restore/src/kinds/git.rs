@@ -116,6 +116,8 @@ impl Restorer for GitRestorer {
     }
 }
 
+/// Restores the files of all repositories, or of `only`. A marker file in the target shows that the restore is
+/// unfinished, so that it can be resumed.
 fn restore_repositories(
     job: &mut RestoreJob<'_>,
     manifest: &Manifest,
@@ -180,7 +182,9 @@ fn restore_repositories(
         notes.push("a mirror of a remote lacks the server's configuration, hooks and hidden refs".into());
     }
     notes.extend(manifest::dependency_notes(&selected));
-    notes.extend(partial_note(job).filter(|_| only.is_none()));
+    if only.is_none() {
+        notes.extend(partial_note(job));
+    }
     Ok(Report {
         summary,
         notes,
@@ -216,6 +220,7 @@ fn describe(repository: &Repository, problem: impl std::fmt::Display) -> String 
     format!("{} ({problem})", escape(&repository.path))
 }
 
+/// Joins the first items with commas, and counts the rest.
 fn list(items: &[String]) -> String {
     let listed = items[..items.len().min(LISTED_FAILURES_MAX)].join(", ");
     match items.len().saturating_sub(LISTED_FAILURES_MAX) {

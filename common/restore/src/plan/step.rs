@@ -145,8 +145,11 @@ impl Conflict {
                 format!("the target file system treats this name as equal to {}, which is restored", shown(first)),
                 "restore such names to another directory with --path, or to a file system that distinguishes them".into(),
             ),
-            Self::Unknown(errno) => (format!("{host_path} cannot be looked up: {errno}"), "check that the target disk is healthy and supports such names".into()),
-Self::Protected => (
+            Self::Unknown(errno) => (
+                format!("{host_path} cannot be looked up: {errno}"),
+                "check that the target disk is healthy and supports such names".into(),
+            ),
+            Self::Protected => (
                 format!("{host_path} is immutable or append-only"),
                 "`chattr -i -a FILE` allows it to be replaced".into(),
             ),

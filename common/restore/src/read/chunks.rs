@@ -1,4 +1,6 @@
 //! Turns chunk IDs into verified content: fetches and decrypts blobs, and tries another copy if one is corrupt.
+//!
+//! A *blob* is a chunk in its stored, encrypted form. To *open* it is to decrypt, decompress and verify it.
 
 use crate::{
     BlobSource, Fetched, RestoreError, Result,
@@ -107,9 +109,11 @@ impl BlobOpener {
                     "the number of blobs differs from the number of IDs",
                 ));
             }
-            let pairs = batch.iter().zip(answers);
-            let pairs = pairs.filter_map(|(id, fetched)| Some((*id, fetched?)));
-            found.extend(pairs.inspect(|(_, (blob, _))| budget = budget.saturating_sub(blob.len())));
+            for (id, answer) in batch.iter().zip(answers) {
+                let Some((blob, pack)) = answer else { continue };
+                budget = budget.saturating_sub(blob.len());
+                found.insert(*id, (blob, pack));
+            }
         }
         Ok(found)
     }
@@ -166,9 +170,11 @@ impl BlobOpener {
             }
             // A flipped bit can look like a newer format version or an unknown key, so another copy may still be
             // intact.
-            let no_other_copy = pack.is_none_or(|pack| bad_packs.contains(&pack));
-            bad_packs.extend(pack.filter(|_| !no_other_copy));
-            if no_other_copy || bad_packs.len() >= COPIES_TRIED {
+            let is_new_pack = pack.is_some_and(|pack| !bad_packs.contains(&pack));
+            if is_new_pack {
+                bad_packs.extend(pack);
+            }
+            if !is_new_pack || bad_packs.len() >= COPIES_TRIED {
                 return Err(unreadable_error(id, bad_packs, error));
             }
             tracing::warn!(chunk = %id, %error, pack = pack.map(tracing::field::display), "a copy of a blob is corrupt; trying another");

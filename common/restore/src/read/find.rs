@@ -48,9 +48,11 @@ pub struct Versions {
 /// The parts of a directory node that are relevant to the search.
 #[derive(Default)]
 struct Summary {
-    hits: Vec<Entry>,
+    /// The entries whose names match.
+    matches: Vec<Entry>,
     /// Child nodes, each with the name of its subdirectory. An empty name marks another node of the same directory.
     children: Vec<(Vec<u8>, ChunkId)>,
+    /// Why the node could not be read.
     damage: Option<RestoreError>,
 }
 
@@ -95,7 +97,7 @@ fn node_of(entry: &Entry) -> Option<ChunkId> {
 
 /// Reads each directory node below `tops` once, and keeps a summary of those that lead to a match or to damage.
 fn summarize(opener: &mut BlobOpener, tops: Vec<ChunkId>, query: &Query) -> Result<Summaries> {
-    let (mut summaries, mut hits) = (Summaries::new(), 0);
+    let (mut summaries, mut match_count) = (Summaries::new(), 0);
     let mut stack = vec![Level {
         read: Vec::new(),
         pending: tops,
@@ -117,7 +119,7 @@ fn summarize(opener: &mut BlobOpener, tops: Vec<ChunkId>, query: &Query) -> Resu
                     .retain(|(_, id)| matches!(summaries.get(id), Some(Some(_))));
                 summary.children.shrink_to_fit();
                 let is_relevant =
-                    !summary.hits.is_empty() || !summary.children.is_empty() || summary.damage.is_some();
+                    !summary.matches.is_empty() || !summary.children.is_empty() || summary.damage.is_some();
                 summaries.insert(id, is_relevant.then(|| Box::new(summary)));
             }
             continue;
@@ -132,11 +134,11 @@ fn summarize(opener: &mut BlobOpener, tops: Vec<ChunkId>, query: &Query) -> Resu
         };
         for id in batch {
             let summary = summary_of(opener.open_dir_node(id, fetched.get(&id)), query)?;
-            hits += summary.hits.len();
+            match_count += summary.matches.len();
             next.pending.extend(summary.children.iter().map(|(_, id)| *id));
             next.read.push((id, summary));
         }
-        if hits > MATCHES_MAX {
+        if match_count > MATCHES_MAX {
             return Err(TOO_MANY);
         }
         stack.extend([level, next]);
@@ -149,11 +151,13 @@ fn summary_of(node: Result<DirNode>, query: &Query) -> Result<Summary> {
     match node {
         Ok(DirNode::Leaf(entries)) => {
             for entry in entries {
-                if let Some(node) = node_of(&entry).filter(|_| query.may_match_below(&entry.name)) {
+                if let Some(node) = node_of(&entry)
+                    && query.may_match_below(&entry.name)
+                {
                     summary.children.push((entry.name.clone(), node));
                 }
                 if query.matches_name(&entry.name) {
-                    summary.hits.push(entry);
+                    summary.matches.push(entry);
                 }
             }
         }
@@ -170,9 +174,9 @@ fn summary_of(node: Result<DirNode>, query: &Query) -> Result<Summary> {
 fn collect(snapshots: &[Snapshot], summaries: &Summaries, query: &Query) -> Result<Versions> {
     let mut found: BTreeMap<Vec<u8>, Vec<Version>> = BTreeMap::new();
     let (problems, mut damaged) = (ProblemList::default(), HashSet::new());
-    let (mut visits, mut count) = (0, 0);
+    let (mut visits, mut version_count) = (0, 0);
     for (index, snapshot) in snapshots.iter().enumerate() {
-        let mut add = |path: Vec<u8>, entry: &Entry| {
+        let mut add_version = |path: Vec<u8>, entry: &Entry| {
             if !found.contains_key(&path) && !query.matches_path(&path) {
                 return Ok(());
             }
@@ -185,7 +189,7 @@ fn collect(snapshots: &[Snapshot], summaries: &Summaries, query: &Query) -> Resu
                 Some(version) if version.snapshots.last() == Some(&index) => {}
                 Some(version) => version.snapshots.push(index),
                 None => {
-                    count += 1;
+                    version_count += 1;
                     versions.push(Version {
                         path,
                         entry: entry.clone(),
@@ -193,7 +197,7 @@ fn collect(snapshots: &[Snapshot], summaries: &Summaries, query: &Query) -> Resu
                     });
                 }
             }
-            if count > MATCHES_MAX {
+            if version_count > MATCHES_MAX {
                 Err(TOO_MANY)
             } else {
                 Ok(())
@@ -201,14 +205,14 @@ fn collect(snapshots: &[Snapshot], summaries: &Summaries, query: &Query) -> Resu
         };
         let mut stack = Vec::new();
         for tree in &snapshot.root().sealed.trees {
-            add(tree.path.clone(), &tree.entry)?;
+            add_version(tree.path.clone(), &tree.entry)?;
             stack.extend(node_of(&tree.entry).map(|node| (PathLink::root(&tree.path), node)));
         }
         while let Some((dir, node)) = stack.pop() {
             let Some(Some(summary)) = summaries.get(&node) else {
                 continue;
             };
-            visits += 1 + summary.hits.len();
+            visits += 1 + summary.matches.len();
             if visits > VISITS_MAX {
                 return Err(TOO_MANY);
             }
@@ -217,8 +221,8 @@ fn collect(snapshots: &[Snapshot], summaries: &Summaries, query: &Query) -> Resu
             {
                 problems.add(dir.path(), error);
             }
-            for entry in &summary.hits {
-                add(dir.path_of(&entry.name), entry)?;
+            for entry in &summary.matches {
+                add_version(dir.path_of(&entry.name), entry)?;
             }
             let child_path = |name: &[u8]| {
                 if name.is_empty() {

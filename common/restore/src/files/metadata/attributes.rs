@@ -20,6 +20,8 @@ use std::{
 pub(super) const SET_USER_ID: u32 = 0o4000;
 pub(super) const SET_GROUP_ID: u32 = 0o2000;
 const SET_ID_BITS: u32 = SET_USER_ID | SET_GROUP_ID;
+const GROUP_READ: u32 = 0o040;
+const OTHERS_READ: u32 = 0o004;
 pub(super) const CAPABILITY: &[u8] = b"security.capability";
 const ACL_PREFIX: &[u8] = acl::PREFIX;
 const ACL_ACCESS: &[u8] = b"system.posix_acl_access";
@@ -111,6 +113,7 @@ impl Handle<'_> {
         }
     }
 
+    /// The names of the extended attributes, separated by NUL bytes. Empty if they cannot be listed.
     fn xattr_names(self) -> Vec<u8> {
         let list = |names: &mut [u8]| match self {
             Self::Open(file) => rustix::fs::flistxattr(file, names),
@@ -157,13 +160,12 @@ struct SkippedAttributes {
 
 impl SkippedAttributes {
     fn record_xattr_error(&mut self, name: &[u8], errno: Errno) {
-        match errno {
-            _ if is_denied_or_unsupported(errno) => self.xattrs = true,
-            _ => {
-                let name = name.escape_ascii();
-                let problem = || format!("its extended attribute {name} cannot be set: {errno}");
-                self.problem.get_or_insert_with(problem);
-            }
+        if is_denied_or_unsupported(errno) {
+            self.xattrs = true;
+        } else {
+            let name = name.escape_ascii();
+            let problem = || format!("its extended attribute {name} cannot be set: {errno}");
+            self.problem.get_or_insert_with(problem);
         }
     }
 
@@ -250,15 +252,13 @@ impl Attributes {
         kind: FileType,
         target: &Target,
     ) -> rustix::io::Result<Option<String>> {
-        let is_link = kind == FileType::Symlink;
+        let is_symlink = kind == FileType::Symlink;
+        let has_xattrs = self
+            .extended
+            .as_ref()
+            .is_some_and(|extended| !extended.xattrs.is_empty());
         let mut skipped = SkippedAttributes::default();
-        if target.is_root
-            || !is_link
-            || self
-                .extended
-                .as_ref()
-                .is_some_and(|extended| !extended.xattrs.is_empty())
-        {
+        if target.is_root || !is_symlink || has_xattrs {
             // Opening a FIFO or a device has side effects; `O_PATH` has none.
             let handle = holdfast_fs::open_below(dir, name, OFlags::PATH, Mode::empty())?;
             // A user with write access to the directory may have substituted a file in order to gain ownership of it.
@@ -269,7 +269,7 @@ impl Attributes {
                 rustix::fs::chownat(&handle, "", uid, gid, AtFlags::EMPTY_PATH)
             })?;
             let proc_path = join_path(b"/proc/self/fd", handle.as_raw_fd().to_string().as_bytes());
-            if is_link {
+            if is_symlink {
                 self.set_xattrs(
                     Handle::ProcPath(&proc_path),
                     has_owner,
@@ -314,14 +314,16 @@ impl Attributes {
         } else {
             self.mode & !SET_ID_BITS
         };
-        // If the file system refuses the mode, a private entry must not end up readable by its group or by others. With
-        // an ACL, the group's rights are those of its ACL entry, limited by the mask.
-        if !skipped.skip_if_denied(handle.set_mode(mode))? {
+        let is_mode_set = skipped.skip_if_denied(handle.set_mode(mode))?;
+        if !is_mode_set {
+            // The file system refused the mode. A private entry must not end up readable by its group or by others.
+            // With an ACL, the group's rights are those of its ACL entry, limited by the mask.
             let effective_mode = self
                 .group_bits()
-                .map_or(mode, |bits| mode & !0o070 | bits << 3 & mode);
-            let is_exposed =
-                effective_mode & 0o004 == 0 && handle.stat()?.st_mode & 0o044 & !effective_mode != 0;
+                .map_or(mode, |bits| limit_group_bits(mode, bits));
+            let is_private = effective_mode & OTHERS_READ == 0;
+            let forbidden_bits = (GROUP_READ | OTHERS_READ) & !effective_mode;
+            let is_exposed = is_private && handle.stat()?.st_mode & forbidden_bits != 0;
             skipped.xattrs |= self.group_bits().is_some();
             return if is_exposed { Err(EXPOSED) } else { Ok(()) };
         }
@@ -330,7 +332,7 @@ impl Attributes {
         });
         if acls_failed && let Some(bits) = self.group_bits() {
             // With an ACL, the group bits are its mask. Without the ACL, reduce them to the group's own permissions.
-            handle.set_mode(mode & !0o070 | bits << 3 & mode)?;
+            handle.set_mode(limit_group_bits(mode, bits))?;
         }
         Ok(())
     }
@@ -351,7 +353,7 @@ impl Attributes {
                 // Like set-ID bits, capabilities are never set for the wrong owner.
                 has_owner || name != CAPABILITY
             } else {
-                name.starts_with(b"user.") || has_owner && name.starts_with(ACL_PREFIX)
+                name.starts_with(b"user.") || (has_owner && name.starts_with(ACL_PREFIX))
             };
             let outcome = if is_permitted && name.starts_with(ACL_PREFIX) {
                 handle.set_xattr(name, &target.owners.map_acl(value))
@@ -404,19 +406,24 @@ impl Attributes {
         let is_extra =
             |name: &[u8]| is_managed_xattr(name) && xattrs.is_none_or(|xattrs| xattrs.get(name).is_none());
         let flags = IFlags::from_bits_retain(self.flags) & IFlags::from_iter(RESTORED_FLAGS);
-        if !xattrs.is_none_or(|xattrs| xattrs.iter().all(has_xattr))
+        let has_all_xattrs = xattrs.is_none_or(|xattrs| xattrs.iter().all(has_xattr));
+        if !has_all_xattrs
             || Handle::Open(file)
                 .xattr_names()
                 .split(|byte| *byte == 0)
                 .any(is_extra)
-            || !(flags.is_empty()
-                || rustix::fs::ioctl_getflags(file).is_ok_and(|current| current.contains(flags)))
         {
+            return false;
+        }
+        let has_all_flags =
+            flags.is_empty() || rustix::fs::ioctl_getflags(file).is_ok_and(|current| current.contains(flags));
+        if !has_all_flags {
             return false;
         }
         let (intended_owner, mode) = self.effective_owner_and_mode(target);
         let same_owner = intended_owner.is_none_or(|owner| owner == (stat.st_uid, stat.st_gid));
-        same_owner && stat.st_mode & 0o7777 == mode && crate::files::lookup::times(stat).0 == self.mtime
+        let (mtime, _) = crate::files::lookup::times(stat);
+        same_owner && stat.st_mode & 0o7777 == mode && mtime == self.mtime
     }
 
     /// Whether every user who can now read or write the file may also do so with these attributes. This holds for a
@@ -488,6 +495,11 @@ impl Attributes {
             },
         }
     }
+}
+
+/// Removes from `mode` the group permissions that are not in `allowed`, which is an `rwx` triple.
+fn limit_group_bits(mode: u32, allowed: u32) -> u32 {
+    (mode & !0o070) | (mode & (allowed << 3))
 }
 
 /// Whether the operation is denied to this user or unsupported by the file system.

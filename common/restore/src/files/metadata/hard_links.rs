@@ -82,9 +82,9 @@ pub(crate) struct HardLinks {
 struct State {
     groups: HashMap<LinkKey, Group>,
     /// The number of groups whose first name is still being written.
-    pending: usize,
+    pending_groups: usize,
     /// The number of links that wait for their first name.
-    waiting: usize,
+    waiting_links: usize,
     /// Links whose first name could not be created or linked to. Each must be restored again.
     retries: Vec<(Arc<Dir>, Entry)>,
     /// Whether `GROUPS_MAX` has been reached and reported.
@@ -95,7 +95,7 @@ struct State {
 struct Group {
     fingerprint: Fingerprint,
     /// The number of links that have not been visited yet.
-    unseen: u64,
+    unvisited_links: u64,
     first: FirstLink,
 }
 
@@ -132,11 +132,11 @@ impl HardLinks {
             if group.fingerprint != Fingerprint::of(&entry) {
                 return Some(without_hard_link(entry));
             }
-            group.unseen = group.unseen.saturating_sub(1);
+            group.unvisited_links = group.unvisited_links.saturating_sub(1);
             match &mut group.first {
                 FirstLink::Pending(waiting) => {
                     waiting.push((Arc::clone(dir), entry));
-                    state.waiting += 1;
+                    state.waiting_links += 1;
                     return None;
                 }
                 FirstLink::Created(source) => Arc::clone(source),
@@ -158,7 +158,11 @@ impl HardLinks {
             }
             return Some(first);
         }
-        if state.groups.get(&key).is_some_and(|group| group.unseen == 0) {
+        if state
+            .groups
+            .get(&key)
+            .is_some_and(|group| group.unvisited_links == 0)
+        {
             state.groups.remove(&key);
             drop(state);
             source.set_flags(&dir.target);
@@ -168,18 +172,18 @@ impl HardLinks {
 
     /// Whether another link can be queued.
     pub(crate) fn has_capacity(&self) -> bool {
-        self.state.lock().waiting < WAITING_MAX
+        self.state.lock().waiting_links < WAITING_MAX
     }
 
     /// Blocks until another link can be queued. The caller must first hand all batched files to the workers, because
     /// the waiting links depend on them.
     pub(crate) fn wait_for_capacity(&self, check: impl Fn() -> Result<()>) -> Result<()> {
-        self.wait(check, |state| state.waiting < WAITING_MAX)
+        self.wait(check, |state| state.waiting_links < WAITING_MAX)
     }
 
     /// Blocks until no first name is still being written, and returns the entries that must be restored again.
     pub(crate) fn wait_for_pending(&self, check: impl Fn() -> Result<()>) -> Result<Vec<(Arc<Dir>, Entry)>> {
-        self.wait(check, |state| state.pending == 0)?;
+        self.wait(check, |state| state.pending_groups == 0)?;
         Ok(std::mem::take(&mut self.state.lock().retries))
     }
 
@@ -224,11 +228,11 @@ impl HardLinks {
                     FirstLink::Pending(waiting) if !waiting.is_empty() => std::mem::take(waiting),
                     _ => {
                         group.first = FirstLink::Created(Arc::clone(&source));
-                        let is_complete = group.unseen == 0;
+                        let is_complete = group.unvisited_links == 0;
                         if is_complete {
                             state.groups.remove(&key);
                         }
-                        state.pending -= 1;
+                        state.pending_groups -= 1;
                         self.changed.notify_all();
                         if !is_complete {
                             return;
@@ -243,7 +247,7 @@ impl HardLinks {
                 .filter(|(dir, entry)| source.link(dir, entry).is_err())
                 .collect();
             let mut state = self.state.lock();
-            state.waiting -= count;
+            state.waiting_links -= count;
             state.retries.extend(failed);
             self.changed.notify_all();
         }
@@ -258,8 +262,8 @@ impl HardLinks {
             ..
         }) = state.groups.remove(&key)
         {
-            state.pending -= 1;
-            state.waiting -= waiting.len();
+            state.pending_groups -= 1;
+            state.waiting_links -= waiting.len();
             state.retries.extend(waiting);
         }
         self.changed.notify_all();
@@ -291,11 +295,11 @@ impl State {
         let hard_link = entry.attributes.as_ref().and_then(|attrs| attrs.hard_link);
         let group = Group {
             fingerprint: Fingerprint::of(&entry),
-            unseen: hard_link.map_or(0, |link| link.names.saturating_sub(1)),
+            unvisited_links: hard_link.map_or(0, |link| link.names.saturating_sub(1)),
             first: FirstLink::Pending(Vec::new()),
         };
         self.groups.insert(key, group);
-        self.pending += 1;
+        self.pending_groups += 1;
         entry
     }
 }
@@ -324,6 +328,7 @@ impl LinkSource {
         }
     }
 
+    /// Creates the hard link `entry` in `dir`, replacing an existing entry if the restore may do so.
     fn add_name(&self, dir: &Dir, entry: &Entry) -> rustix::io::Result<()> {
         let target = &dir.target;
         let source = self.open(target, OFlags::PATH)?;

@@ -66,6 +66,7 @@ struct NameMismatch {
 }
 
 impl IdMap {
+    /// A map that changes only the ID `old`.
     fn single((old, new): (u32, u32)) -> Self {
         let local = LocalId {
             id: new,
@@ -77,7 +78,7 @@ impl IdMap {
     /// Maps IDs by account name. ID 0 is never remapped, and no other ID is mapped to it.
     fn by_name<'s>(recorded: impl Iterator<Item = (u32, &'s [u8])>, accounts: &Accounts) -> Self {
         let mut mapping = HashMap::new();
-        let mut named = HashSet::from([0]);
+        let mut named_ids = HashSet::from([0]);
         let mismatch = |name: &[u8], local: Option<&[u8]>| {
             Some(NameMismatch {
                 name: name.to_vec(),
@@ -86,7 +87,7 @@ impl IdMap {
             })
         };
         for (id, name) in recorded.filter(|(id, _)| *id != 0) {
-            named.insert(id);
+            named_ids.insert(id);
             let local = match accounts.number(name).filter(|local| *local != 0) {
                 Some(local) if local == id => continue,
                 Some(local) => LocalId {
@@ -101,7 +102,7 @@ impl IdMap {
             mapping.insert(id, local);
         }
         // An ID that had no name on the source host, but belongs to an account on this one.
-        for (id, local) in accounts.iter().filter(|(id, _)| !named.contains(id)) {
+        for (id, local) in accounts.iter().filter(|(id, _)| !named_ids.contains(id)) {
             let mismatch = mismatch(b"", Some(local));
             mapping.insert(id, LocalId { id, mismatch });
         }
@@ -118,6 +119,7 @@ impl IdMap {
         mismatch.is_some_and(|mismatch| !mismatch.name.is_empty())
     }
 
+    /// Counts a restored entry with this ID, if the ID has a name mismatch.
     fn count(&self, id: u32) {
         if let Some(NameMismatch { entries, .. }) = self.0.get(&id).and_then(|local| local.mismatch.as_ref())
         {
@@ -126,7 +128,7 @@ impl IdMap {
     }
 
     /// Returns the IDs with a name mismatch, for the report.
-    fn in_doubt(&self, is_group: bool) -> impl Iterator<Item = OwnerInDoubt> {
+    fn mismatches(&self, is_group: bool) -> impl Iterator<Item = OwnerInDoubt> {
         let mismatches = self
             .0
             .iter()
@@ -161,7 +163,9 @@ impl OwnerMap {
             }
             Owners::ByName => {
                 let sealed = &snapshot.root().sealed;
-                let (users, groups) = read_accounts(target.filter(|_| options.layout == Layout::Paths));
+                // The target can be a system's root directory only if the original paths are restored.
+                let system_root = target.filter(|_| options.layout == Layout::Paths);
+                let (users, groups) = read_accounts(system_root);
                 Self {
                     users: IdMap::by_name(sealed.all_users(), &users),
                     groups: IdMap::by_name(sealed.all_groups(), &groups),
@@ -199,7 +203,7 @@ impl OwnerMap {
 
     /// The restored owners whose names do not match this host's accounts, most frequent first.
     pub(crate) fn in_doubt(&self) -> Vec<OwnerInDoubt> {
-        let all = self.users.in_doubt(false).chain(self.groups.in_doubt(true));
+        let all = self.users.mismatches(false).chain(self.groups.mismatches(true));
         let mut restored: Vec<OwnerInDoubt> = all.filter(|owner| owner.entries > 0).collect();
         restored.sort_by_key(|owner| (std::cmp::Reverse(owner.entries), owner.is_group, owner.id));
         restored
@@ -213,8 +217,8 @@ fn restores_account_files(
     selected_trees: &[SelectedTree<'_>],
     options: &RestoreOptions,
 ) -> bool {
-    let users = Accounts::USERS.as_bytes();
-    let components = names(users);
+    let passwd_path = Accounts::USERS.as_bytes();
+    let components = names(passwd_path);
     let includes_passwd = |selected: &SelectedTree<'_>| {
         let tree = names(&selected.tree.path);
         components.strip_prefix(&tree[..]).is_some_and(|below| {
@@ -226,7 +230,7 @@ fn restores_account_files(
     };
     options.layout == Layout::Paths
         && selected_trees.iter().any(includes_passwd)
-        && snapshot.lookup_blocking(opener, users).is_ok()
+        && snapshot.lookup_blocking(opener, passwd_path).is_ok()
 }
 
 /// Reads the users and groups of the system that is mounted as the target, if any, and otherwise those of this host.

@@ -179,7 +179,8 @@ impl Invocation {
     }
 
     pub(super) fn command(&self) -> Result<Command, CommandError> {
-        let (user, program): (_, &Path) = (self.user()?, &self.line.program);
+        let user = self.user()?;
+        let program: &Path = &self.line.program;
         let mut command = user.map_or_else(
             || Command::new(program),
             |user| user.command(program, Network::Shared),

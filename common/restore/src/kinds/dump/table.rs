@@ -1,4 +1,5 @@
-//! Restores one table, or some of its rows, through a scratch server.
+//! Restores one table, or some of its rows, through a scratch server: the backup is loaded into a temporary PostgreSQL
+//! server, and the rows are copied from there to the target server.
 
 use super::{Dump, DumpRestorer};
 use crate::{
@@ -46,7 +47,7 @@ impl PhysicalTableRestorer {
             )
             .into());
         }
-        let mut report = copy(restorer, job, &source, &target, name)?;
+        let mut report = copy_table(restorer, job, &source, &target, name)?;
         report.notes.extend(notes);
         Ok(report)
     }
@@ -115,12 +116,12 @@ pub(super) fn from_dump(
         return Err(DumpError::invalid("--table requires a dump that contains definitions").into());
     }
     let mut non_empty = manifest.databases.iter().filter(|database| !database.is_empty);
-    let only_database = non_empty
-        .next()
-        .filter(|_| non_empty.next().is_none())
-        .map(|database| database.name.as_str());
-    let (database, target) = connect_target(restorer, job, only_database, manifest.major)?;
-    let database = manifest.database(&database)?;
+    let only_database = match (non_empty.next(), non_empty.next()) {
+        (Some(database), None) => Some(database.name.as_str()),
+        _ => None,
+    };
+    let (database_name, target) = connect_target(restorer, job, only_database, manifest.major)?;
+    let database = manifest.database(&database_name)?;
     let (_scratch, client) = restorer
         .start_scratch(job, dump, &[(database, SCRATCH_DATABASE)])
         .map_err(without_resume_hint)?;
@@ -146,7 +147,7 @@ pub(super) fn from_dump(
         )
         .into());
     }
-    let mut report = copy(restorer, job, &source, &target, name)?;
+    let mut report = copy_table(restorer, job, &source, &target, name)?;
     report.notes.extend(notes);
     Ok(report)
 }
@@ -175,7 +176,8 @@ fn connect_target(
     Ok((source, restorer.connect(job, &server, major)?))
 }
 
-fn copy(
+/// Copies the selected rows of the table `name` from the scratch server, `source`, to `target`.
+fn copy_table(
     restorer: &DumpRestorer,
     job: &RestoreJob<'_>,
     source: &Client,

@@ -1,4 +1,6 @@
 //! Restores one ref into a repository, or writes a bundle.
+//!
+//! Both first restore the repository's history to a [`WorkCopy`] in a temporary directory, and then run Git on it.
 
 use super::{
     create_target, error,
@@ -29,7 +31,7 @@ pub(super) fn bundle(
     job: &mut RestoreJob<'_>,
     repository: &Repository,
     name: Option<&str>,
-    temporary: &Path,
+    temporary_path: &Path,
     dry_run: bool,
 ) -> Result<Report> {
     let stem = Path::new(repository.top_level())
@@ -44,7 +46,7 @@ pub(super) fn bundle(
     if dry_run {
         return Ok(report(format!("would write {path}"), notes));
     }
-    let temporary = open_temporary(temporary)?;
+    let temporary = open_temporary(temporary_path)?;
     let copy = WorkCopy::create(job, repository, &temporary, Contents::History)?;
     let selected = name.map(|name| find_ref(&copy.git, name)).transpose()?;
     if copy.git.run(&["for-each-ref", "--count=1"])?.is_empty() {
@@ -59,7 +61,7 @@ pub(super) fn bundle(
     };
     let file = target.create_file(&unfinished.name, None)?;
     let revisions = selected.as_ref().map_or("--all", |selected| &selected.name);
-    (copy.git).run_with(
+    copy.git.run_with(
         &["bundle", "create", "--quiet", "-", revisions],
         None,
         Some(&file),
@@ -88,7 +90,7 @@ pub(super) fn restore_ref(
     job: &mut RestoreJob<'_>,
     repository: &Repository,
     name: &str,
-    temporary: &Path,
+    temporary_path: &Path,
     dry_run: bool,
 ) -> Result<Report> {
     let existing = if job.options.in_place {
@@ -104,7 +106,7 @@ pub(super) fn restore_ref(
             notes,
         ));
     }
-    let temporary = open_temporary(temporary)?;
+    let temporary = open_temporary(temporary_path)?;
     let copy = WorkCopy::create(job, repository, &temporary, Contents::History)?;
     let wanted = find_ref(&copy.git, name)?;
     let is_new = existing.is_none();
@@ -125,6 +127,7 @@ pub(super) fn restore_ref(
         ));
     }
     transfer(&copy, &wanted, &git)?;
+    // An existing ref with another value is kept, and the restored ref gets a name below `refs/restored/`.
     let mut stored_name = wanted.name.clone();
     if resolve_ref(&git, &stored_name)?.is_some_and(|current| current != wanted.object) {
         let snapshot = job.snapshot.root().clear.snapshot;
@@ -158,10 +161,11 @@ fn check_source(job: &mut RestoreJob<'_>, repository: &Repository) -> Result<Vec
     let entries = job
         .snapshot
         .list_blocking(job.opener, repository.path.as_bytes())?;
-    // The second of the `totals` is the size in bytes.
     let has_data = |name: &[u8]| {
-        (entries.iter())
-            .any(|found| found.entry.name == name && crate::read::wanted::totals(&found.entry).1 > 0)
+        entries.iter().any(|found| {
+            let (_, bytes) = crate::read::wanted::totals(&found.entry);
+            found.entry.name == name && bytes > 0
+        })
     };
     if has_data(b"shallow") {
         return Err(RestoreError::Invalid(
@@ -198,7 +202,9 @@ fn open_repository(job: &RestoreJob<'_>) -> Result<Dir> {
         reason,
     };
     let dir = open_target(job)?.map(|dir| dir.open_dir(".git").unwrap_or(dir));
-    let dir = (dir.filter(|dir| ["HEAD", "objects", "refs"].iter().all(|name| dir.contains(name))))
+    let is_repository = |dir: &Dir| ["HEAD", "objects", "refs"].iter().all(|name| dir.contains(name));
+    let dir = dir
+        .filter(is_repository)
         .ok_or_else(|| refused("it is not a Git repository; omit --in-place to create one"))?;
     let stat = fs::fstat(&dir.fd).map_err(dir.error("read", ""))?;
     let is_agent = job.options.allowed.is_some();
@@ -223,7 +229,8 @@ fn owner_git(job: &RestoreJob<'_>, dir: &Dir) -> Result<Git> {
     let mut git = Git::new(&dir.entry(""), &job.options.cancel);
     git.account = dir.unprivileged_owner();
     // Mask the group and other permissions that the directory lacks, and always write access for others.
-    git.umask = !fs::fstat(&dir.fd).map_err(dir.error("read", ""))?.st_mode & 0o077 | 0o002;
+    let mode = fs::fstat(&dir.fd).map_err(dir.error("read", ""))?.st_mode;
+    git.umask = (!mode & 0o077) | 0o002;
     Ok(git)
 }
 
@@ -276,6 +283,7 @@ fn find_ref(git: &Git, name: &str) -> Result<Ref> {
 /// cannot take it for an option.
 fn resolve_ref(git: &Git, name: &str) -> Result<Option<String>> {
     match git.line(&["show-ref", "--verify", "--hash", name]) {
+        // `Findings` means that Git exited with an error.
         Err(cause) if cause.kind() == ErrorKind::Findings => Ok(None),
         result => result.map(Some),
     }

@@ -1,4 +1,7 @@
-//! Writes the files of repositories. It does not need the `git` program.
+//! Restores Git repositories as plain files, without the `git` program.
+//!
+//! A repository may *borrow* objects from other object directories, its *alternates*. Borrowed objects are copied into
+//! the restored repository, so that it is self-contained.
 
 use super::{describe, error, manifest::Repository};
 use crate::{
@@ -71,6 +74,7 @@ pub(super) fn preview(
     job.check_stored(&borrowed)
 }
 
+/// Fails if any file could not be restored.
 fn refuse_problems(report: &RestoreReport) -> Result<()> {
     if let Some(first) = report.problems.listed.first() {
         let message = format!(
@@ -112,10 +116,10 @@ fn dissociate(
             .map_err(target.error("open", &path.to_string_lossy()))?,
         path: target.path.join(path),
     };
-    let mut existing = objects.names()?;
+    let mut old_names = objects.names()?;
     // An earlier attempt may have created directories without changing their owner, so a resumed restore treats all
     // directories as new.
-    existing.retain(|name| !resumes || objects.open_dir(name).is_err());
+    old_names.retain(|name| !resumes || objects.open_dir(name).is_err());
     let mut report = RestoreReport::default();
     for alternate in &repository.alternates {
         report.add(write(job, alternate, &[], &objects, Some(IfExists::Keep))?);
@@ -123,7 +127,7 @@ fn dissociate(
     // New directories have the owner of the repository that lent the objects, but this repository's owner must be able
     // to write to them.
     let stat = fs::fstat(&objects.fd).map_err(objects.error("read", ""))?;
-    for name in objects.names()?.iter().filter(|name| !existing.contains(name)) {
+    for name in objects.names()?.iter().filter(|name| !old_names.contains(name)) {
         let dir = objects.open_dir(name)?;
         fchown(&dir.fd, Some(stat.st_uid), Some(stat.st_gid))
             .map_err(dir.error("change the owner of", ""))?;
@@ -136,6 +140,7 @@ fn dissociate(
     Ok(report)
 }
 
+/// Runs the file restore of `paths` into `target`.
 fn write(
     job: &mut RestoreJob<'_>,
     base: &str,

@@ -2,6 +2,8 @@
 //!
 //! A snapshot may come from a compromised host. The copy therefore gets a generated configuration,
 //! and if this process is root, it belongs to an unprivileged user, who also runs Git.
+//!
+//! An error of kind `Findings` means that Git ran and exited with an error.
 
 use super::{error, files, manifest::Repository, program::Git};
 use crate::{RestoreError, Result, kinds::owned_dir::Dir, restorer::RestoreJob};
@@ -154,7 +156,7 @@ impl<'p> WorkCopy<'p> {
             change_owner(dir.entry(""), account).map_err(dir.error("change the owner of", ""))?;
         }
         self.grant_access()?;
-        let mut original = Vec::new();
+        let mut original_config = Vec::new();
         if has_config {
             let list = [
                 "config",
@@ -164,13 +166,13 @@ impl<'p> WorkCopy<'p> {
                 "--null",
                 "--list",
             ];
-            original = self.git.run(&list).map_err(as_corrupt)?;
+            original_config = self.git.run(&list).map_err(as_corrupt)?;
         }
         let packs = dir
             .open_dir("objects")
             .and_then(|objects| objects.open_dir("pack")?.names());
         let is_partial_clone = packs.is_ok_and(|names| names.iter().any(|name| name.ends_with(".promisor")));
-        let config = safe_config(&String::from_utf8_lossy(&original), is_partial_clone);
+        let config = safe_config(&String::from_utf8_lossy(&original_config), is_partial_clone);
         dir.write("config", &config, self.git.account)?;
         match self.git.run(&["rev-parse", "--git-dir"]) {
             Err(cause) if cause.kind() == ErrorKind::Findings => Err(error(

@@ -99,33 +99,25 @@ impl DataDir {
     /// # Errors
     /// If the entry is not a regular file of the directory's owner.
     pub fn read(&self, name: &str, max: usize) -> Result<Option<Vec<u8>>> {
-        self.read_from(name, |_| Ok(0), max as u64)
+        self.read_from(name, |_| 0, max as u64)
     }
 
     /// Reads the last `max` bytes of a file.
     pub(super) fn read_end(&self, name: &str, max: u64) -> Result<Option<Vec<u8>>> {
-        self.read_from(name, |len| Ok(len.saturating_sub(max)), max)
+        self.read_from(name, |len| len.saturating_sub(max), max)
     }
 
-    /// Reads up to `max` bytes. `from` computes the start offset from the file's length.
-    fn read_from(
-        &self,
-        name: &str,
-        from: impl FnOnce(u64) -> io::Result<u64>,
-        max: u64,
-    ) -> Result<Option<Vec<u8>>> {
+    /// Reads up to `max` bytes. `start_of` computes the start offset from the file's length.
+    fn read_from(&self, name: &str, start_of: impl FnOnce(u64) -> u64, max: u64) -> Result<Option<Vec<u8>>> {
         let Some(mut file) = self.file(name)? else {
             return Ok(None);
         };
+        let path = self.path.join(name);
+        let len = file.metadata().map_err(io_error("inspect", &path))?.len();
         let mut bytes = Vec::new();
-        let read = from(
-            file.metadata()
-                .map_err(io_error("inspect", &self.path.join(name)))?
-                .len(),
-        )
-        .and_then(|from| file.seek(SeekFrom::Start(from)))
-        .and_then(|_| file.take(max).read_to_end(&mut bytes));
-        read.map_err(io_error("read", &self.path.join(name)))?;
+        file.seek(SeekFrom::Start(start_of(len)))
+            .and_then(|_| file.take(max).read_to_end(&mut bytes))
+            .map_err(io_error("read", &path))?;
         Ok(Some(bytes))
     }
 

@@ -117,18 +117,19 @@ pub fn start(start: &Start, mut on_progress: impl FnMut(Lsn) -> bool) -> Result<
     let owner = dir.owner();
     let bin = programs(start.major, owner).ok_or(PostgresError::NoPrograms { major: start.major })?;
     let log = start.dir.join(LOG);
-    let old_timelines = histories(dir)?;
+    let old_timelines = timelines_with_history(dir)?;
+    // The last commit in the WAL, which replay must reach.
     let last_commit = replay_end::last_commit(dir, control_file(dir)?.wal_segment_size)?;
     let mut logs = StartLog::before_start(dir);
     let mut pg_ctl = launch(start, &bin, owner, &log)?;
     let mut has_pg_ctl_failed = false;
     loop {
         let control = control_file(dir)?;
-        let reached = control.recovery.min_lsn.max(control.checkpoint.redo);
+        let replayed_lsn = control.recovery.min_lsn.max(control.checkpoint.redo);
         let exit_status = pg_ctl.try_wait().map_err(io_error("wait for", &bin))?;
         // `pg_ctl` exits once the server answers queries or has exited.
         has_pg_ctl_failed |= exit_status.is_some_and(|status| !status.success());
-        let is_standby_enough =
+        let accepts_standby =
             start.until == Until::Reading || (start.until == Until::Paused && logs.has_paused(dir)?);
         // Whether `pg_ctl` has exited, and the server's state. The state is `None` if no server is running.
         match (exit_status.is_some(), read_state(dir)?) {
@@ -136,14 +137,14 @@ pub fn start(start: &Start, mut on_progress: impl FnMut(Lsn) -> bool) -> Result<
             (true, Some(PidFileState::Ready)) if control.state == DbState::InProduction => {
                 return replay_end::check(describe_ready(dir, &control, &old_timelines, log)?, last_commit);
             }
-            (true, Some(PidFileState::Ready | PidFileState::Standby)) if is_standby_enough => {
+            (true, Some(PidFileState::Ready | PidFileState::Standby)) if accepts_standby => {
                 return Ok(Started {
                     state: ServerState::Reading,
                     timeline: control
                         .recovery
                         .min_timeline
                         .unwrap_or(control.checkpoint.timeline),
-                    lsn: reached,
+                    lsn: replayed_lsn,
                     reason: None,
                     log,
                 });
@@ -152,7 +153,7 @@ pub fn start(start: &Start, mut on_progress: impl FnMut(Lsn) -> bool) -> Result<
                 return Ok(Started {
                     state: ServerState::Stopped,
                     timeline: control.checkpoint.timeline,
-                    lsn: reached,
+                    lsn: replayed_lsn,
                     reason: None,
                     log,
                 });
@@ -163,7 +164,7 @@ pub fn start(start: &Start, mut on_progress: impl FnMut(Lsn) -> bool) -> Result<
             }
             _ => {}
         }
-        if !on_progress(reached) {
+        if !on_progress(replayed_lsn) {
             // This kills only the waiting `pg_ctl`, not the server.
             let _ = pg_ctl.kill();
             let _ = pg_ctl.wait();
@@ -301,7 +302,10 @@ fn describe_ready(
 ) -> Result<Started> {
     // A promoted server writes its first checkpoint a little later, so the control file may still have the old
     // timeline. Look for a new history file instead; those in `old_timelines` came from other servers.
-    let new_timeline = histories(dir)?.difference(old_timelines).max().copied();
+    let new_timeline = timelines_with_history(dir)?
+        .difference(old_timelines)
+        .max()
+        .copied();
     let (timeline, branch) = match new_timeline {
         Some(timeline) => (timeline, branch_point(dir, timeline)?),
         None => (control.checkpoint.timeline, None),
@@ -320,7 +324,7 @@ fn describe_ready(
 }
 
 /// The timelines that have a history file. A promotion takes the first free ID, which need not be the highest.
-fn histories(dir: &DataDir) -> Result<BTreeSet<TimelineId>> {
+fn timelines_with_history(dir: &DataDir) -> Result<BTreeSet<TimelineId>> {
     let names = dir.wal()?.names("")?;
     let timelines = names.iter().filter_map(|name| {
         let digits = name.strip_suffix(".history").filter(|digits| digits.len() == 8)?;
@@ -410,14 +414,17 @@ mod tests {
         let write = |name: &str, text: &str| std::fs::write(wal.join(name), text).unwrap();
         let timeline = |number| TimelineId::new(number).unwrap();
         let dir = &DataDir::open(temporary.path()).unwrap();
-        assert_eq!(histories(dir).unwrap().pop_last(), None);
+        assert_eq!(timelines_with_history(dir).unwrap().pop_last(), None);
         write("00000002.history", "1\t0/3000000\tno recovery target specified\n");
         write(
             "0000000A.history",
             "1\t0/3000000\tx\n2\t0/5000148\tbefore 2026-11-27\n",
         );
         write("x.history", "");
-        assert_eq!(histories(dir).unwrap().pop_last(), Some(timeline(10)));
+        assert_eq!(
+            timelines_with_history(dir).unwrap().pop_last(),
+            Some(timeline(10))
+        );
         let branch = branch_point(dir, timeline(10)).unwrap().unwrap();
         assert_eq!(branch.reason, "before 2026-11-27");
         assert_eq!(branch.left_at.to_string(), "0/5000148");

@@ -1,4 +1,7 @@
 //! Writes the configuration with which a restored cluster starts and recovers.
+//!
+//! The *saved* configuration is the copy of the original server's configuration files in the backup. In names, `main`
+//! is `postgresql.conf` and `auto` is `postgresql.auto.conf`.
 
 use super::{
     Note, Plan, SavedConfig, StartMode,
@@ -93,11 +96,12 @@ impl ConfigWriter<'_> {
     /// directory was empty, the files must also equal the saved ones, because they could be the defaults of a new
     /// installation.
     fn is_original_location(&self, saved: &SavedConfig) -> bool {
+        let was_empty = self.plan.begin == StartMode::Fresh;
         is_same_path(&self.plan.dir, &saved.paths.data_directory)
             && SavedConfig::collect(saved.paths.clone(), self.owner.run_as()).is_some_and(|current| {
                 current.contents.contains_key(MAIN_CONF)
                     && current.unread.iter().all(|file| saved.unread.contains(file))
-                    && (self.plan.begin != StartMode::Fresh || current.contents == saved.contents)
+                    && (!was_empty || current.contents == saved.contents)
             })
     }
 
@@ -152,11 +156,15 @@ impl ConfigWriter<'_> {
         let mut removed = LOCATION_SETTINGS.to_vec();
         let mut tls_files = Vec::new();
         for (setting, name, syntax) in FILE_SETTINGS {
-            if let Some(bytes) = saved.contents.get(name).filter(|_| name != MAIN_CONF) {
+            if name != MAIN_CONF
+                && let Some(bytes) = saved.contents.get(name)
+            {
                 self.replace(name, bytes)?;
                 removed.push(setting);
-                // Only TLS files have no syntax.
-                tls_files.extend(syntax.is_none().then_some((setting, name)));
+                // Only TLS files have no configuration syntax.
+                if syntax.is_none() {
+                    tls_files.push((setting, name));
+                }
             }
         }
         // Without these settings, the server uses the files in its data directory.
@@ -192,6 +200,7 @@ impl ConfigWriter<'_> {
         )
     }
 
+    /// Adds a note for the user. `next` is the action that they should take.
     fn note(&mut self, text: impl Into<String>, next: impl Into<String>) {
         self.notes.push(Note {
             text: text.into(),

@@ -1,4 +1,7 @@
 //! Reads the manifest and the files of a Redis snapshot.
+//!
+//! A snapshot holds an RDB file or an append-only file (AOF) for each shard. The *increment* is an additional AOF part
+//! with the commands that were recorded after the snapshot.
 
 use super::{
     increment::{Continuation, Increment, ReplayOptions},
@@ -61,6 +64,7 @@ impl Backup {
         })
     }
 
+    /// Sets `increment` if commands are replayed after the snapshot, and otherwise keeps a note with the reason.
     pub fn plan_replay(
         &mut self,
         job: &RestoreJob<'_>,
@@ -113,6 +117,7 @@ impl Backup {
         self.manifest.shards.iter().map(|shard| shard.server).collect()
     }
 
+    /// The number of keys in all shards.
     pub fn keys(&self) -> u64 {
         if let Some(keys) = self.replayed_keys.get() {
             return keys;
@@ -130,8 +135,9 @@ impl Backup {
             .dir
             .ancestors()
             .find_map(|path| target_dir::open_existing(path, None).ok()?);
-        let Some(dir) = nearest.filter(|_| !job.options.no_space_check) else {
-            return Ok(());
+        let dir = match nearest {
+            Some(dir) if !job.options.no_space_check => dir,
+            _ => return Ok(()),
         };
         let mut space = disk_space_of(dir.as_fd(), job.dir.as_os_str().as_bytes());
         space.written = self.bytes;

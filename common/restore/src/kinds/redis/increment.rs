@@ -70,16 +70,21 @@ pub fn exact_time(time: UnixMillis) -> String {
     parsed.map_or_else(|| time.to_string(), |at| format!("{at:.3}"))
 }
 
-/// A validated replay.
+/// The commands that follow a snapshot, after checking that the stored stream continues from it.
 pub(super) struct Increment {
     streams: StreamReader,
     product: Product,
+    /// The snapshot's position in the server's replication stream.
     position: Position,
+    /// The same position in the journal, which stores that stream.
     start: StreamPosition,
+    /// The stored range of the stream that contains `start`.
     span: StreamRange,
     options: ReplayOptions,
-    /// The result of [`Self::write`], and the time of the last record that it read.
-    replayed: Cell<Option<(Replayed, UnixMillis)>>,
+    /// The result of [`Self::write`].
+    replayed: Cell<Option<Replayed>>,
+    /// The time of the last record that [`Self::write`] read.
+    last_record_time: Cell<UnixMillis>,
     notes: RefCell<Vec<String>>,
 }
 
@@ -91,6 +96,7 @@ pub(super) enum Continuation {
 }
 
 impl Increment {
+    /// Decides whether commands can be replayed after the snapshot. Fails if they are required but unavailable.
     pub fn plan(
         job: &RestoreJob<'_>,
         manifest: &Manifest,
@@ -120,6 +126,7 @@ impl Increment {
                     span,
                     options,
                     replayed: Cell::default(),
+                    last_record_time: Cell::default(),
                     notes: RefCell::new(Vec::from_iter(streams.tail_warning())),
                 })));
             }
@@ -139,7 +146,7 @@ impl Increment {
 
     /// The number of databases that the commands require, once they have been written.
     pub fn databases(&self) -> u32 {
-        self.replayed.get().map_or(0, |(replayed, _)| replayed.databases)
+        self.replayed.get().map_or(0, |replayed| replayed.databases)
     }
 
     /// An upper bound of the increment's size.
@@ -163,7 +170,7 @@ impl Increment {
             &mut output,
         )?;
         let mut records = self.streams.read(self.start);
-        let (mut needs_more, mut is_verified, mut last_time) = (true, false, started_at);
+        let (mut needs_more, mut is_history_verified, mut last_time) = (true, false, started_at);
         loop {
             file.write_all(&output)
                 .map_err(|source| RestoreError::io("write", "the AOF increment", source))?;
@@ -179,16 +186,16 @@ impl Increment {
                 Ok(Some(batch)) => batch,
                 Ok(None) => break,
                 Err(error) => {
-                    self.tolerate(error)?;
+                    self.accept_lost_data(error)?;
                     break;
                 }
             };
-            if !is_verified
+            if !is_history_verified
                 && batch.range().end > self.start.offset
                 && let Some(cursor) = batch.cursor()
             {
                 self.verify_history(cursor)?;
-                is_verified = true;
+                is_history_verified = true;
             }
             last_time = batch.range().last_time;
             for record in batch.records() {
@@ -201,13 +208,14 @@ impl Increment {
         if has_field_expiry && self.product == Product::Redis && replayed.increment.writes > 0 {
             self.notes.borrow_mut().push(FIELD_EXPIRY_WARNING.into());
         }
-        self.replayed.set(Some((replayed, last_time)));
+        self.replayed.set(Some(replayed));
+        self.last_record_time.set(last_time);
         Ok(replayed.increment.len)
     }
 
     /// Turns an error about missing or damaged stream data into a note if `accept_loss` is set. Returns any other
     /// error.
-    fn tolerate(&self, error: RestoreError) -> Result<()> {
+    fn accept_lost_data(&self, error: RestoreError) -> Result<()> {
         let is_lost = matches!(error, RestoreError::Stream(_)) || error.kind() == ErrorKind::Corrupt;
         if !(is_lost && self.options.accept_loss) {
             return Err(error);
@@ -235,6 +243,7 @@ impl Increment {
     fn check_target(&self, replayed: &Replayed) -> Result<()> {
         // A later stream exists only if the recording was interrupted, so a gap follows this one.
         let has_successor = self.streams.ids().last() > Some(&self.start.stream);
+        // `before` and `after` are the recoverable times on either side of the target.
         let (reason, before, after) = match replayed.shortfall {
             None if self.options.until.is_none() && has_successor => {
                 let end = exact_time(replayed.complete_until);
@@ -277,10 +286,10 @@ impl Increment {
 
     /// Adds the result of [`Self::write`] to a report.
     pub fn describe(&self, report: &mut Report, dry_run: bool) {
-        let Some((replayed, last_time)) = self.replayed.get() else {
+        let Some(replayed) = self.replayed.get() else {
             return;
         };
-        let until = self.options.until.unwrap_or(last_time);
+        let until = self.options.until.unwrap_or(self.last_record_time.get());
         report.summary += &format!(
             "; {} {} up to {}",
             if dry_run { "would replay" } else { "replayed" },

@@ -143,8 +143,13 @@ impl GrpcSource {
 
     /// Fetches one batch of blobs, with retries. `avoid` holds pairs of a chunk ID and a pack ID whose copies must not
     /// be used.
-    async fn call(&self, ids: &[ChunkId], avoid: &Bytes, bytes_max: usize) -> Result<Vec<Option<Fetched>>> {
-        self.retry(|| self.call_once(ids, avoid, bytes_max)).await
+    async fn fetch_batch(
+        &self,
+        ids: &[ChunkId],
+        avoid: &Bytes,
+        bytes_max: usize,
+    ) -> Result<Vec<Option<Fetched>>> {
+        self.retry(|| self.fetch_batch_once(ids, avoid, bytes_max)).await
     }
 
     /// Runs a call, and retries it for a limited time while the controllers are unreachable.
@@ -163,14 +168,14 @@ impl GrpcSource {
         }
     }
 
-    async fn call_once(
+    async fn fetch_batch_once(
         &self,
         ids: &[ChunkId],
         avoid: &Bytes,
         bytes_max: usize,
     ) -> Result<Vec<Option<Fetched>>> {
-        let local = self.local_store.as_ref();
-        let local = local.filter(|_| avoid.is_empty() && !self.local_store_failed.load(Ordering::Relaxed));
+        let may_read_locally = avoid.is_empty() && !self.local_store_failed.load(Ordering::Relaxed);
+        let local = self.local_store.as_ref().filter(|_| may_read_locally);
         let answers = self.request_blobs(ids, avoid, bytes_max, local).await?;
         match local {
             Some(store) => self.resolve_locally(store, ids, answers).await,
@@ -200,10 +205,8 @@ impl GrpcSource {
 
     /// Sends a request and collects one answer per ID. Blobs that exceed `bytes_max` in total count as absent.
     async fn receive_answers(&self, request: v1::FetchRequest, bytes_max: usize) -> Result<Vec<Answer>> {
-        let (count, wants_locations) = (
-            request.ids.len() / ChunkId::LEN,
-            request.only_stored || !request.read_here.is_empty(),
-        );
+        let count = request.ids.len() / ChunkId::LEN;
+        let wants_locations = request.only_stored || !request.read_here.is_empty();
         let fetch_error = |status: tonic::Status| RestoreError::Fetch(Fault::from(status));
         let mut stream = self
             .client()
@@ -222,9 +225,12 @@ impl GrpcSource {
                 if len > BLOB_MAX {
                     return Err(RestoreError::Protocol("a blob exceeds the maximum length"));
                 }
-                let rest = remaining.checked_sub(len);
-                remaining = rest.unwrap_or(remaining);
-                answers.push(if rest.is_some() { answer } else { Answer::Absent });
+                if len <= remaining {
+                    remaining -= len;
+                    answers.push(answer);
+                } else {
+                    answers.push(Answer::Absent);
+                }
             }
         }
         if answers.len() == count {
@@ -245,9 +251,8 @@ impl GrpcSource {
         store: &DirStore,
         locations: &[Location],
     ) -> std::result::Result<Vec<Option<Bytes>>, StoreError> {
-        if let Some(first) = locations
-            .first()
-            .filter(|_| !self.local_store_readable.load(Ordering::Relaxed))
+        if let Some(first) = locations.first()
+            && !self.local_store_readable.load(Ordering::Relaxed)
         {
             match store
                 .get_range(&ObjectName::pack(&first.pack), u64::from(first.offset), 1)
@@ -270,8 +275,8 @@ impl GrpcSource {
         answers: Vec<Answer>,
     ) -> Result<Vec<Option<Fetched>>> {
         let locations: Vec<Location> = answers.iter().filter_map(Answer::location).collect();
-        let read = match self.read_local(store, &locations).await {
-            Ok(read) => read,
+        let local_blobs = match self.read_local(store, &locations).await {
+            Ok(local_blobs) => local_blobs,
             Err(error) => {
                 if error.is_denied() {
                     tracing::debug!(%error, "this user may not read the local store");
@@ -282,18 +287,21 @@ impl GrpcSource {
                 vec![None; locations.len()]
             }
         };
-        let mut read = read.into_iter();
+        let mut local_blobs = local_blobs.into_iter();
         let mut blobs = Vec::with_capacity(ids.len());
-        let (mut failed_indexes, mut bytes) = (Vec::new(), 0);
+        let (mut failed_indexes, mut failed_bytes) = (Vec::new(), 0);
         for (answer, id) in answers.into_iter().zip(ids) {
             let Answer::Local(location) = answer else {
                 blobs.push(answer.into_blob());
                 continue;
             };
-            let blob = read.next().flatten().filter(|blob| header_matches(*id, blob));
+            let blob = local_blobs
+                .next()
+                .flatten()
+                .filter(|blob| header_matches(*id, blob));
             if blob.is_none() {
                 failed_indexes.push(blobs.len());
-                bytes += location.len as usize;
+                failed_bytes += location.len as usize;
             }
             blobs.push(blob.map(|blob| (blob, Some(location.pack))));
         }
@@ -301,7 +309,7 @@ impl GrpcSource {
         if !failed_ids.is_empty() {
             // Accept no more bytes than were budgeted for these blobs.
             let found = self
-                .request_blobs(&failed_ids, &Bytes::new(), bytes, None)
+                .request_blobs(&failed_ids, &Bytes::new(), failed_bytes, None)
                 .await?;
             for (index, answer) in failed_indexes.into_iter().zip(found) {
                 blobs[index] = answer.into_blob();
@@ -386,13 +394,13 @@ impl BlobSource for GrpcSource {
 
     async fn fetch(&self, ids: &[ChunkId]) -> Result<Vec<Option<Fetched>>> {
         if ids.len() <= IDS_PER_QUERY {
-            return self.call(ids, &Bytes::new(), usize::MAX).await;
+            return self.fetch_batch(ids, &Bytes::new(), usize::MAX).await;
         }
         let batches: Vec<Vec<ChunkId>> = ids.chunks(IDS_PER_QUERY).map(<[_]>::to_vec).collect();
         stream::iter(
             batches
                 .into_iter()
-                .map(|batch| async move { self.call(&batch, &Bytes::new(), usize::MAX).await }),
+                .map(|batch| async move { self.fetch_batch(&batch, &Bytes::new(), usize::MAX).await }),
         )
         .buffered(CALLS_IN_FLIGHT)
         .try_concat()
@@ -403,7 +411,7 @@ impl BlobSource for GrpcSource {
         let mut blobs = Vec::with_capacity(ids.len());
         let mut remaining = bytes;
         for batch in ids.chunks(IDS_PER_QUERY) {
-            let found = self.call(batch, &Bytes::new(), remaining).await?;
+            let found = self.fetch_batch(batch, &Bytes::new(), remaining).await?;
             remaining -= found.iter().flatten().map(|(blob, _)| blob.len()).sum::<usize>();
             blobs.extend(found);
         }
@@ -417,7 +425,7 @@ impl BlobSource for GrpcSource {
             avoid.put_slice(pack.as_bytes());
         }
         Ok(self
-            .call(&[id], &avoid.freeze(), usize::MAX)
+            .fetch_batch(&[id], &avoid.freeze(), usize::MAX)
             .await?
             .pop()
             .flatten())

@@ -52,7 +52,7 @@ pub(crate) fn inspect_targets(request: &Request, tablespaces: &[TablespaceTarget
         ),
     };
     let mut relocated = Vec::new();
-    let mut found = Vec::with_capacity(tablespaces.len());
+    let mut states = Vec::with_capacity(tablespaces.len());
     for target in tablespaces {
         let real_dir = resolve_path(&target.dir)?;
         let is_empty = match target_dir::open_existing(&target.dir, allowed)? {
@@ -66,7 +66,7 @@ pub(crate) fn inspect_targets(request: &Request, tablespaces: &[TablespaceTarget
         if !is_linked {
             relocated.push(target.oid);
         }
-        found.push(TablespaceState {
+        states.push(TablespaceState {
             dir: real_dir,
             is_empty,
             is_linked,
@@ -80,7 +80,7 @@ pub(crate) fn inspect_targets(request: &Request, tablespaces: &[TablespaceTarget
         content,
         control,
         running_pid,
-        tablespaces: found,
+        tablespaces: states,
     })
 }
 
@@ -126,11 +126,14 @@ fn classify_content(dir: BorrowedFd<'_>, path: &Path) -> Result<(DirContent, Opt
 /// Identifies a data directory without a readable control file by its WAL, which may also hold the last commits.
 /// Returns `None` unless the directory has at least two `DATA_DIR_ENTRIES`.
 fn identify_by_wal(dir: BorrowedFd<'_>) -> Option<DirContent> {
-    DATA_DIR_ENTRIES
+    let existing = DATA_DIR_ENTRIES
         .iter()
-        .filter(|name| fs::statat(dir, **name, fs::AtFlags::SYMLINK_NOFOLLOW).is_ok())
-        .nth(1)?;
-    Some(DirContent::Wal(Some(directory::system_id(dir).ok()??)))
+        .filter(|name| fs::statat(dir, **name, fs::AtFlags::SYMLINK_NOFOLLOW).is_ok());
+    if existing.take(2).count() < 2 {
+        return None;
+    }
+    let system_id = directory::system_id(dir).ok().flatten()?;
+    Some(DirContent::Wal(Some(system_id)))
 }
 
 /// Fails if a server, or a session of a killed server, is running in the directory.

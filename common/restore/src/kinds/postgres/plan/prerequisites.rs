@@ -28,8 +28,8 @@ const SOCKET_DIRECTORIES: &str = "unix_socket_directories";
 const LOG_DIRECTORY: &str = "log_directory";
 const DEFAULT_PORT: u16 = 5432;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of libraries that are checked.
-const LIBRARIES_MAX: usize = 64;
+/// Maximum number of entries that are checked in a comma-separated setting.
+const LIST_ENTRIES_MAX: usize = 64;
 /// Where installations keep their libraries, relative to the parent of `bin`.
 const LIBRARY_DIRS: [&str; 5] = ["lib", "lib/postgresql", "lib/pgsql", "lib64", "lib64/pgsql"];
 
@@ -90,7 +90,10 @@ impl BackedUpSettings {
             .unwrap_or_default();
         let auto = snapshot.read_small(opener, format!("{DATA}/{AUTO_CONF}").as_bytes(), PG_SETTINGS_MAX)?;
         let main = saved.get(MAIN_CONF).cloned().unwrap_or_else(|| {
-            let files = SnapshotFiles(snapshot, RefCell::new(&mut *opener));
+            let files = SnapshotFiles {
+                snapshot,
+                opener: RefCell::new(&mut *opener),
+            };
             FlatConfig::read(&Path::new(DATA).join(MAIN_CONF), ConfigSyntax::Settings, &files).text
         });
         let parse = |text: &[u8]| {
@@ -119,8 +122,10 @@ fn find_missing_files(opener: &mut BlobOpener, snapshot: &Snapshot, major: u32) 
     let mut missing = Vec::new();
     let uses_tls = setting_value("ssl").is_some_and(|text| is_on(&text));
     for (setting, name, syntax) in FILE_SETTINGS {
-        // Only TLS files, which have no syntax, are checked, and only those that the backup did not save.
-        if !uses_tls || syntax.is_some() || settings.saved.iter().any(|saved| saved == name) {
+        // Check only the TLS files that the backup did not save. The other files have a configuration syntax.
+        let is_tls_file = syntax.is_none();
+        let is_saved = settings.saved.iter().any(|saved| saved == name);
+        if !uses_tls || !is_tls_file || is_saved {
             continue;
         }
         let path = PathBuf::from(setting_value(setting).unwrap_or_else(|| default_file(setting).into()));
@@ -150,26 +155,34 @@ fn find_missing_files(opener: &mut BlobOpener, snapshot: &Snapshot, major: u32) 
 }
 
 /// Looks up the value of a setting by its name.
-type Settings<'s> = &'s dyn Fn(&str) -> Option<String>;
+type SettingLookup<'s> = &'s dyn Fn(&str) -> Option<String>;
 
 /// The socket and log directories outside the data directory to which the server's user cannot write.
-fn missing_directories(setting_value: Settings<'_>, owner: &OwnerView) -> Vec<MissingFile> {
-    let missing = |setting, path| MissingFile { setting, path };
-    let sockets = socket_directories(setting_value).into_iter();
-    let sockets = sockets.filter(|dir| !owner.can_write_in(dir));
-    let logs = setting_value(LOG_DIRECTORY)
-        .filter(|_| setting_value("logging_collector").is_some_and(|text| is_on(&text)));
-    let logs = logs.map(PathBuf::from).filter(|dir| {
+fn missing_directories(setting_value: SettingLookup<'_>, owner: &OwnerView) -> Vec<MissingFile> {
+    let mut missing = Vec::new();
+    for path in socket_directories(setting_value) {
+        if !owner.can_write_in(&path) {
+            let setting = SOCKET_DIRECTORIES;
+            missing.push(MissingFile { setting, path });
+        }
+    }
+    if let Some(path) = setting_value(LOG_DIRECTORY).map(PathBuf::from)
+        && setting_value("logging_collector").is_some_and(|text| is_on(&text))
+    {
         // The server creates only the last component.
-        let existing = dir.parent().filter(|_| !dir.exists()).unwrap_or(dir);
-        dir.is_absolute() && !owner.can_write_in(existing)
-    });
-    (sockets.map(|dir| missing(SOCKET_DIRECTORIES, dir)))
-        .chain(logs.map(|dir| missing(LOG_DIRECTORY, dir)))
-        .collect()
+        let must_be_writable = match path.parent() {
+            Some(parent) if !path.exists() => parent,
+            _ => path.as_path(),
+        };
+        if path.is_absolute() && !owner.can_write_in(must_be_writable) {
+            let setting = LOG_DIRECTORY;
+            missing.push(MissingFile { setting, path });
+        }
+    }
+    missing
 }
 
-fn socket_directories(setting_value: Settings<'_>) -> Vec<PathBuf> {
+fn socket_directories(setting_value: SettingLookup<'_>) -> Vec<PathBuf> {
     let list = setting_value(SOCKET_DIRECTORIES).unwrap_or_default();
     let dirs = list_entries(&list).map(PathBuf::from);
     dirs.filter(|dir| dir.is_absolute()).collect()
@@ -177,7 +190,7 @@ fn socket_directories(setting_value: Settings<'_>) -> Vec<PathBuf> {
 
 /// The configured socket or port, if it is in use. The probe is harmless: PostgreSQL does not log a connection that is
 /// closed without a message.
-fn occupied_address(setting_value: Settings<'_>) -> Option<String> {
+fn occupied_address(setting_value: SettingLookup<'_>) -> Option<String> {
     let port: u16 = setting_value("port").map_or(Some(DEFAULT_PORT), |text| text.trim().parse().ok())?;
     let mut sockets =
         (socket_directories(setting_value).into_iter()).map(|dir| dir.join(format!(".s.PGSQL.{port}")));
@@ -215,7 +228,7 @@ pub(crate) fn library_dir(bin: &Path) -> Option<PathBuf> {
 /// The entries of a comma-separated setting, such as a list of libraries or of socket directories.
 pub(crate) fn list_entries(list: &str) -> impl Iterator<Item = &str> {
     list.split(',')
-        .take(LIBRARIES_MAX)
+        .take(LIST_ENTRIES_MAX)
         .map(|name| name.trim().trim_matches('"'))
         .filter(|name| !name.is_empty())
 }
@@ -250,20 +263,23 @@ fn normalized(path: &Path) -> Vec<u8> {
 }
 
 /// The configuration files in a snapshot. The opener is in a `RefCell` because `ConfigFiles` takes `&self`.
-struct SnapshotFiles<'s>(&'s Snapshot, RefCell<&'s mut BlobOpener>);
+struct SnapshotFiles<'s> {
+    snapshot: &'s Snapshot,
+    opener: RefCell<&'s mut BlobOpener>,
+}
 
 impl ConfigFiles for SnapshotFiles<'_> {
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
-        self.0
-            .read_small(&mut self.1.borrow_mut(), &normalized(path), PG_SETTINGS_MAX)
+        self.snapshot
+            .read_small(&mut self.opener.borrow_mut(), &normalized(path), PG_SETTINGS_MAX)
             .map_err(|error| io::Error::other(error.to_string()))?
             .ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<OsString>> {
         let entries = self
-            .0
-            .list_blocking(&mut self.1.borrow_mut(), &normalized(dir))
+            .snapshot
+            .list_blocking(&mut self.opener.borrow_mut(), &normalized(dir))
             .map_err(|error| io::Error::other(error.to_string()))?;
         Ok(entries
             .into_iter()

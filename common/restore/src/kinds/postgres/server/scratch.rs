@@ -139,7 +139,8 @@ impl ScratchServer {
             return Err(DumpError::new(ErrorKind::Corrupt, message).into());
         }
         // Replay would create these tablespaces at their original locations, which the production server may be using.
-        if !restored.made_elsewhere.is_empty() {
+        let tablespaces_in_wal = &restored.made_elsewhere;
+        if !tablespaces_in_wal.is_empty() {
             return refuse(
                 "a tablespace was created between the backup and the target; select an earlier time or a later backup",
             );
@@ -154,13 +155,15 @@ impl ScratchServer {
             Network::None,
         )?;
         let mut notes = Vec::new();
-        if let Some(path) = restored.way {
+        if let Some(recovery_path) = restored.way {
             notes.extend(
-                path.missing
+                recovery_path
+                    .missing
                     .map(|missing| format!("the archive lacks WAL: {missing}")),
             );
             notes.extend(
-                path.notes
+                recovery_path
+                    .notes
                     .into_iter()
                     .map(|note| format!("{}; {}", note.text, note.next)),
             );
@@ -216,6 +219,7 @@ impl ScratchServer {
         Ok(path)
     }
 
+    /// Writes the isolated configuration, starts the server and waits until it accepts writes.
     fn start(
         &self,
         job: &RestoreJob<'_>,
@@ -250,6 +254,7 @@ impl ScratchServer {
             major,
             options: Some(format!("-c config_file={config} -c archive_mode=off")),
             until: Until::Ready,
+            // Fall back to the host's network if the server cannot be isolated from it.
             network: data
                 .owner()
                 .try_without_network()

@@ -1,7 +1,7 @@
 //! The WAL segments and timeline histories that are available from the archive and the backup together.
 //!
 //! A *partial* segment is one whose end is missing. It comes from an archived `.partial` file, from a stream, or from
-//! the end of a standby's backup.
+//! the end of a standby's backup. A *stream* is WAL that an agent received continuously over a replication connection.
 
 use crate::{BlobOpener, Result, error::postgres::PostgresError, read::journal::Journal};
 use holdfast_core::limits::PG_HISTORY_MAX;
@@ -22,7 +22,7 @@ pub(super) struct AvailableWal {
     /// The entry of `partials` that comes from the backup itself.
     backup_partial: Option<Segment>,
     /// The `partials` that come from a stream.
-    streamed: BTreeSet<Segment>,
+    streamed_partials: BTreeSet<Segment>,
 }
 
 impl AvailableWal {
@@ -43,7 +43,9 @@ impl AvailableWal {
                 Ok(WalFile::Segment(segment)) => {
                     segments.insert(segment).map_err(PostgresError::Way)?;
                 }
-                Ok(WalFile::Partial(segment)) => drop(partials.insert(segment)),
+                Ok(WalFile::Partial(segment)) => {
+                    partials.insert(segment);
+                }
                 Ok(WalFile::History(timeline)) => {
                     let bytes = journal.read(opener, name, PG_HISTORY_MAX)?;
                     let history = TimelineHistory::parse(timeline, &bytes).map_err(PostgresError::Way)?;
@@ -53,10 +55,12 @@ impl AvailableWal {
                 Ok(WalFile::Backup { .. }) | Err(_) => {}
             }
         }
-        let (mut partial_ends, mut streamed) = (BTreeMap::new(), BTreeSet::new());
+
+        // Determine how far each partial segment is valid, from its archived file, its stream, or both.
+        let (mut partial_ends, mut streamed_partials) = (BTreeMap::new(), BTreeSet::new());
         for segment in partials {
             let streamed_file = journal.streamed_file(&WalFile::Partial(segment).to_string());
-            let stored_end = streamed_file
+            let archived_end = streamed_file
                 .is_none_or(|streamed_file| streamed_file.is_also_stored)
                 .then(|| partial_end(segment, &histories));
             // A new timeline's stream begins with bytes copied from its parent. Until the stream has passed the fork,
@@ -66,39 +70,39 @@ impl AvailableWal {
             let streamed_end = streamed_file
                 .map(|streamed_file| streamed_file.streamed.end)
                 .filter(|streamed_end| Some(*streamed_end) >= fork);
-            streamed.extend(streamed_end.map(|_| segment));
-            partial_ends.extend(
-                stored_end
-                    .max(streamed_end)
-                    .map(|streamed_end| (segment, streamed_end)),
-            );
+            if streamed_end.is_some() {
+                streamed_partials.insert(segment);
+            }
+            if let Some(end) = archived_end.max(streamed_end) {
+                partial_ends.insert(segment, end);
+            }
         }
         Ok(Self {
             partials: partial_ends,
-            streamed,
+            streamed_partials,
             segments,
             histories,
             backup_partial: None,
         })
     }
 
-    /// The `recovery_target_timeline` that leads a server from the backup's timeline to `live`, the timeline to follow.
+    /// The `recovery_target_timeline` that leads a server from the backup's timeline to the timeline `followed`.
     /// It is `latest` only if no history has a higher number.
     pub(super) fn target_timeline(
         &mut self,
-        live: TimelineId,
+        followed: TimelineId,
         backup_timeline: TimelineId,
     ) -> Result<TargetTimeline, PostgresError> {
-        if live > backup_timeline && !self.histories.contains_key(&live) {
-            return Err(PostgresError::NoHistory { timeline: live });
+        if followed > backup_timeline && !self.histories.contains_key(&followed) {
+            return Err(PostgresError::NoHistory { timeline: followed });
         }
         // If the backup's timeline has no archived history, an empty one is enough, because replay starts on that
         // timeline.
         self.histories
             .entry(backup_timeline)
             .or_insert(TimelineHistory::root(backup_timeline));
-        Ok(if self.histories.keys().any(|other| *other > live) {
-            TargetTimeline::Is(live)
+        Ok(if self.histories.keys().any(|other| *other > followed) {
+            TargetTimeline::Is(followed)
         } else {
             TargetTimeline::Latest
         })
@@ -120,15 +124,17 @@ impl AvailableWal {
         if self.partials.get(&segment).is_none_or(|end| *end < stop) {
             self.partials.insert(segment, stop);
             self.backup_partial = Some(segment);
-            self.streamed.remove(&segment);
+            self.streamed_partials.remove(&segment);
         }
     }
 
     /// The end of a partial segment that comes from a stream. `None` for any other segment, or if the complete one is
     /// available.
     pub(super) fn streamed_to(&self, segment: Segment) -> Option<Lsn> {
-        let end = self.partials.get(&segment).copied();
-        end.filter(|_| self.streamed.contains(&segment) && !self.has(segment))
+        if !self.streamed_partials.contains(&segment) || self.has(segment) {
+            return None;
+        }
+        self.partials.get(&segment).copied()
     }
 
     /// Whether the complete segment is available.
@@ -139,8 +145,8 @@ impl AvailableWal {
     /// Whether a partial segment covers the first `len` bytes. `None` asks for the entire segment, which no partial
     /// covers.
     pub(super) fn has_part(&self, segment: Segment, len: Option<u32>) -> bool {
-        let to = len.and_then(|len| segment.start().checked_add(u64::from(len)));
-        to.is_some_and(|to| self.partials.get(&segment).is_some_and(|end| *end >= to))
+        let needed_end = len.and_then(|len| segment.start().checked_add(u64::from(len)));
+        needed_end.is_some_and(|needed| self.partials.get(&segment).is_some_and(|end| *end >= needed))
     }
 
     /// The names of the archived files that replay needs, and of all timeline histories.
@@ -148,18 +154,20 @@ impl AvailableWal {
         // Include all histories, even unrelated ones. A promoted server takes the next free timeline number, and must
         // not take one whose WAL is already archived.
         let histories = self.histories.keys().map(|timeline| WalFile::History(*timeline));
-        let part = plan.part.map(|part| part.segment);
+        // The partial segment in which replay ends, if any.
+        let final_partial = plan.part.map(|part| part.segment);
         let segments = needed.iter().map(|segment| {
             // The record at a target position may end in the next segment. If only a stream has that segment, use its
             // partial file.
-            let is_streamed_successor = part.is_none()
+            let is_streamed_successor = final_partial.is_none()
                 && plan.reaches.is_some_and(|last| last.number() < segment.number())
                 && self.streamed_to(*segment).is_some();
             // Otherwise a partial file is used only if replay ends in it and neither the complete segment nor the
             // backup provides it.
-            if is_streamed_successor
-                || (!self.has(*segment) && part == Some(*segment) && self.backup_partial != part)
-            {
+            let needs_archived_partial = final_partial == Some(*segment)
+                && !self.has(*segment)
+                && self.backup_partial != final_partial;
+            if is_streamed_successor || needs_archived_partial {
                 WalFile::Partial(*segment)
             } else {
                 WalFile::Segment(*segment)

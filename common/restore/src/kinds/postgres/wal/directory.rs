@@ -41,6 +41,7 @@ pub(crate) fn open_following_links(data_dir: BorrowedFd<'_>, name: &str) -> rust
     )
 }
 
+/// Whether `pg_wal` is a symlink.
 pub(crate) fn is_link(data_dir: BorrowedFd<'_>) -> bool {
     fs::readlinkat(data_dir, NAME, Vec::new()).is_ok()
 }
@@ -103,6 +104,7 @@ pub(crate) fn set_aside(
         }
         return Ok(Some(name));
     };
+    // A separate `pg_wal` cannot be renamed, so its files are linked into a subdirectory.
     if wal_files(wal.as_fd())?.is_empty() {
         return Ok(None);
     }
