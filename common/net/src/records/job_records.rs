@@ -136,7 +136,7 @@ records! {
     /// How recent a restored PostgreSQL cluster is after WAL replay.
     #[derive(Copy)]
     pub struct ReplayedWal {
-        /// The time of the last replayed commit or, if that is unknown, of the backup's checkpoint.
+        /// The latest time up to which the restored cluster is known to have every commit.
         pub until: UnixMillis,
         pub backup_started_at: UnixMillis,
         pub from_standby: bool,

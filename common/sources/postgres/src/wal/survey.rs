@@ -272,7 +272,7 @@ mod tests {
     fn scan(pages: &[Vec<u8>]) -> Vec<MadeTablespace> {
         let mut scan = WalSurvey::default();
         for (number, page) in pages.iter().enumerate() {
-            if !scan.page(page, START + (number * PAGE) as u64) {
+            if !scan.scan_page(page, START + (number * PAGE) as u64) {
                 break;
             }
         }
@@ -307,7 +307,7 @@ mod tests {
         let second = START + (LONG_PAGE_HEADER + records[0].len().next_multiple_of(8)) as u64;
         let found = |from| {
             let mut scan = WalSurvey::replayed_from(Lsn(from));
-            assert!(!scan.page(&pages(&records)[0], START));
+            assert!(!scan.scan_page(&pages(&records)[0], START));
             scan.tablespaces().to_vec()
         };
         assert_eq!(found(second), [tablespace(2, "/srv/behind")]);
@@ -379,10 +379,10 @@ mod tests {
         #[test]
         fn any_bytes_are_read_without_panic(bytes: Vec<u8>, page in proptest::collection::vec(any::<u8>(), 0..100)) {
             let mut scan = WalSurvey::default();
-            let _ = scan.page(&bytes, 0);
+            let _ = scan.scan_page(&bytes, 0);
             let mut whole = pages(&[create(1, "/a")]).remove(0);
             whole[40..40 + page.len()].copy_from_slice(&page);
-            let _ = scan.page(&whole, START);
+            let _ = scan.scan_page(&whole, START);
         }
     }
 }
