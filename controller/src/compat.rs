@@ -107,6 +107,7 @@ pub mod session {
 
 #[deprecated(since = "0.2.0", note = "moved to `storage::replicas`")]
 pub mod sites {
+    pub use crate::storage::replicas::StoreSet as Sites;
     pub use crate::storage::replicas::*;
 }
 

@@ -34,7 +34,7 @@ use crate::{
     storage::{
         ingest::{Announced, Ingest},
         objects::root_object,
-        replicas::{PendingAcknowledgement, Sites},
+        replicas::{PendingAcknowledgement, StoreSet},
         root_damage,
     },
 };
@@ -85,7 +85,7 @@ pub struct DataParts {
 pub struct Data {
     parts: Arc<DataParts>,
     /// Waits for the sites that policies require, and opens secondary stores.
-    sites: Option<Arc<Sites>>,
+    sites: Option<Arc<StoreSet>>,
     /// The number of running uploads of each session.
     uploads: Arc<Mutex<HashMap<SessionId, usize>>>,
     /// The sessions that are being committed.
@@ -114,7 +114,7 @@ impl Data {
 
     /// Makes the service acknowledge data only after it has reached the sites that policies require.
     #[must_use]
-    pub fn with_sites(self, sites: Arc<Sites>) -> Self {
+    pub fn with_sites(self, sites: Arc<StoreSet>) -> Self {
         Self {
             sites: Some(sites),
             ..self

@@ -42,7 +42,7 @@ use crate::{
     recovery::{drills::drill_statuses, readiness::PlanCheckContext},
     scope::Scope,
     startup::certificate::Certificates,
-    storage::{maintenance::Maintenance, replicas::Sites},
+    storage::{maintenance::Maintenance, replicas::StoreSet},
 };
 use holdfast_core::{SourceRef, UnixMillis};
 use holdfast_notify::Severity;
@@ -249,7 +249,7 @@ pub struct Health {
     /// The status of the primary stores.
     pub maintenance: Arc<dyn Maintenance>,
     /// The secondary stores.
-    pub sites: Arc<Sites>,
+    pub sites: Arc<StoreSet>,
     /// This controller's certificates.
     pub certificates: Arc<Certificates>,
     /// The status of the duties.

@@ -6,7 +6,7 @@ use holdfast_controller::{
     cluster::membership::join::{Join, join},
     config::Config,
     serve,
-    startup::{check::check as would_start, open_store::replace_store},
+    startup::{check::check as check_startup, open_store::replace_store},
 };
 use holdfast_core::{HasKind as _, message, report};
 use std::{path::PathBuf, process::ExitCode};
@@ -56,7 +56,7 @@ const JOIN_EXAMPLES: &str = "Examples:
 
 fn main() -> ExitCode {
     holdfast_core::keep_files_private();
-    // These two calls tune glibc's allocator.
+    // These two calls tune glibc's allocator. The first may re-execute the program.
     holdfast_core::share_heaps();
     holdfast_core::keep_freed_buffers();
     match execute(Cli::parse().command) {
@@ -78,7 +78,7 @@ fn execute(command: Command) -> Result<()> {
     };
     match command {
         Command::Run { config, check: true } => {
-            would_start(&Config::load(&config)?)?;
+            check_startup(&Config::load(&config)?)?;
             report(&format!("{} is valid\n", config.display()));
         }
         Command::Run { config, check: false } => {

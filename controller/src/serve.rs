@@ -32,7 +32,7 @@ use crate::{
         catalog_backup::CatalogBackupWriter,
         gc::Gc,
         ingest::Ingest,
-        replicas::Sites,
+        replicas::StoreSet,
         store_maintenance::StoreMaintenance,
         verify::{PresenceChecks, Verify},
     },
@@ -137,7 +137,7 @@ async fn start_services(
     let (config, index, certificates) = (member.config(), member.index(), member.certificates()?);
 
     // Open the stores, and create the service that receives and serves backup data.
-    let secondary_stores = Sites::new(catalog.clone(), member.store())?;
+    let secondary_stores = StoreSet::new(catalog.clone(), member.store())?;
     let store = secondary_stores.store();
     // Only a standalone controller syncs its index here. A cluster member has kept its index current as a follower.
     if !member.is_clustered() {

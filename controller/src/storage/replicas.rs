@@ -55,7 +55,7 @@ const DAY_MS: u64 = 24 * 3600 * 1000;
 const TRANSFERS_MAX: usize = 4;
 
 /// The primary store and all secondary stores. Each secondary store is a `Replica`.
-pub struct Sites {
+pub struct StoreSet {
     catalog: Catalog,
     primary: Arc<dyn Store>,
     replicas: Mutex<Vec<Arc<Replica>>>,
@@ -74,7 +74,7 @@ pub struct Sites {
     to_refill: Mutex<HashMap<VaultId, u64>>,
 }
 
-impl Sites {
+impl StoreSet {
     /// Loads the secondary stores from the catalog, without opening them.
     ///
     /// # Errors

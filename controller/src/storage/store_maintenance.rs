@@ -11,7 +11,7 @@ use crate::{
         gc::{Gc, GcOptions, TAKEOVER_HINT, Takeover, UnknownRoots},
         ingest::{Ingest, is_in_reserve},
         maintenance::Maintenance,
-        replicas::Sites,
+        replicas::StoreSet,
         verify::Verify,
     },
 };
@@ -32,7 +32,7 @@ pub struct StoreMaintenance {
     /// The primary store.
     pub store: Arc<dyn Store>,
     /// The primary store together with the secondary stores.
-    pub sites: Arc<Sites>,
+    pub sites: Arc<StoreSet>,
     /// The primary store's chunk index.
     pub index: Arc<ChunkIndex>,
     pub gc: Gc,

@@ -13,18 +13,18 @@ use tonic::{Status, service::Routes};
 
 /// Answers a client's first call with `fault`, then closes the connection so that the client tries other controllers.
 /// Only operators get the fault itself. Agents get a bare `UNAVAILABLE`, which they retry like a network outage. Calls
-/// of `exceptions` are served instead, and must check their caller themselves.
+/// of `served_routes` are served instead, and must check their caller themselves.
 ///
 /// # Errors
 /// `Invalid` if the certificates are unusable.
-pub async fn refuse(socket: TcpStream, tls: &ServerTls, fault: Fault, exceptions: Routes) -> Result<()> {
-    let answered = CancellationToken::new();
-    let close = answered.clone();
+pub async fn refuse(socket: TcpStream, tls: &ServerTls, fault: Fault, served_routes: Routes) -> Result<()> {
+    let shutdown = CancellationToken::new();
+    let shutdown_after_answer = shutdown.clone();
     let router =
-        exceptions
+        served_routes
             .into_axum_router()
             .fallback(async move |Extension(peer): Extension<PeerIdentity>| {
-                close.cancel();
+                shutdown_after_answer.cancel();
                 let status = match peer.0 {
                     Some(identity) if matches!(identity.role, Role::Admin | Role::User) => {
                         Status::from(fault)
@@ -33,16 +33,16 @@ pub async fn refuse(socket: TcpStream, tls: &ServerTls, fault: Fault, exceptions
                 };
                 status.into_http::<axum::body::Body>()
             });
-    // `next` yields the one connection. Its second call stops the server if the client has made no call in time.
+    // `accept_once` yields the one connection. Its second call stops the server if the client has made no call in time.
     let mut socket = Some(socket);
-    let next = || {
-        let (socket, answered) = (socket.take(), &answered);
+    let accept_once = || {
+        let (socket, shutdown) = (socket.take(), &shutdown);
         async move {
             if let Some(socket) = socket {
                 return socket;
             }
             tokio::time::sleep(limits::HANDSHAKE_TIMEOUT).await;
-            answered.cancel();
+            shutdown.cancel();
             std::future::pending().await
         }
     };
@@ -51,6 +51,6 @@ pub async fn refuse(socket: TcpStream, tls: &ServerTls, fault: Fault, exceptions
         ping_interval: MEMBER_PING_INTERVAL,
         shutdown_grace: limits::SHUTDOWN_GRACE,
     });
-    acceptor.serve(next, router.into(), answered.clone()).await;
+    acceptor.serve(accept_once, router.into(), shutdown.clone()).await;
     Ok(())
 }

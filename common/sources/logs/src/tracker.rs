@@ -83,6 +83,7 @@ struct Log {
 pub struct Tracker {
     /// The cursor of the last entry that was read from the systemd journal.
     pub journal_cursor: Option<String>,
+    /// The last sequence number that was read from each writer of the systemd journal. It reveals skipped entries.
     sequences: Sequences,
     /// Whether the next journal entry must be the one at `journal_cursor`.
     is_journal_resuming: bool,
@@ -186,8 +187,8 @@ impl Tracker {
         }
     }
 
-    /// Returns whether the files with these headers have new entries that `journalctl` will not deliver, because it has
-    /// already delivered newer ones.
+    /// Skips the new entries of the files with these headers that `journalctl` will not deliver, because it has already
+    /// delivered newer ones. Returns whether there were any.
     pub fn skip_late_entries(&mut self, headers: &[JournalHeader]) -> bool {
         let cursor = self.journal_cursor.as_deref();
         cursor.is_some_and(|cursor| self.sequences.skip_late(cursor, headers))
@@ -212,6 +213,7 @@ impl Tracker {
 
     /// Matches the listed files with the known positions, and adds new data and gaps to `round`.
     pub fn advance(&mut self, files: &mut dyn Files, listing: &Listing, now: u64, round: &mut Round) {
+        // Preallocated files end in padding of NUL bytes. Measure where their content ends, and read only that far.
         let mut ends = std::mem::take(&mut self.content_ends);
         let (listing, changed) = ends.measure(files, listing, now);
         let mut files = Unpadded {

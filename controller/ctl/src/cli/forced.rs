@@ -15,7 +15,7 @@ pub(crate) struct ForceArgs {
     /// Address of the surviving controller, in addition to those in the context.
     #[arg(long, value_name = "HOST:PORT", requires = "force")]
     pub(crate) address: Option<String>,
-    /// Replace this generation, which an earlier forced failover started and whose controllers are lost.
+    /// Generation number of an earlier forced failover whose controllers are also lost.
     #[arg(long, value_name = "N", requires = "force")]
     pub(crate) after_generation: Option<u64>,
     /// Do not ask for confirmation.
@@ -37,7 +37,7 @@ pub(crate) struct FormerMemberArgs {
     /// Resume retention although the current policies retain less than those of the imported members.
     #[arg(long, requires = "import")]
     pub(crate) accept_policies: bool,
-    /// After a forced failover: give up whatever only these former members have.
+    /// After a forced failover: declare these former members lost, with the backups that only they hold.
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     pub(crate) lost: Vec<Name>,
     /// Do not ask for confirmation of --lost.

@@ -1,8 +1,8 @@
 //! This member's store and chunk index, which hold a copy of every object that the catalog has registered.
 //!
-//! The objects are packs and root objects. A *pending root* is a committed root object that so far exists only in the
-//! catalog. A *tombstone* is the catalog's record that garbage collection has deleted an object. A *tenure* is a period
-//! in which this member is the leader and serves clients.
+//! The objects are packs and root objects. A *pending root* is a committed root object that is not yet in enough
+//! stores, so the catalog still holds its bytes. A *tombstone* is the catalog's record that garbage collection has
+//! deleted an object. A *tenure* is a period in which this member is the leader and serves clients.
 
 use super::leftovers::Leftovers;
 use crate::{

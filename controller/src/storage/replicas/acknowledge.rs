@@ -5,7 +5,7 @@
 //! needs the earlier roots, because WAL is useful only without gaps.
 
 use super::{
-    Sites, blocking, members,
+    StoreSet, blocking, members,
     objects::{self, Object},
     placement::{policy_of, primary_sites},
     replica::Replica,
@@ -42,7 +42,7 @@ pub(crate) struct PendingAcknowledgement<'a> {
     pub checked_at: UnixMillis,
 }
 
-impl Sites {
+impl StoreSet {
     /// Whether acknowledgements of a source wait for other sites.
     pub(crate) fn waits_for_sites(&self, source: &SourceRef) -> Result<bool> {
         Ok(policy_of(&self.catalog.view(), source)?.is_some_and(|policy| !policy.after.is_empty()))

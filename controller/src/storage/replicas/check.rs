@@ -2,7 +2,7 @@
 //! objects are reported as findings.
 
 use super::{
-    Sites, blocking,
+    StoreSet, blocking,
     objects::{self, Object},
     replica::Replica,
     report::describe_archived,
@@ -13,7 +13,7 @@ use futures::{StreamExt as _, stream, stream::BoxStream};
 use holdfast_proto::v1::{self, verify_stores_response::Body};
 use std::sync::Arc;
 
-impl Sites {
+impl StoreSet {
     /// Streams the findings for the primary store, then those for the secondary stores, then the summary.
     pub(crate) fn verify(
         self: &Arc<Self>,

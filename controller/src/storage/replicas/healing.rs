@@ -2,7 +2,7 @@
 //! disk was replaced.
 
 use super::{
-    Sites, TRANSFERS_MAX, blocking,
+    StoreSet, TRANSFERS_MAX, blocking,
     objects::{self, Content, Object},
     replica::Replica,
 };
@@ -29,7 +29,7 @@ const DIFFERENCES_MAX: usize = 6;
 /// Interval between refill attempts while the primary store lacks objects.
 const REFILL_BACKOFF: Duration = Duration::from_secs(60);
 
-impl Sites {
+impl StoreSet {
     /// Reads an object from any store, and repairs the primary store if necessary. Returns `None` if no store has an
     /// intact copy.
     pub(super) async fn read_intact(&self, object: Object) -> Result<Option<Bytes>> {

@@ -1,6 +1,6 @@
 //! Reads and writes the key objects of all stores during a key rotation.
 
-use super::{Sites, transfer::Transfer};
+use super::{StoreSet, transfer::Transfer};
 use crate::{
     catalog::Queries as _,
     error::{Error, Result},
@@ -14,7 +14,7 @@ use std::time::Duration;
 /// How long a rotation waits for a secondary store.
 const STORE_TIMEOUT: Duration = Duration::from_secs(30);
 
-impl Sites {
+impl StoreSet {
     /// The vault's key objects in the primary store and in all secondary stores that can be read.
     pub(crate) async fn stored_keys(&self, vault: VaultId) -> Result<Vec<Bytes>> {
         let reads = self.replicas().into_iter().map(|replica| {

@@ -1,7 +1,7 @@
 //! Opens or creates the store that a store document describes. A store is created only when its document is first
 //! applied. After that, an empty location is treated as an unmounted disk.
 
-use super::{Sites, blocking, placement::primary_sites};
+use super::{StoreSet, blocking, placement::primary_sites};
 use crate::{
     catalog::Queries as _,
     error::{Error, Result},
@@ -95,7 +95,7 @@ pub(super) fn device(path: &Path) -> Option<u64> {
     path.metadata().ok().map(|metadata| metadata.dev())
 }
 
-impl Sites {
+impl StoreSet {
     /// Returns the ID of the store that a document describes, and creates the store if it is new.
     pub(crate) async fn prepare(&self, document: &StoreDocument) -> Result<StoreId> {
         let (view, name) = (self.catalog.view(), &document.name);

@@ -8,7 +8,7 @@
 //! `BucketStore::choose` selects it for the calls that follow, and returns whether there is one.
 
 use super::{
-    Sites, TRANSFERS_MAX, blocking,
+    StoreSet, TRANSFERS_MAX, blocking,
     objects::{self, Object},
     replica::Replica,
 };
@@ -32,24 +32,28 @@ use std::{
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Longest backoff after a failed renewal.
 const BACKOFF_MAX: Duration = Duration::from_secs(3600);
+/// The recorded lock date of a store whose objects are not known to be locked.
+const NOT_LOCKED: UnixMillis = 0;
 
 /// Renews the locks of one store. It runs separately from the reconciler, so that locks do not expire when copying is
 /// stuck.
-pub(super) async fn keep_renewed(sites: Arc<Sites>, replica: Arc<Replica>) {
+pub(super) async fn keep_renewed(stores: Arc<StoreSet>, replica: Arc<Replica>) {
     if !replica.document.object_lock {
         return;
     }
-    let (mut backoff, mut sampled_listing) = (Backoff::between((POLL_INTERVAL, BACKOFF_MAX)), None);
+    let mut backoff = Backoff::between((POLL_INTERVAL, BACKOFF_MAX));
+    let mut sampled_listed_at = None;
     loop {
         tokio::time::sleep(backoff.advance()).await;
         let listed_at = replica.state.lock().listed_at;
-        let mut outcome = Ok(());
-        // Sample the locks once after each listing of the store.
-        if listed_at.is_some() && listed_at != sampled_listing {
-            outcome = sites.sample_locks(&replica).await;
-            sampled_listing = if outcome.is_ok() { listed_at } else { None };
+        let mut sample_error = None;
+        // Sample the locks once after each listing of the store, and again until a sample succeeds.
+        if listed_at.is_some() && listed_at != sampled_listed_at {
+            sample_error = stores.sample_locks(&replica).await.err();
+            sampled_listed_at = if sample_error.is_none() { listed_at } else { None };
         }
-        let error = sites.renew_if_due(&replica).await.and(outcome).err();
+        let renewal_error = stores.renew_if_due(&replica).await.err();
+        let error = renewal_error.or(sample_error);
         match &error {
             Some(error) => {
                 tracing::warn!(store = %replica.document.name, %error, "locks could not be confirmed");
@@ -60,26 +64,32 @@ pub(super) async fn keep_renewed(sites: Arc<Sites>, replica: Arc<Replica>) {
     }
 }
 
-impl Sites {
+impl StoreSet {
     /// Spot-checks the locks of the oldest root and of protected roots, because a bucket that was copied to another
     /// service has lost all its locks. If the oldest root is unlocked, resets the recorded lock date, which makes a
     /// renewal due.
     async fn sample_locks(&self, replica: &Arc<Replica>) -> Result<()> {
-        let (view, listed) = (self.catalog.view(), Arc::clone(replica));
-        let roots = blocking(move || objects::roots(&view, |root| listed.has(root))).await?;
+        let roots = {
+            let view = self.catalog.view();
+            let replica = Arc::clone(replica);
+            blocking(move || objects::roots(&view, |root| replica.has(root))).await?
+        };
         let locker = Locker::open(self, replica, &*replica.open().await?).await?;
-        let (view, now) = (self.catalog.view(), locker.bucket.now());
-        if let Some(record) = replica.record(&view)?.filter(|record| record.locked_until > 0)
+        let view = self.catalog.view();
+        let now = locker.bucket.now();
+        if let Some(record) = replica.record(&view)?
+            && record.locked_until != NOT_LOCKED
             && let Some(oldest) = roots.iter().min_by_key(|root| root.at)
             && !locker.is_locked(oldest, now).await?
         {
             self.propose_change(ReplicaChange::Locked {
                 id: replica.id,
                 document: record.document,
-                until: 0,
+                until: NOT_LOCKED,
             })
             .await?;
         }
+        // A protected snapshot must be locked until its protection ends.
         let protected: HashMap<SnapshotId, UnixMillis> = view.all(&[keys::PROTECTION])?.into_iter().collect();
         for root in &roots {
             if let ObjectKind::Root(_, id) = root.kind
@@ -114,6 +124,7 @@ impl Sites {
         objects.retain(|object| locker.bucket.version_count(&object.name()) > 0);
         // Use the service's clock: a controller whose clock is years ahead would set locks that cannot be lifted.
         locker.lock(objects, locker.bucket.now() + period).await?;
+        // The record uses the catalog's clock, because it decides when the next renewal is due.
         self.propose_change(ReplicaChange::Locked {
             id: replica.id,
             document: record.document,
@@ -125,16 +136,17 @@ impl Sites {
 
 /// Locks object versions in a bucket, based on one listing of its versions.
 pub(super) struct Locker<'a> {
-    sites: &'a Sites,
+    stores: &'a StoreSet,
     replica: &'a Replica,
     bucket: BucketStore,
     catalog_backups: Vec<ObjectName>,
-    /// Whether every object was locked at upload, so that none can have been replaced.
-    is_renewal: bool,
+    /// Whether the recorded lock date is in the future. Every object has then been locked since it was uploaded or last
+    /// read, so none can have been replaced.
+    has_unexpired_locks: bool,
 }
 
 impl<'a> Locker<'a> {
-    pub async fn open(sites: &'a Sites, replica: &'a Replica, store: &dyn Store) -> Result<Self> {
+    pub async fn open(stores: &'a StoreSet, replica: &'a Replica, store: &dyn Store) -> Result<Self> {
         // A bucket that refuses deletions accumulates catalog backups, so only the newest ones are locked.
         let newest = list_backups(store)
             .await?
@@ -144,11 +156,11 @@ impl<'a> Locker<'a> {
         let document = &replica.document;
         let credentials = Path::new(document.credentials.as_deref().unwrap_or_default());
         Ok(Self {
-            sites,
+            stores,
             replica,
-            is_renewal: replica
-                .record(&sites.catalog.view())?
-                .is_some_and(|record| record.locked_until > sites.catalog.now()),
+            has_unexpired_locks: replica
+                .record(&stores.catalog.view())?
+                .is_some_and(|record| record.locked_until > stores.catalog.now()),
             bucket: BucketStore::open_versions(&document.location, credentials).await?,
             catalog_backups: newest.map(|(_, name)| name).collect(),
         })
@@ -159,8 +171,8 @@ impl<'a> Locker<'a> {
     pub async fn lock(&self, objects: Vec<Object>, until: UnixMillis) -> Result<()> {
         // `None` stands for the store marker.
         self.bucket.lock(None, until).await?;
-        let without_key = self.lock_keys(&objects, until).await?;
-        let mut damaged = without_key.map(|vault| format!("a key object of vault {vault}"));
+        let vault_missing_key = self.lock_keys(&objects, until).await?;
+        let mut damaged_name = vault_missing_key.map(|vault| format!("a key object of vault {vault}"));
         // No restore depends on catalog backups, so a damaged one is ignored.
         for name in &self.catalog_backups {
             self.lock_genuine(name, catalog_copy::COPY_MAX, catalog_copy::is_whole, until)
@@ -168,37 +180,38 @@ impl<'a> Locker<'a> {
         }
         let mut locks = stream::iter(objects)
             .map(|object| async move {
-                let (name, is_intact) = (object.name(), |bytes: &[u8]| object.is_intact(bytes));
-                (
-                    object,
-                    self.lock_genuine(&name, limits::PACK_MAX, is_intact, until).await,
-                )
+                let name = object.name();
+                let is_intact = |bytes: &[u8]| object.is_intact(bytes);
+                let was_locked = self.lock_genuine(&name, limits::PACK_MAX, is_intact, until).await;
+                (object, was_locked)
             })
             .buffer_unordered(TRANSFERS_MAX);
-        while let Some((object, is_intact)) = locks.next().await {
-            if !is_intact? {
+        while let Some((object, was_locked)) = locks.next().await {
+            if !was_locked? {
                 self.replica.state.lock().note_damage(object.kind);
-                damaged = Some(object.name().to_string());
+                damaged_name = Some(object.name().to_string());
             }
         }
-        if damaged.is_none() {
-            self.replica.state.lock().read_and_locked = HashSet::new();
-        }
-        damaged.map_or(Ok(()), |object_name| {
-            Err(Error::corrupt(
-                format!("{object_name} in store {}", self.replica.document.name),
+        if let Some(name) = damaged_name {
+            return Err(Error::corrupt(
+                format!("{name} in store {}", self.replica.document.name),
                 "it was not locked; `holdfastctl verify --read-data` copies it again",
-            ))
-        })
+            ));
+        }
+        // The set only saves downloads when a failed attempt is repeated.
+        self.replica.state.lock().read_and_locked = HashSet::new();
+        Ok(())
     }
 
+    /// Selects the genuine version of a root, and returns whether it is locked at least until `until`.
     async fn is_locked(&self, root: &Object, until: UnixMillis) -> Result<bool> {
         let name = root.name();
-        Ok(self
-            .bucket
-            .choose(&name, limits::ROOT_MAX, |bytes| root.is_intact(bytes))
-            .await?
-            && self.bucket.lock_end(&name).await? >= Some(until))
+        let is_intact = |bytes: &[u8]| root.is_intact(bytes);
+        if !self.bucket.choose(&name, limits::ROOT_MAX, is_intact).await? {
+            return Ok(false);
+        }
+        let lock_end = self.bucket.lock_end(&name).await?;
+        Ok(lock_end.is_some_and(|end| end >= until))
     }
 
     /// Locks the keys of these objects' vaults. Returns a vault for which a key is missing, if there is one.
@@ -206,7 +219,7 @@ impl<'a> Locker<'a> {
         // For each vault, the key objects that have not been locked yet.
         let mut unlocked: HashMap<_, _> = objects.iter().map(|object| (object.vault, Vec::new())).collect();
         for (vault, keys) in &mut unlocked {
-            *keys = self.sites.catalog.view().key_objects(*vault)?;
+            *keys = self.stores.catalog.view().key_objects(*vault)?;
         }
         for listed in self.bucket.list(Area::Keys, None, usize::MAX).await? {
             if let Some(ObjectKind::Key(vault, _)) = listed.name.kind()
@@ -228,8 +241,7 @@ impl<'a> Locker<'a> {
             .find_map(|(vault, keys)| (!keys.is_empty()).then_some(vault)))
     }
 
-    /// Locks the genuine version of an object; returns `false` if there is none. A renewal does not reread an object
-    /// that has only one version, because downloads cost money.
+    /// Locks the genuine version of an object; returns `false` if there is none.
     async fn lock_genuine(
         &self,
         name: &ObjectName,
@@ -237,12 +249,7 @@ impl<'a> Locker<'a> {
         is_genuine: impl Fn(&[u8]) -> bool,
         until: UnixMillis,
     ) -> Result<bool> {
-        let was_read = name
-            .kind()
-            .is_some_and(|kind| self.replica.state.lock().read_and_locked.contains(&kind));
-        let is_trusted = (self.is_renewal || was_read)
-            && self.bucket.version_count(name) == 1
-            && self.bucket.lock_end(name).await?.is_some();
+        let is_trusted = self.can_skip_download(name).await?;
         if !is_trusted && !self.bucket.choose(name, max_len, is_genuine).await? {
             return Ok(false);
         }
@@ -251,5 +258,16 @@ impl<'a> Locker<'a> {
             self.replica.state.lock().read_and_locked.extend(name.kind());
         }
         Ok(true)
+    }
+
+    /// Whether an object is known to be genuine without a download, which costs money: it was locked while its content
+    /// was known, it has no other version, and the bucket confirms that this version has a lock.
+    async fn can_skip_download(&self, name: &ObjectName) -> Result<bool> {
+        let was_read = name
+            .kind()
+            .is_some_and(|kind| self.replica.state.lock().read_and_locked.contains(&kind));
+        Ok((self.has_unexpired_locks || was_read)
+            && self.bucket.version_count(name) == 1
+            && self.bucket.lock_end(name).await?.is_some())
     }
 }

@@ -2,7 +2,7 @@
 //! members is in sync.
 
 use super::{
-    Sites,
+    StoreSet,
     placement::{policy_of, primary_sites},
 };
 use crate::{
@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 const TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-impl Sites {
+impl StoreSet {
     /// Waits until every controller site in the policy's `after` holds all packs, and also `root` if it is committed.
     pub(crate) async fn wait_for_members(&self, session: &Session, root: SnapshotId) -> Result<()> {
         let view = self.catalog.view();

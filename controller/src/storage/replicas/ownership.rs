@@ -13,7 +13,7 @@
 //! store is listed, before anything counts as copied. The stamp stops the other writer, which checks the file before
 //! each deletion.
 
-use super::{Sites, location, placement::primary_sites, replica::Replica};
+use super::{StoreSet, location, placement::primary_sites, replica::Replica};
 use crate::{
     catalog::{
         Actor, Command, Queries as _,
@@ -42,7 +42,7 @@ fn cluster_generation(owner: Owner) -> Option<u64> {
     owner.stamp().map(|stamp| split::generation_of(stamp.generation))
 }
 
-impl Sites {
+impl StoreSet {
     /// Whether this cluster, in its current generation, may write and delete.
     fn is_admitted(&self, replica: &Replica, owner: Owner) -> Result<bool> {
         let own_generation = split::generation(&self.catalog.view())?;

@@ -4,7 +4,7 @@
 //! sources' backups. A *vault* is the unit of deduplication: its sources share pack files, which cannot be split by
 //! source. So if the policy of one source lists a site, that site receives the source's entire vault.
 
-use super::Sites;
+use super::StoreSet;
 use crate::{
     catalog::{CatalogView, Queries as _, keys, model::Source},
     error::{Error, Result},
@@ -134,7 +134,7 @@ pub(super) fn policy_of(view: &CatalogView, source: &SourceRef) -> Result<Option
     }
 }
 
-impl Sites {
+impl StoreSet {
     /// Refuses a policy that names a site without a store.
     pub(crate) fn check_policy(&self, policy: &Policy) -> Result<()> {
         let mut known = primary_sites(&self.catalog.view())?;

@@ -2,7 +2,7 @@
 //! secondary store and repaired. Listings and lengths always come from the primary store itself. Without secondary
 //! stores, every call is passed through.
 
-use super::{Sites, objects::Object};
+use super::{StoreSet, objects::Object};
 use async_trait::async_trait;
 use bytes::Bytes;
 use holdfast_core::StoreId;
@@ -10,7 +10,7 @@ use holdfast_store::{Area, Listed, ObjectName, Space, Store, StoreError, Upload}
 use std::{path::Path, sync::Arc};
 
 /// A `Store` that wraps the primary store and falls back to secondary stores.
-pub(super) struct PrimaryWithFallback(pub Arc<Sites>);
+pub(super) struct PrimaryWithFallback(pub Arc<StoreSet>);
 
 impl PrimaryWithFallback {
     /// Reads an intact copy of an object from any store. Returns `None` if that fails or there are no secondary stores.

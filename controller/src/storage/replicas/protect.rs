@@ -3,7 +3,7 @@
 //! needs renewal.
 
 use super::{
-    DAY_MS, Placement, Sites, blocking,
+    DAY_MS, Placement, StoreSet, blocking,
     locks::Locker,
     objects::{self, Object},
     replica::Replica,
@@ -24,7 +24,7 @@ use std::sync::Arc;
 /// Maximum lock period. A longer one is probably a mistyped year, and a lock can never be lifted.
 const LOCK_YEARS_MAX: u64 = 30;
 
-impl Sites {
+impl StoreSet {
     /// Reports what would be locked, and locks it if `confirmed_by` is set.
     pub(crate) async fn protect(
         &self,

@@ -6,7 +6,7 @@
 //! reconnected precisely to recover the deleted data.
 
 use super::{
-    DAY_MS, Placement, Sites, blocking,
+    DAY_MS, Placement, StoreSet, blocking,
     objects::{self, Object},
     replica::Replica,
 };
@@ -83,7 +83,7 @@ impl Surplus {
     }
 }
 
-impl Sites {
+impl StoreSet {
     /// Stamps the owner file before a deletion, so that a clone of this controller lists the store again; see
     /// `ownership.rs`. Returns the store's current epoch; deleting is safe only until that epoch changes.
     async fn announce_deletion(

@@ -5,7 +5,7 @@
 //! when the last listing can no longer be trusted; progress from an earlier epoch is discarded.
 
 use super::{
-    DAY_MS, Placement, Sites,
+    DAY_MS, Placement, StoreSet,
     backlog::Backlog,
     objects::Object,
     replica::Replica,
@@ -53,7 +53,7 @@ const SCAN_PAUSE_FACTOR: u32 = 10;
 const TURN_DURATION: Duration = Duration::from_secs(5);
 
 struct Reconciler<'a> {
-    sites: &'a Sites,
+    sites: &'a StoreSet,
     replica: &'a Arc<Replica>,
     catalog_backups: PartialCatalogBackups,
     /// The position at the start of the last round that left no work.
@@ -97,7 +97,7 @@ struct PruneRetry {
 #[derive(Clone)]
 struct ConnectedBucket {
     store: Arc<dyn Store>,
-    /// When it was last opened and checked by [`Sites::attach`].
+    /// When it was last opened and checked by [`StoreSet::attach`].
     attached_at: UnixMillis,
 }
 
@@ -121,7 +121,7 @@ struct Progress {
 }
 
 /// Runs rounds for one store until the catalog shuts down.
-pub(super) async fn run(sites: Arc<Sites>, replica: Arc<Replica>, verify: Verify) {
+pub(super) async fn run(sites: Arc<StoreSet>, replica: Arc<Replica>, verify: Verify) {
     let is_directory = replica.document.is_directory();
     let mut reconciler = Reconciler {
         sites: &sites,

@@ -1,10 +1,10 @@
 //! The state of one secondary store, which the code calls a `Replica`. The store is open only while it is in use, and
 //! is listed before any assumption is made about its contents.
 //!
-//! `Sites` is the set of all stores: the primary store and the secondary ones.
+//! `StoreSet` is the set of all stores: the primary store and the secondary ones.
 
 use super::{
-    DAY_MS, Sites, TRANSFERS_MAX, blocking, location,
+    DAY_MS, StoreSet, TRANSFERS_MAX, blocking, location,
     objects::{self, Content, Inventory, Locks, Object},
 };
 use crate::{
@@ -294,7 +294,7 @@ fn recorded_damage(view: &CatalogView, id: StoreId) -> Result<HashSet<ObjectKind
         .collect())
 }
 
-impl Sites {
+impl StoreSet {
     /// Records in the catalog which objects of a store are damaged. A listing shows no damage, so the knowledge would
     /// otherwise be lost in a restart.
     pub(super) async fn record_damage(&self, replica: &Replica) -> Result<()> {

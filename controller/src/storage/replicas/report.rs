@@ -5,7 +5,7 @@
 //! copies them, therefore cannot hide a problem.
 
 use super::{
-    DAY_MS, Placement, Sites, blocking,
+    DAY_MS, Placement, StoreSet, blocking,
     objects::{self, Object},
     reconcile::PROBE_INTERVAL_MS,
     replica::{Replica, ReplicaState},
@@ -56,7 +56,7 @@ pub(crate) struct ReplicaReport {
     pub delete_error: Option<String>,
 }
 
-impl Sites {
+impl StoreSet {
     /// The objects of these vaults that a store lacks. They are determined from the store's listing. If the store has
     /// not been listed yet, the catalog's watermarks are used, which record how far each vault was copied.
     pub(super) async fn missing_objects(

@@ -2,7 +2,7 @@
 //! object's hash assigns it to one day of the cycle. Days are counted from 1970.
 
 use super::{
-    DAY_MS, Sites, TRANSFERS_MAX, blocking,
+    DAY_MS, StoreSet, TRANSFERS_MAX, blocking,
     objects::{self, Object},
     replica::Replica,
     transfer::Transfer,
@@ -29,7 +29,7 @@ struct RunningScrub {
 }
 
 /// Returns the last day whose share was scrubbed, or `None` if the store needs no scrub today.
-fn last_scrubbed_day_if_due(sites: &Sites, replica: &Replica, today: u64) -> Result<Option<u64>> {
+fn last_scrubbed_day_if_due(sites: &StoreSet, replica: &Replica, today: u64) -> Result<Option<u64>> {
     let last = replica
         .record(&sites.catalog.view())?
         .map(|record| record.scrubbed_day);
@@ -41,7 +41,7 @@ impl Scrub {
         self.running.is_some()
     }
 
-    pub fn is_due(&self, sites: &Sites, replica: &Replica) -> Result<bool> {
+    pub fn is_due(&self, sites: &StoreSet, replica: &Replica) -> Result<bool> {
         Ok(self.is_running()
             || last_scrubbed_day_if_due(sites, replica, sites.catalog.now() / DAY_MS)?.is_some())
     }
@@ -49,7 +49,7 @@ impl Scrub {
     /// Reads a few objects of the shares that are due.
     pub async fn step(
         &mut self,
-        sites: &Sites,
+        sites: &StoreSet,
         replica: &Arc<Replica>,
         transfer: &Transfer<'_>,
     ) -> Result<()> {

@@ -5,7 +5,7 @@
 //! the store has all its packs. An object is *lost* if no store has an intact copy.
 
 use super::{
-    Sites, TRANSFERS_MAX, blocking,
+    StoreSet, TRANSFERS_MAX, blocking,
     objects::{self, Content, Object},
     replica::Replica,
 };
@@ -31,7 +31,7 @@ const ATTEMPTS_MAX: usize = 8;
 
 /// A handle for copying objects to an attached store.
 pub(super) struct Transfer<'a> {
-    sites: &'a Sites,
+    sites: &'a StoreSet,
     replica: &'a Arc<Replica>,
     pub store: Arc<dyn Store>,
     /// When the next object may start. `None` if an acknowledgement is waiting for the transfer, in which case neither
@@ -58,7 +58,7 @@ pub(super) fn key_count(view: &CatalogView) -> Result<u64> {
 }
 
 impl<'a> Transfer<'a> {
-    pub async fn begin(sites: &'a Sites, replica: &'a Arc<Replica>) -> Result<Self> {
+    pub async fn begin(sites: &'a StoreSet, replica: &'a Arc<Replica>) -> Result<Self> {
         Ok(Self {
             sites,
             replica,
