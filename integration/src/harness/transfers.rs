@@ -48,6 +48,16 @@ pub fn begin(server: &Server, script: &Path, clients: u32, rate: u32) -> Process
     process
 }
 
+/// Stops a workload and waits for its sessions to end. Until they have ended, a commit that was already sent can still
+/// change [`count`].
+pub fn stop(server: &Server, workload: &Process) {
+    workload.kill();
+    wait::until("the last client to leave", || {
+        let clients = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'pgbench'";
+        (server.number(clients) == 0).then_some(())
+    });
+}
+
 /// Number of committed transfers.
 #[must_use]
 pub fn count(server: &Server) -> i64 {

@@ -160,11 +160,7 @@ fn recovery_contains_exactly_the_commits_up_to_the_target() {
     }
     fixture.wait_for_transfers(50);
     assert!(workload.exited().is_none(), "{}", workload.tail(20));
-    workload.kill();
-    wait::until("the last client to leave", || {
-        let clients = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'pgbench'";
-        (fixture.archiving.server.number(clients) == 0).then_some(())
-    });
+    transfers::stop(&fixture.archiving.server, &workload);
     let total_transfers = fixture.transfers();
     fixture.archiving.archive_all();
 
@@ -403,11 +399,7 @@ fn a_standby_is_built_from_a_backup_follows_and_takes_over() {
         (fixture.archiving.server.number(streams) == 1).then_some(())
     });
     fixture.wait_for_transfers(50);
-    workload.kill();
-    wait::until("the last client to leave", || {
-        let clients = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'pgbench'";
-        (fixture.archiving.server.number(clients) == 0).then_some(())
-    });
+    transfers::stop(&fixture.archiving.server, &workload);
     let end = fixture.archiving.server.query("SELECT pg_current_wal_lsn()");
     wait::until("the standby to catch up", || {
         let lag = format!("SELECT greatest(pg_wal_lsn_diff('{end}', pg_last_wal_replay_lsn()), 0)::int8");
@@ -434,7 +426,7 @@ fn either_timeline_can_be_restored_after_a_promotion() {
     // This backup is on the part of the timeline that is abandoned below.
     let abandoned_backup = fixture.backup();
     fixture.wait_for_transfers(50);
-    workload.kill();
+    transfers::stop(&fixture.archiving.server, &workload);
     fixture.archiving.archive_all();
     let old_timeline_transfers = fixture.transfers();
 

@@ -129,7 +129,7 @@ fn standby_backup_is_consistent_and_replays_the_primarys_archive() {
         let found = fixture.check_restored(&to);
         assert!(found >= *committed, "{found} transfers of {committed}");
     }
-    workload.kill();
+    transfers::stop(&fixture.archiving.server, &workload);
     fixture.catch_up();
     let total_transfers = fixture.transfers();
     fixture.archiving.archive_all();

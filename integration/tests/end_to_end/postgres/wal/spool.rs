@@ -206,7 +206,7 @@ fn commits_continue_during_an_outage_and_wal_arrives_in_order() {
 
     fixture.start_controller_again();
     fixture.cluster.wait_connected(AGENT);
-    workload.terminate();
+    transfers::stop(&fixture.server, &workload);
     let total = transfers::count(&fixture.server);
     let last = fixture.write_segment();
     fixture.wait_archived(&last);
