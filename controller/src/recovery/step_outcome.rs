@@ -131,8 +131,7 @@ fn record_notes(run: &mut Run, index: usize, jobs: &[Job]) {
             run.add_finding(Finding::new(
                 &subject,
                 "archiving and subscriptions are disabled in the restored cluster, as is WAL streaming, so its new commits are not protected",
-                "if it replaces the original, run ALTER SYSTEM SET archive_mode = on, ALTER SYSTEM RESET \
-                 max_logical_replication_workers and ALTER SYSTEM RESET holdfast.restored, restart it and take a backup",
+                holdfast_postgres::RETURN_TO_PRODUCTION,
                 false,
             ));
         }

@@ -30,6 +30,9 @@ const SETTINGS_QUERY: &str = "SELECT current_setting('archive_mode'), current_se
     extract(epoch FROM current_setting('archive_timeout')::interval)::int8, current_setting('recovery_target_timeline') = 'latest'";
 /// `archive_library` exists only in version 15 and later.
 const ARCHIVE_LIBRARY_QUERY: &str = "SELECT current_setting('archive_library', true)";
+/// The setting that holds a recovery target, or null. A setting that was reset keeps its value until the next restart.
+const RECOVERY_TARGET_QUERY: &str = "SELECT min(name) FROM pg_settings \
+    WHERE name ~ '^recovery_target(_lsn|_name|_time|_xid)?$' AND setting <> '' AND NOT pending_restart";
 const ARCHIVER_QUERY: &str = "SELECT last_failed_wal, \
     last_failed_time IS NOT NULL AND (last_archived_time IS NULL OR last_failed_time > last_archived_time) \
     FROM pg_stat_archiver";
@@ -91,6 +94,7 @@ async fn collect_facts(session: &Session, server: &Server, request: CheckRequest
     let action = "query the PostgreSQL server's settings";
     let row = session.row(action, SETTINGS_QUERY, &[]).await?;
     let library_row = session.row(action, ARCHIVE_LIBRARY_QUERY, &[]).await?;
+    let target_row = session.row(action, RECOVERY_TARGET_QUERY, &[]).await?;
     let archiver = session.row(action, ARCHIVER_QUERY, &[]).await?;
     let is_on = |index| Ok::<_, AgentError>(column::<&str>(&row, index)? == "on");
     let library: Option<&str> = column(&library_row, 0)?;
@@ -116,6 +120,7 @@ async fn collect_facts(session: &Session, server: &Server, request: CheckRequest
         archive_library: library.unwrap_or_default().to_owned(),
         archive_timeout: Duration::from_secs(u64::try_from(column::<i64>(&row, 7)?).unwrap_or(0)),
         follows_failovers: column(&row, 8)?,
+        recovery_target: column::<Option<&str>>(&target_row, 0)?.map(str::to_owned),
         data_checksums: is_on(2)?,
         full_page_writes: is_on(3)?,
         fsync: is_on(4)?,

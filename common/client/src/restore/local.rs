@@ -50,7 +50,7 @@ impl LocalRestore {
         let backup = find_postgres_backup(&snapshot, files).await?;
         if backup.is_none() && recovery.start {
             return Err(invalid(
-                "--start applies only to complete PostgreSQL backups and Redis snapshots",
+                "--start applies only when a whole PostgreSQL backup or Redis snapshot is restored",
             ));
         }
         if backup.is_none() && !files.tablespaces.is_empty() {

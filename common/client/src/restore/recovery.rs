@@ -116,8 +116,8 @@ pub async fn choose_to(
             format!("no WAL of {} is archived, so nothing after a backup can be recovered", address.source),
         )
         .with_hint(format!(
-            "omit the target to restore to the end of a backup; for a PostgreSQL source, set archive_command to: \
-             holdfast-agent wal push --source {} %p",
+            "omit the recovery target, such as --latest, to restore a snapshot as it is; if this is a PostgreSQL \
+             source, set archive_command to: holdfast-agent wal push --source {} %p",
             address.source.source
         )));
     }

@@ -27,7 +27,7 @@ use super::{
 use crate::{
     BlobOpener, RestoreError, RestoreReport, Result,
     error::check_cancelled,
-    path::{PathLink, shown},
+    path::{PathLink, join_path, shown},
     plan::Paths,
     read::{
         tree::{Search, child, entries},
@@ -101,6 +101,8 @@ struct Cleaner<'c> {
     cancel: &'c AtomicBool,
     /// `None` in a preview.
     target: Option<&'c Target>,
+    /// The snapshot path that corresponds to the target.
+    base: Vec<u8>,
     removed: Paths,
     /// Set if a directory cannot be deleted completely, although the snapshot needs its name for another type of entry.
     is_blocked: bool,
@@ -174,6 +176,7 @@ impl<'c> Cleaner<'c> {
             on_removal: &options.on_removal,
             cancel: &options.cancel,
             target,
+            base: Vec::new(),
             removed: Paths::default(),
             is_blocked: false,
             mounts_kept: 0,
@@ -208,6 +211,7 @@ impl<'c> Cleaner<'c> {
                     }
                 }
             }
+            self.base.clone_from(&selected.base);
             self.exclusions = Exclusions::of(selected, self.excludes, &path, self.problems);
             match (&selected.entry.kind, top_name) {
                 _ if !exists => {}
@@ -579,7 +583,8 @@ impl<'c> Cleaner<'c> {
         }
         let path = path.path();
         self.on_removal.call(&path, is_dir);
-        self.removed.add(0, || path);
+        let relative = path.strip_prefix(b"/").unwrap_or(&path);
+        self.removed.add(0, || join_path(&self.base, relative));
         true
     }
 

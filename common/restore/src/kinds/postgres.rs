@@ -57,8 +57,8 @@ pub use wal::{
 
 pub use crate::compat::in_kinds_postgres::*;
 pub use holdfast_postgres::{
-    Generation, Lsn, Recovery, RecoveryMode, RecoveryTarget, Segment, TargetAction, TargetTimeline,
-    TimelineContents, TimelineHistory, TimelineId, contents,
+    Generation, Lsn, RETURN_TO_PRODUCTION, Recovery, RecoveryMode, RecoveryTarget, Segment, TargetAction,
+    TargetTimeline, TimelineContents, TimelineHistory, TimelineId, contents,
 };
 
 use crate::{AllowedTargets, RestoreOptions, Result, Snapshot, read::verify::CancelOnDrop};

@@ -1,6 +1,6 @@
 //! Tests of the `delete` option: a dry run predicts exactly what is deleted, and nothing outside the target is touched.
 
-use crate::{OnRemoval, RestoreOptions, RestoreReport, Snapshot, restore, testing::*};
+use crate::{Layout, OnRemoval, RestoreOptions, RestoreReport, Snapshot, restore, testing::*};
 use holdfast_core::{ErrorKind, HasKind};
 use holdfast_repo::{Attributes, LeftOut};
 use parking_lot::Mutex;
@@ -91,6 +91,22 @@ fn add_extra_entries(to: &Path, outside: &Path) {
     symlink(outside, root.join("a/b/extra/link-out")).unwrap();
     // A symlink where the snapshot has a directory.
     symlink(outside.join("gone"), root.join("a/empty")).unwrap();
+}
+
+#[tokio::test]
+async fn plan_names_deletions_by_their_snapshot_paths() {
+    let (snapshot, _) = snapshot(&mut Repo::new(), &[("/t", tree())]).await;
+    let to = tempfile::tempdir().unwrap();
+    fs::write(to.path().join("etc"), "extra").unwrap();
+    let options = RestoreOptions {
+        layout: Layout::Below(b"/t/a".to_vec()),
+        in_place: true,
+        delete: true,
+        dry_run: true,
+        ..Default::default()
+    };
+    let report = restore(&snapshot, to.path(), options).await.unwrap();
+    assert_eq!(report.plan.unwrap().delete.listed, ["/t/a/etc"]);
 }
 
 #[tokio::test]

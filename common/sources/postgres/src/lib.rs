@@ -43,7 +43,7 @@ pub use archive::{
 pub use compat::*;
 pub use config::{
     includes::{ConfigFiles, ConfigSyntax, FlatConfig},
-    restored_settings::{Adjustments, RESTORED_SETTING, adjust_settings},
+    restored_settings::{Adjustments, RESTORED_SETTING, RETURN_TO_PRODUCTION, adjust_settings},
     standby_limits::LimitTooLow,
     standby_names::StandbyNames,
 };

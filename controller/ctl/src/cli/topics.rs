@@ -163,6 +163,7 @@ pub(super) fn requested(parse_error: &clap::Error, args: &[OsString]) -> Option<
         _ => return None,
     };
     let (name, _) = COMMANDS.into_iter().find(|(command, _)| *command == name)?;
+    let topic_name = topic_name.replace("postgresql", "postgres").replace('-', "_");
     let topic = TOPICS.iter().find(|topic| topic.name == topic_name)?;
     let root = Cli::command().mut_subcommand(name, |command| topic.page(command));
     root.try_get_matches_from(["holdfastctl", name, flag]).err()

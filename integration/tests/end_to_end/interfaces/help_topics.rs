@@ -75,6 +75,14 @@ fn every_option_is_in_the_common_help_or_in_a_topic() {
 }
 
 #[test]
+fn other_spellings_of_a_topic_are_accepted() {
+    for (spelling, topic) in [("postgresql", "postgres"), ("postgres-dump", "postgres_dump")] {
+        let page = |topic| ctl(&["help", "restore", topic]).ok().text();
+        assert_eq!(page(spelling), page(topic));
+    }
+}
+
+#[test]
 fn an_unknown_topic_is_a_usage_error() {
     let _ = ctl(&["help", "restore", "mysql"]).expect_code(2);
     let _ = ctl(&["help", "status", "postgres"]).expect_code(2);

@@ -220,6 +220,7 @@ fn recovery_contains_exactly_the_commits_up_to_the_target() {
             assert_eq!(found["timeline"], timeline, "{report}");
             assert_eq!(transfers::count(&server), mark.transfers, "{action}");
             if action == "pause" {
+                assert_eq!(found["reason"], "paused at its target", "{report}");
                 wait::until("the server to wait at its target", || {
                     (server.query("SELECT pg_get_wal_replay_pause_state()") == "paused").then_some(())
                 });
@@ -412,6 +413,46 @@ fn a_standby_is_built_from_a_backup_follows_and_takes_over() {
     assert_eq!(standby.query("SHOW archive_mode"), "on");
     transfers::check_data(&standby);
     standby.stop();
+}
+
+#[test]
+fn check_reports_a_recovery_target_that_standbys_would_inherit() {
+    let mut fixture = Fixture::start();
+    let id = fixture.backup();
+    fixture.archiving.archive_all();
+    fixture.archiving.server.stop();
+    let data = fixture.archiving.server.data().to_owned();
+    let _ = fixture
+        .restore(&data, &format!("{SOURCE}@{id}"), &["--in-place"])
+        .ok();
+    fixture.archiving.server.start();
+    let Archiving {
+        server,
+        cluster,
+        base,
+        ..
+    } = &fixture.archiving;
+    wait::until("the server to be promoted", || {
+        (server.query("SELECT pg_is_in_recovery()") == "f").then_some(())
+    });
+
+    let fix = "ALTER SYSTEM RESET recovery_target;";
+    let found = cluster.ctl(["check", SOURCE]).expect_code(4).text();
+    assert!(found.contains(fix), "{found}");
+    server.execute(fix);
+    server.execute("SELECT pg_reload_conf()");
+    wait::until("the finding to disappear", || {
+        (!cluster.ctl(["check", SOURCE]).text().contains(fix)).then_some(())
+    });
+
+    let mut standby = server.standby(base.path(), "standby");
+    standby.start();
+    server.execute("INSERT INTO marks VALUES (1)");
+    wait::until("the standby to follow", || {
+        (standby.number("SELECT count(*) FROM marks") == 1).then_some(())
+    });
+    standby.stop();
+    fixture.archiving.server.stop();
 }
 
 #[test]

@@ -63,6 +63,8 @@ pub struct Facts {
     /// Whether `recovery_target_timeline` is `latest`, so that a standby follows a failover. A restored server has
     /// another value.
     pub follows_failovers: bool,
+    /// The name of the setting that holds a recovery target, if there is one.
+    pub recovery_target: Option<String>,
     /// `data_checksums`.
     pub data_checksums: bool,
     /// `full_page_writes`.
@@ -115,6 +117,7 @@ pub fn findings(facts: &Facts) -> Vec<Finding> {
     let mut found = FindingList::default();
     check_access(facts, &mut found);
     check_settings(facts, &mut found);
+    check_recovery_settings(facts, &mut found);
     // A streamed server needs no archiving, so its archiving is checked only if it is set up to push to an agent.
     if !facts.is_streamed || (facts.archive_mode != "off" && facts.push_command.is_some()) {
         check_archiving(facts, &mut found);
@@ -217,6 +220,27 @@ fn check_settings(facts: &Facts, found: &mut FindingList) {
     }
 }
 
+/// Checks for settings that an earlier recovery left behind.
+fn check_recovery_settings(facts: &Facts, found: &mut FindingList) {
+    if let Some(setting) = &facts.recovery_target
+        && !facts.is_standby
+    {
+        found.add(
+            setting,
+            "it remains from a recovery: a standby that is copied from this server promotes itself or fails to start",
+            format!("ALTER SYSTEM RESET {setting};\nSELECT pg_reload_conf();"),
+        );
+    }
+    // The setting matters only in a replicated cluster: this server is a standby, or has slots besides the agent's own.
+    if !facts.follows_failovers && (facts.is_standby || facts.slots_used > i64::from(facts.is_streamed)) {
+        found.add(
+            "recovery_target_timeline",
+            "it is not latest: as a standby, this server does not follow a failover",
+            "ALTER SYSTEM RESET recovery_target_timeline;\nIt takes effect at the next restart.",
+        );
+    }
+}
+
 fn check_archiving(facts: &Facts, found: &mut FindingList) {
     let Some(socket) = &facts.socket else {
         // Recommend the socket that `archive_command` already uses, if there is one.
@@ -293,14 +317,6 @@ fn check_archiver_progress(facts: &Facts, archive_command: &str, found: &mut Fin
                 }
             ),
             "ALTER SYSTEM SET archive_timeout = '5min';\nSELECT pg_reload_conf();",
-        );
-    }
-    // The setting matters only in a replicated cluster: this server is a standby, or has slots besides the agent's own.
-    if !facts.follows_failovers && (facts.is_standby || facts.slots_used > i64::from(facts.is_streamed)) {
-        found.add(
-            "recovery_target_timeline",
-            "it is not latest: as a standby, this server does not follow a failover",
-            "ALTER SYSTEM RESET recovery_target_timeline;\nIt takes effect at the next restart.",
         );
     }
     if facts.archiver_fails {
@@ -427,6 +443,7 @@ mod tests {
             archive_library: String::new(),
             archive_timeout: Duration::from_secs(60),
             follows_failovers: true,
+            recovery_target: None,
             data_checksums: true,
             full_page_writes: true,
             fsync: true,
@@ -453,7 +470,7 @@ mod tests {
     fn each_problem_yields_exactly_one_finding() {
         assert!(finding_subjects(&healthy_facts()).is_empty());
         type BreakSetting = fn(&mut Facts);
-        let cases: [(&str, BreakSetting); 20] = [
+        let cases: [(&str, BreakSetting); 21] = [
             ("socket", |f| f.socket = None),
             ("user", |f| f.server_user = Some("pg".into())),
             ("archive_mode", |f| f.archive_mode = "off".into()),
@@ -472,6 +489,9 @@ mod tests {
             ("archive_timeout", |f| f.archive_timeout = Duration::ZERO),
             ("recovery_target_timeline", |f| {
                 (f.follows_failovers, f.slots_used) = (false, 1)
+            }),
+            ("recovery_target", |f| {
+                f.recovery_target = Some("recovery_target".into())
             }),
             ("full_page_writes", |f| f.full_page_writes = false),
             ("data_checksums", |f| f.data_checksums = false),

@@ -145,7 +145,7 @@ pub fn start(start: &Start, mut on_progress: impl FnMut(Lsn) -> bool) -> Result<
                         .min_timeline
                         .unwrap_or(control.checkpoint.timeline),
                     lsn: replayed_lsn,
-                    reason: None,
+                    reason: (start.until == Until::Paused).then(|| "paused at its target".to_owned()),
                     log,
                 });
             }

@@ -89,7 +89,10 @@ pub(super) fn restore(
         result => result?,
     }
     if matched == 0 {
-        let message = format!("no key matches the pattern; {expired} keys of the snapshot have expired");
+        let message = match expired {
+            0 => "no key matches the pattern".to_owned(),
+            _ => format!("no key matches the pattern; {expired} keys of the snapshot have expired"),
+        };
         return Err(RedisError::new(ErrorKind::NotFound, message).into());
     }
 

@@ -11,6 +11,11 @@ const ISOLATION_SETTINGS: [(&str, &str); 2] =
     [("archive_mode", "off"), ("max_logical_replication_workers", "0")];
 /// Set to `on` in a restored primary. An agent does not stream such a server, because it may be only a trial.
 pub const RESTORED_SETTING: &str = "holdfast.restored";
+/// The advice that tells an operator how to undo the settings of a restored primary.
+pub const RETURN_TO_PRODUCTION: &str = "if it replaces the original, run ALTER SYSTEM SET archive_mode = on, \
+    ALTER SYSTEM RESET max_logical_replication_workers and ALTER SYSTEM RESET holdfast.restored, also reset \
+    restore_command and every recovery_target setting, which its standbys would inherit, then restart it and take \
+    a backup";
 const SYNCHRONOUS_STANDBY_NAMES: &str = "synchronous_standby_names";
 /// Recovery settings of any PostgreSQL version that are harmful if another file sets them. A restore that configures
 /// recovery always overrides them, because a service may start the server with files that the restore never saw.

@@ -219,7 +219,7 @@ impl Recovery {
         if self.target == RecoveryTarget::Latest && self.action != TargetAction::Promote {
             return refused(
                 "pause or shutdown without a recovery target",
-                "these actions require a target: choose a time, transaction, position or name, or promote",
+                "choose a time, transaction, position or name, or the action `promote`",
             );
         }
         Ok(())

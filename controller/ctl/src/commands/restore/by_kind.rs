@@ -183,7 +183,7 @@ impl<'a> Request<'a> {
                 "a Kubernetes option",
                 kind != holdfast_kubernetes::KIND && *self.kubernetes != KubernetesArgs::default(),
             ),
-            ("a recovery target", recovery.has_target()?),
+            ("this recovery target", recovery.has_target()?),
         ];
         if let Some((option, _)) = inapplicable.iter().find(|(_, is_given)| *is_given) {
             return Err(invalid(format!("{option} does not apply to a {kind} snapshot")));

@@ -6,7 +6,7 @@ use crate::{
     rows::{ClusterReportRow, DamagedBlock, RecoveryRow, ServerRow},
 };
 use holdfast_core::ErrorKind;
-use holdfast_restore::shown;
+use holdfast_restore::{postgres::RETURN_TO_PRODUCTION, shown};
 
 /// Maximum number of damaged blocks in text output. JSON has every block that the report lists.
 const DAMAGED_SHOWN: usize = 100;
@@ -94,20 +94,23 @@ fn describe_recovery(cluster: &ClusterReportRow, lines: &mut Vec<String>) {
         log,
     }) = &cluster.server
     {
-        let server_state = match state.as_str() {
-            "ready" => "accepts writes",
-            "stopped" => "has stopped at its target",
-            _ => {
+        // While a server is in recovery, its control file gives only a lower bound of the position.
+        let (server_state, progress) = match state.as_str() {
+            "ready" => ("accepts writes", "recovered to"),
+            "stopped" => ("has stopped at its target", "recovered to"),
+            _ if reason.is_some() => ("accepts read-only queries", "recovered at least to"),
+            _ => (
                 "accepts read-only queries while it replays WAL, and waits at the end of the WAL or at its \
-                 target (pg_is_wal_replay_paused() shows when the target is reached)"
-            }
+                 target (pg_is_wal_replay_paused() shows when the target is reached)",
+                "recovered at least to",
+            ),
         };
         let stop_reason = reason
             .as_ref()
             .map(|reason| format!(" ({})", printable(reason)))
             .unwrap_or_default();
         lines.push(format!(
-            "the server {server_state}: timeline {timeline}, recovered to {lsn}{stop_reason}; its output is in {log}"
+            "the server {server_state}: timeline {timeline}, {progress} {lsn}{stop_reason}; its output is in {log}"
         ));
     } else if let Some(recovery) = &cluster.recovery
         && cluster.complete
@@ -127,13 +130,10 @@ fn describe_archiving(cluster: &ClusterReportRow, lines: &mut Vec<String>) {
              it is promoted, so its host needs an agent that is a member of the source. Before promoting it for \
              a test, set archive_mode = off and max_logical_replication_workers = 0, and restart it".into());
     } else {
-        lines.push(
+        lines.push(format!(
             "note: archiving and subscriptions are disabled in postgresql.auto.conf, as is WAL streaming, so that the \
-             restored cluster cannot interfere with the original; if it replaces the original, run ALTER SYSTEM SET \
-             archive_mode = on, ALTER SYSTEM RESET max_logical_replication_workers and ALTER SYSTEM RESET \
-             holdfast.restored, restart it and take a backup"
-                .into(),
-        );
+             restored cluster cannot interfere with the original; {RETURN_TO_PRODUCTION}"
+        ));
     }
 }
 
