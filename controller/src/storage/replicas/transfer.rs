@@ -28,6 +28,8 @@ use tokio::{sync::Mutex, time::Instant};
 /// Maximum number of attempts to copy a vault's packs. An attempt is repeated if garbage collection or a new listing
 /// intervened.
 const ATTEMPTS_MAX: usize = 8;
+/// How often a transfer that waits for bandwidth checks that the store still counts as available.
+const AVAILABILITY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A handle for copying objects to an attached store.
 pub(super) struct Transfer<'a> {
@@ -68,7 +70,8 @@ impl<'a> Transfer<'a> {
     }
 
     /// Applies the store's bandwidth limit and copy window. An `Interrupted` error then means that the window has
-    /// closed. `idle_since` is the time from which unused bandwidth counts towards the first object.
+    /// closed or that the store must be attached again. `idle_since` is the time from which unused bandwidth counts
+    /// towards the first object.
     pub fn throttled(self, idle_since: Instant) -> Self {
         Self {
             throttle: Some(Mutex::new(idle_since)),
@@ -322,7 +325,16 @@ impl<'a> Transfer<'a> {
         if let Some(rate) = document.bandwidth() {
             let mut next = throttle.lock().await;
             *next = Instant::now().max(*next + Duration::from_micros(len * 1_000_000 / rate));
-            tokio::time::sleep_until(*next).await;
+            while Instant::now() < *next {
+                // Only the reconciler notices that a store is back, and acknowledgements may be waiting for that.
+                if self.replica.state.lock().unavailable_reason.is_some() {
+                    return Err(Error::refused(
+                        ErrorKind::Interrupted,
+                        "the store became unavailable",
+                    ));
+                }
+                tokio::time::sleep_until((*next).min(Instant::now() + AVAILABILITY_INTERVAL)).await;
+            }
         }
         Ok(())
     }

@@ -87,9 +87,10 @@ fn archived_wal_outlives_the_primary_store() {
     for _ in 0..seed::count(1, 50) {
         let mut fixture = Archiving::start("");
         fixture.server.execute("CREATE TABLE t (n int)");
+        // The copy of the backup is still waiting for bandwidth when the store goes offline and returns.
+        let copy = add_slow_store(&fixture.cluster);
         let _ = fixture.cluster.backup(archiving::SOURCE).ok();
         let id = fixture.cluster.snapshots(archiving::SOURCE).remove(0);
-        let copy = add_slow_store(&fixture.cluster);
         fixture.cluster.apply("kind: Policy\nname: p\nafter: [standby]\n---\nkind: Source\nname: db1/main\npolicy: p\npostgres: {}\n");
         rename(&copy, &copy.with_file_name("drawer"));
         fixture.server.execute("INSERT INTO t VALUES (0)");
