@@ -25,6 +25,9 @@ pub const ANOMALIES: u8 = 3;
 /// - the options of dumps in drill jobs,
 /// - the skipped steps and the snapshots in drill reports.
 pub const DRILL_OPTIONS: u8 = 3;
+/// The level that adds sources registered by hosts, ignored discoveries, stored channels and credentials, and audited
+/// reads.
+pub const FIRST_DAY: u8 = 4;
 
 /// Returns the level at which entries are applied. A single controller always uses the highest level that its version
 /// supports.
