@@ -20,6 +20,7 @@ pub mod cli;
 mod compat;
 pub mod config;
 pub mod daemon;
+pub mod detect;
 pub mod engine;
 mod error;
 pub mod follow;

@@ -9,7 +9,7 @@ pub mod postgres;
 mod rules;
 
 pub use excludes::Excludes;
-pub(crate) use mounts::is_pseudo;
+pub(crate) use mounts::{is_pseudo, unescape as unescape_mount_field};
 pub use rules::{EntryAction, Rules};
 
 use crate::error::{AgentError, Result};

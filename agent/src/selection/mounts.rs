@@ -97,7 +97,7 @@ fn parse_mount_line(line: &[u8]) -> Option<(PathBuf, &[u8])> {
 }
 
 /// Decodes a field in which whitespace and similar bytes are written as a backslash and three octal digits.
-fn unescape(field: &[u8]) -> Vec<u8> {
+pub(crate) fn unescape(field: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(field.len());
     let mut rest = field;
     while let Some((first, tail)) = rest.split_first() {
