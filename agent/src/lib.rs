@@ -32,6 +32,7 @@ pub mod journal;
 mod lease;
 pub mod limits;
 mod on_change;
+pub mod registration;
 pub mod remote;
 pub mod restore;
 pub mod selection;

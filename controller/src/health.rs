@@ -21,6 +21,7 @@ mod span_cache;
 mod standbys;
 mod streams;
 mod unlisted;
+mod withdrawn;
 
 pub(crate) use cluster::{ALERT_DUTY_NAME, CLOCK_OFFSET_MAX_MS};
 pub(crate) use members::full_in as members_full_in;

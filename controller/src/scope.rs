@@ -42,6 +42,14 @@ impl Scope {
         }
     }
 
+    /// A scope that includes one vault.
+    pub fn of_vault(view: &CatalogView, vault: VaultId) -> Self {
+        Self {
+            view: view.clone(),
+            vaults: [vault].into(),
+        }
+    }
+
     /// The scope of an administrator or a user.
     pub fn of(view: &CatalogView, actor: &Actor) -> Result<Self> {
         match (actor, view.user_of(actor)?) {

@@ -41,6 +41,7 @@ use holdfast_core::{SystemClock, limits};
 use holdfast_net::{metrics::Metrics, notify, server::ServerHandle, shutdown, telemetry};
 use holdfast_proto::v1::{
     agent_service_server::AgentServiceServer, control_service_server::ControlServiceServer,
+    registration_service_server::RegistrationServiceServer,
 };
 use std::{
     fs::File,
@@ -269,6 +270,7 @@ async fn start_services(
     let routes = Routes::new(data.into_server())
         .add_service(streams)
         .add_service(Failover::server(Arc::clone(member), Some(catalog.clone())))
+        .add_service(RegistrationServiceServer::new(control.clone()))
         .add_service(AgentServiceServer::new(agents).max_decoding_message_size(limits::MESSAGE_MAX))
         .add_service(ControlServiceServer::new(control).max_decoding_message_size(limits::MESSAGE_MAX));
     let routes = standard::add_to(routes, catalog, stop)?;

@@ -10,6 +10,7 @@ mod drill;
 mod journal;
 mod opaque;
 mod peer;
+mod registration;
 mod restore;
 mod stream;
 mod test_restore;
@@ -19,6 +20,7 @@ pub use cluster_restore::{cluster_report, cluster_restore_spec, wire_cluster_rep
 pub use drill::wire_drill_restore;
 pub use opaque::{opaque_spec, source_restore_spec, wire_opaque_spec, wire_source_restore};
 pub use peer::{peer, wire_peer};
+pub(crate) use registration::new_source;
 pub use restore::{restore_spec, wire_restore};
 pub use stream::{stream_position, wire_expired, wire_position};
 pub use test_restore::{
@@ -457,6 +459,7 @@ pub fn wire_agent(agent: &Agent, vault_name: String, connected: bool, last_seen_
         key_epoch: agent.rotation.epoch,
         granted_epoch: agent.rotation.granted_epoch,
         has_key_conflict: agent.rotation.has_conflict,
+        may_protect: false,
     }
 }
 

@@ -13,6 +13,7 @@ mod journal;
 mod members;
 mod policies;
 mod recovery;
+mod registration;
 mod requests;
 mod sessions;
 mod snapshots;
@@ -119,6 +120,33 @@ pub fn apply<R: Read>(txn: &mut Txn<'_, R>, index: u64, proposal: &Proposal) -> 
     audit::record(txn, now, proposal, &reply)?;
     requests::record_reply(txn, now, proposal, &reply)?;
     Ok(reply)
+}
+
+/// Executes a command on `state` and discards its changes. Two-person approval is not checked.
+///
+/// # Errors
+/// `Refused` if the command would be refused.
+pub fn preview<R: Read>(state: &R, actor: Actor, command: Command) -> Result<Reply> {
+    let now = state.catalog_time()?;
+    let proposal = Proposal {
+        request: None,
+        time: now,
+        elapsed: 0,
+        actor,
+        trace: String::new(),
+        command,
+        replication: crate::model::Replication::default(),
+    };
+    let mut context = Context {
+        txn: &mut Txn::new(state),
+        index: 0,
+        now,
+        proposal: &proposal,
+    };
+    run(&mut context).map_err(|error| match error {
+        CommandError::Refused(refusal) => Error::Refused(refusal),
+        CommandError::Failed(error) => error,
+    })
 }
 
 /// Dispatches the entry's command to its handler.
@@ -299,6 +327,7 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
             keep_until,
             is_chosen,
         } => deleted_agents::delete(cx, agent, *keep_until, *is_chosen),
+        Command::Registration(change) => registration::change(cx, change),
         Command::DeleteSource { source } => sources::delete(cx, source),
         Command::CreateJob {
             job,
@@ -454,6 +483,7 @@ fn is_audited(proposal: &Proposal, reply: &Reply) -> bool {
                 | ReplicaChange::Contested { .. },
             ),
         ) => true,
+        (_, Command::Registration(_)) => matches!(reply, Reply::Put { changed: true, .. } | Reply::Count(1)),
         (_, Command::Recovery(change)) => recovery::is_audited(change, reply),
         (_, Command::Drill(change)) => drills::is_audited(change, reply),
         (

@@ -475,6 +475,8 @@ pub enum Command {
     Replica(ReplicaChange),
     /// Rotates a vault's keys.
     Keys(KeyChange),
+    /// Changes a host's own sources, or its permission to do so.
+    Registration(crate::registration::RegistrationChange),
     /// Changes the members of the cluster.
     Roster(RosterChange),
     /// Changes a recovery plan or one of its runs.

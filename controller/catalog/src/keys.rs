@@ -45,6 +45,9 @@ pub const TOKEN: Table = 0x31;
 pub const AGENT_DELETED: Table = 0x32;
 pub const ADMIN: Table = 0x33;
 pub const RETIREMENT: Table = 0x34;
+pub const PROTECT_PERMISSION: Table = 0x35;
+pub const PROTECT_TOKEN: Table = 0x36;
+pub const REGISTRATION: Table = 0x37;
 pub const USER: Table = 0x38;
 pub const APPROVAL: Table = 0x39;
 pub const APPROVAL_RULE: Table = 0x3a;
@@ -133,6 +136,21 @@ pub fn vault_use(id: VaultId) -> Vec<u8> {
 #[must_use]
 pub fn agent(name: &Name) -> Vec<u8> {
     key(AGENT, &[name.as_str().as_bytes()])
+}
+
+#[must_use]
+pub fn protect_permission(agent: &Name) -> Vec<u8> {
+    key(PROTECT_PERMISSION, &[agent.as_str().as_bytes()])
+}
+
+#[must_use]
+pub fn protect_token(auth_hash: &[u8; 32]) -> Vec<u8> {
+    key(PROTECT_TOKEN, &[auth_hash])
+}
+
+#[must_use]
+pub fn registration(source: &SourceRef) -> Vec<u8> {
+    key(REGISTRATION, &[source.to_string().as_bytes()])
 }
 
 #[must_use]

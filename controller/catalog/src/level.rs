@@ -105,6 +105,7 @@ impl Command {
                 postgres.as_ref().is_some_and(|spec| spec.streaming.is_some())
             }
             Self::PutSourceSpec { spec, .. } => spec.journal.is_some(),
+            Self::Registration(_) => return FIRST_DAY,
             Self::CommitSnapshot { snapshot, .. } => snapshot.position.is_some(),
             Self::TakeBackSnapshot { snapshot, .. } => snapshot.position.is_some(),
             Self::TakeOverSource { source, .. } => has_stream_fields(source),

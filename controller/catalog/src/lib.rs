@@ -36,6 +36,7 @@ mod new_objects;
 pub mod query;
 pub mod raft;
 pub mod recovery;
+pub mod registration;
 pub mod split;
 pub mod store;
 #[cfg(any(test, feature = "testing"))]

@@ -29,7 +29,7 @@ pub(crate) use backup::{BackupCommand, JobCommand, JournalCommand};
 pub(crate) use disaster::{DoctorArgs, TakeoverArgs};
 pub(crate) use drill::{DrillCommand, ReportFormat};
 pub(crate) use dump::DumpArgs;
-pub(crate) use fleet::{AddressCommand, DeleteKind};
+pub(crate) use fleet::{AddressCommand, AgentCommand, DeleteKind};
 pub(crate) use forced::{ForceArgs, FormerMemberArgs};
 pub(crate) use keys::{KeyArgs, KeyCommand};
 pub(crate) use kubernetes::{ExistingPolicy, KubernetesArgs};
@@ -117,6 +117,9 @@ pub(crate) enum Command {
     /// Create join tokens for new hosts.
     #[command(subcommand)]
     Token(TokenCommand),
+    /// Set whether a host may register its own sources.
+    #[command(subcommand)]
+    Agent(AgentCommand),
     /// Create or update sources, groups, policies, stores and plans from YAML.
     ///
     /// Resources that the documents do not mention are not changed. A change that reduces protection prints a warning;
@@ -364,6 +367,9 @@ pub(crate) struct TokenArgs {
     /// Replace a rebuilt host. The new host takes over the name, vault and sources, and the old certificate is revoked.
     #[arg(long)]
     pub(crate) replace: bool,
+    /// Allow the host to register its own sources with `holdfast-agent protect`.
+    #[arg(long)]
+    pub(crate) allow_protect: bool,
     #[command(flatten)]
     pub(crate) output: OutputArgs,
 }

@@ -8,7 +8,7 @@ use crate::{
     },
     cluster::Cluster,
     commands::{
-        access::{admin, approve, audit, key, token, user},
+        access::{admin, agent, approve, audit, key, token, user},
         apply,
         backup::{self, check, group, job, journal, retention, snapshot},
         browse::{self, compare, find},
@@ -56,6 +56,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
         Command::Man(args) => manual::man(&args),
 
         // Configuration and administration.
+        Command::Agent(command) => agent::run(&connect(config_dir).await?, command).await,
         Command::Token(TokenCommand::Create(args)) => token::create(&connect(config_dir).await?, &args).await,
         Command::Apply(args) => apply::apply(&connect(config_dir).await?, &args).await,
         // `diff` compares two snapshots if both are given, and otherwise compares documents with the catalog.

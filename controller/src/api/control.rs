@@ -11,6 +11,7 @@ mod member_sites;
 mod members;
 mod policies;
 mod recovery;
+mod registration;
 mod renewal;
 mod rotation;
 mod sources;
@@ -398,6 +399,7 @@ control_service! {
     rotate_key: RotateKeyRequest -> RotateKeyResponse;
     distribute_keys: DistributeKeysRequest -> DistributeKeysResponse;
     create_token: CreateTokenRequest -> CreateTokenResponse;
+    allow_protect: AllowProtectRequest -> AllowProtectResponse;
     put_source: PutSourceRequest -> PutSourceResponse;
     put_store: PutStoreRequest -> PutStoreResponse;
     delete_store: DeleteStoreRequest -> DeleteStoreResponse;

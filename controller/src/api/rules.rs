@@ -82,6 +82,7 @@ const CONTROL: &[Rule] = &[
     ("VerifyStores", Operators, AllVaults),
     ("AcceptChange", Admins, OwnVaults),
     ("AddMember", Admins, AllVaults),
+    ("AllowProtect", Admins, AllVaults),
     ("ClaimStore", Admins, AllVaults),
     ("ConfigureSites", Admins, AllVaults),
     ("CreateToken", Admins, AllVaults),
@@ -155,6 +156,14 @@ const AGENT: &[Rule] = &[
     ("Renew", Agents, OwnVaults),
 ];
 
+const REGISTRATION: &[Rule] = &[
+    ("GetOwnJob", Agents, OwnVaults),
+    ("GetOwnSource", Agents, OwnVaults),
+    ("RegisterSource", Agents, OwnVaults),
+    ("StartOwnJob", Agents, OwnVaults),
+    ("WithdrawSource", Agents, OwnVaults),
+];
+
 const FAILOVER: &[Rule] = &[
     ("ListFormerMembers", Admins, AllVaults),
     ("FindMissingObjects", KitAdmins, AllVaults),
@@ -181,6 +190,7 @@ const SERVICES: &[(&str, &[Rule])] = &[
     ("holdfast.v1.DataService", DATA),
     ("holdfast.v1.StreamService", STREAM),
     ("holdfast.v1.AgentService", AGENT),
+    ("holdfast.v1.RegistrationService", REGISTRATION),
     ("holdfast.v1.FailoverService", FAILOVER),
     ("holdfast.v1.PeerService", PEER),
     ("grpc.health.v1.Health", HEALTH),

@@ -13,6 +13,7 @@ use crate::{
         CatalogView, Queries as _,
         model::{JobState, JobWork, Snapshot, Source, Verdict},
         paged,
+        registration::RegistrationQueries as _,
     },
     error::Result,
     fleet::queue_of,
@@ -48,6 +49,10 @@ impl Health {
         for source in paged(|after, limit| view.sources(after, limit)) {
             let source = &source?;
             if !scope.has_source(&source.source)? {
+                continue;
+            }
+            if view.registration(&source.source)?.is_withdrawn && !view.is_retired(source)? {
+                super::withdrawn::check(view, source, report)?;
                 continue;
             }
             let forecast = forecast_schedule(view, policies, source, now)?;

@@ -1,7 +1,7 @@
 //! The followed sources of every agent, computed once for all control streams.
 
 use crate::{
-    catalog::{CatalogView, Queries as _, paged},
+    catalog::{CatalogView, Queries as _, paged, registration::RegistrationQueries as _},
     error::Result,
     wire::{wire_opaque_spec, wire_postgres, wire_ref},
 };
@@ -49,7 +49,7 @@ fn scan(view: &CatalogView) -> Result<Lists> {
     let mut by_agent = BTreeMap::<Name, FollowedSources>::new();
     for source in paged(|after, limit| view.sources(after, limit)) {
         let source = source?;
-        if !source.is_followed() {
+        if !source.is_followed() || view.registration(&source.source)?.is_withdrawn {
             continue;
         }
         let followed = FollowedSource {

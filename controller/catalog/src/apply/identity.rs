@@ -302,6 +302,7 @@ pub(super) fn use_token<R: Read>(
             };
             cx.txn.put(keys::agent(name), &agent)?;
             cx.txn.delete(keys::agent_deleted(name));
+            super::registration::inherit_from_token(cx, auth_hash, &agent)?;
             incarnation
         }
     };

@@ -114,6 +114,10 @@ pub(super) fn put<R: Read>(
         deleted_agents::restart_retirement(cx, &source)?;
     }
     let policy_changed = policies::assign(cx, name, policy, created)?;
+    // An administrator who applies a withdrawn source with a policy wants it to be backed up again.
+    if cx.txn.source_plan(name)?.is_some() {
+        super::registration::set_withdrawn(cx, name, false)?;
+    }
     Ok(Reply::Put {
         created,
         changed: changed || policy_changed,
@@ -299,6 +303,7 @@ pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> 
     if has_streams && let Some(reply) = streams::delete(cx, &source)? {
         return Ok(reply);
     }
+    cx.txn.delete(keys::registration(name));
     cx.txn.delete(keys::shortfall(name));
     cx.txn.delete(keys::source_plan(name));
     cx.txn.delete(keys::source(name));

@@ -20,12 +20,19 @@ examples! {
     ]
     SETUP: [
         "holdfastctl setup --recovery-kit /root/kit.txt --allow /etc --allow /srv",
+        "# Open the controller to other hosts, at first or later",
+        "holdfastctl setup --recovery-kit /root/kit.txt --address backup1.example",
+    ]
+    AGENT_ALLOW_PROTECT: [
+        "holdfastctl agent allow-protect db1",
     ]
     BACKUP_CREATE: [
         "holdfastctl backup create web1/uploads /srv/uploads --exclude '*.tmp'",
     ]
     TOKEN_CREATE: [
         "holdfastctl token create web1 --out web1.token",
+        "# Let the host register its own sources",
+        "holdfastctl token create db1 --allow-protect --out db1.token",
         "# Share a vault, so that two hosts can restore each other's data",
         "holdfastctl token create web2 --vault web1 --out web2.token",
         "# Rejoin a host that was rebuilt",

@@ -1,7 +1,27 @@
-//! Arguments of `delete` and `address`.
+//! Arguments of `agent`, `delete` and `address`.
 
 use super::{OutputArgs, examples};
-use clap::{Subcommand, ValueEnum};
+use clap::{Args, Subcommand, ValueEnum};
+use holdfast_core::Name;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum AgentCommand {
+    /// Allow a host to register its own sources with `holdfast-agent protect`.
+    ///
+    /// The host cannot change existing sources, policies or backups.
+    #[command(after_help = examples::AGENT_ALLOW_PROTECT)]
+    AllowProtect(AgentArgs),
+    /// Revoke that permission. The host's sources are still backed up.
+    DenyProtect(AgentArgs),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct AgentArgs {
+    /// Name of the agent.
+    pub(crate) name: Name,
+    #[command(flatten)]
+    pub(crate) output: OutputArgs,
+}
 
 /// The kinds of resource that `delete` accepts.
 #[derive(Debug, Clone, Copy, ValueEnum)]

@@ -7,16 +7,17 @@ use std::path::PathBuf;
 
 #[derive(Debug, Args)]
 pub(crate) struct SetupArgs {
-    /// File to write the recovery kit to; must not exist.
+    /// File to write the recovery kit to; must not exist. Required on the first run.
     #[arg(long, value_name = "FILE")]
-    pub(crate) recovery_kit: PathBuf,
+    pub(crate) recovery_kit: Option<PathBuf>,
     /// Directory that the agent may back up. May be repeated.
-    #[arg(long, value_name = "DIR", required = true)]
+    #[arg(long, value_name = "DIR")]
     pub(crate) allow: Vec<PathBuf>,
     /// Name of the agent [default: the host name].
     #[arg(long, value_name = "NAME")]
     pub(crate) agent: Option<Name>,
-    /// Address of the controller, as HOST or HOST:PORT. Set it if other hosts will join.
+    /// Address of the controller, as HOST or HOST:PORT. Set it if other hosts will join. On a later run, it opens
+    /// the controller at that address and restarts it.
     #[arg(long, default_value = SetupArgs::DEFAULT_ADDRESS)]
     pub(crate) address: String,
     /// Name of the cluster.

@@ -1,6 +1,7 @@
 //! Commands for identities, keys, approvals and the audit log.
 
 pub(crate) mod admin;
+pub(crate) mod agent;
 pub(crate) mod approve;
 pub(crate) mod audit;
 pub(super) mod certificates;

@@ -2,7 +2,9 @@
 //!
 //! Each step is skipped if its result exists, so an interrupted run can be repeated.
 
-use super::{access::token, cluster::address::REMOTE_ACCESS_HINT, get, init};
+mod listen;
+
+use super::{access::token, cluster::address, get, init, status};
 use crate::{
     cli::{InitArgs, SetupArgs},
     cluster::Cluster,
@@ -10,9 +12,12 @@ use crate::{
     error::{Result, fault, invalid, io, lift, lift_display},
 };
 use holdfast_core::{ErrorKind, Name, message};
-use holdfast_net::{address::with_port, retry::Backoff};
+use holdfast_net::{address::with_port, client::are_loopback, retry::Backoff};
 use std::{
+    fs,
     io::Write as _,
+    net::{SocketAddr, TcpListener, TcpStream, ToSocketAddrs as _},
+    os::unix::fs::{MetadataExt as _, fchown},
     path::{Path, PathBuf},
     process::{Command, Output, Stdio},
     time::Duration,
@@ -27,63 +32,178 @@ const AGENT_PROGRAM: &str = "/usr/bin/holdfast-agent";
 const AGENT_CONFIG: &str = "/etc/holdfast/agent.toml";
 /// How long to wait for the new agent to connect.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long to wait for a test connection to a new address.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(crate) async fn run(config_dir: PathBuf, args: &SetupArgs) -> Result<()> {
-    let agent = args.agent.clone().map_or_else(host_name, Ok)?;
     check_host(&args.allow)?;
     let controller_dir = Path::new(init::SERVICE_CONFIG_DIR);
+    let controller_config = controller_dir.join("controller.toml");
     let has_joined = Path::new(AGENT_CONFIG).exists();
+    // An agent that has joined keeps its name, which need not be the host's.
+    let agent = match &args.agent {
+        None if !has_joined => Some(host_name()?),
+        named => named.clone(),
+    };
 
-    if Context::exists(&config_dir) && controller_dir.join("controller.toml").exists() {
-        check_address(&Context::load(config_dir.clone())?.addresses, &args.address)?;
+    if Context::exists(&config_dir) && controller_config.exists() {
         message!("Using the existing cluster. No new recovery kit was written.");
     } else if has_joined {
         let text = format!("{AGENT_CONFIG} exists, so this host already belongs to a cluster");
-        return Err(fault(ErrorKind::Conflict, text));
+        return Err(fault(ErrorKind::Conflict, text).with_hint(format!(
+            "a repeated setup needs the administrator's context in {}",
+            config_dir.display()
+        )));
     } else {
-        let init = InitArgs {
-            name: args.name.clone(),
-            address: args.address.clone(),
-            recovery_kit: args.recovery_kit.clone(),
-            controller_dir: controller_dir.into(),
-            admin: args.admin.clone(),
-            controller: "ctl1".parse().map_err(lift_display)?,
-        };
-        init::create(config_dir.clone(), &init)?;
-        message!(
-            "Created cluster {}. The recovery kit is {}.\n\
-             The kit decrypts every backup. Store it offline in two places, then delete it from this host.",
-            args.name,
-            args.recovery_kit.display()
-        );
+        create_cluster(&config_dir, controller_dir, args)?;
     }
     start(CONTROLLER_UNIT)?;
-    let cluster = Cluster::connect(Context::load(config_dir)?, crate::report::notices()).await?;
-    if has_joined {
-        message!("Using the existing {AGENT_CONFIG}. Edit `allow` there to permit other directories.");
-    } else {
-        join(&token::for_agent(&cluster, &agent).await?, &args.allow)?;
+    let connect =
+        async || Cluster::connect(Context::load(config_dir.clone())?, crate::report::notices()).await;
+    let mut cluster = connect().await?;
+    if args.address != SetupArgs::DEFAULT_ADDRESS {
+        open(&cluster, &controller_config, &args.address).await?;
+        cluster = connect().await?;
+    }
+    match &agent {
+        Some(agent) if !has_joined => join(&token::for_agent(&cluster, agent).await?, &args.allow)?,
+        _ if args.allow.is_empty() => {}
+        _ => message!(
+            "Using the existing {AGENT_CONFIG}. To add a directory: holdfast-agent protect files DIR"
+        ),
     }
     start(AGENT_UNIT)?;
-    wait_connected(&cluster, &agent).await?;
+    if let Some(agent) = &agent {
+        wait_connected(&cluster, agent).await?;
+    }
     message!(
-        "The controller and agent {agent} are running. Backups are stored in {}.\n\
-         Next: holdfastctl backup create {agent}/NAME DIR",
-        init::Layout::of(controller_dir)?.store()?.display()
+        "The controller and the agent are running. Backups are stored in {}.\n{}\n\n{}\n\n{}",
+        init::Layout::of(controller_dir)?.store()?.display(),
+        describe_access(&cluster.addresses.in_order()),
+        describe_keys(&config_dir, args.recovery_kit.as_deref()),
+        status::next_steps::lines(&status::fetch(&cluster).await?.next_steps).trim_end()
     );
     Ok(())
 }
 
-/// Fails if `--address` differs from the addresses of the existing cluster, because a repeated run cannot change them.
-fn check_address(existing: &[String], requested: &str) -> Result<()> {
-    if requested == SetupArgs::DEFAULT_ADDRESS || existing.contains(&with_port(requested).map_err(lift)?) {
+fn create_cluster(config_dir: &Path, controller_dir: &Path, args: &SetupArgs) -> Result<()> {
+    let Some(kit) = &args.recovery_kit else {
+        return Err(invalid("--recovery-kit is required on the first run")
+            .with_hint("add --recovery-kit /root/kit.txt"));
+    };
+    check_first_address(&with_port(&args.address).map_err(lift)?)?;
+    let init = InitArgs {
+        name: args.name.clone(),
+        address: args.address.clone(),
+        recovery_kit: kit.clone(),
+        controller_dir: controller_dir.into(),
+        admin: args.admin.clone(),
+        controller: "ctl1".parse().map_err(lift_display)?,
+    };
+    init::create(config_dir.into(), &init)?;
+    message!(
+        "Created cluster {}. The recovery kit is {}.",
+        args.name,
+        kit.display()
+    );
+    Ok(())
+}
+
+/// Refuses an address at which this host could not reach its own controller, before any key is written.
+fn check_first_address(address: &str) -> Result<()> {
+    let problem = match address.parse::<SocketAddr>() {
+        Ok(socket) => TcpListener::bind(socket).err(),
+        Err(_) => address.to_socket_addrs().err(),
+    };
+    problem.map_or(Ok(()), |error| {
+        Err(invalid(format!("this host cannot use the address {address}: {error}")).with_hint(
+            "correct --address; if it is valid only on other hosts, run setup first without it and then with it",
+        ))
+    })
+}
+
+/// Makes the controller answer at `requested` as well. The address is advertised last, so that an interrupted run is
+/// repeated in full.
+async fn open(cluster: &Cluster, config: &Path, requested: &str) -> Result<()> {
+    let known = &cluster.context.addresses;
+    if *known == [with_port(requested).map_err(lift)?] {
         return Ok(());
     }
-    let text = format!(
-        "the cluster already exists at {}, and setup does not change its address to {requested}",
-        existing.join(", ")
-    );
-    Err(fault(ErrorKind::Conflict, text).with_hint(REMOTE_ACCESS_HINT))
+    let text = fs::read_to_string(config).map_err(io(format!("read {}", config.display())))?;
+    let opening = listen::plan(&text, requested)?;
+    if opening.config == text && known.contains(&opening.address) {
+        return Ok(());
+    }
+    if status::fetch(cluster).await?.members.len() > 1 {
+        return Err(fault(
+            ErrorKind::Conflict,
+            "setup does not change the addresses of a cluster with several controllers",
+        )
+        .with_hint("see holdfastctl cluster set-address --help"));
+    }
+    message!("Restarting the controller to listen on {}.", opening.listen);
+    let restart_with = |text: &str| {
+        replace_file(config, text).map_err(io(format!("write {}", config.display())))?;
+        control_unit(&["restart"], CONTROLLER_UNIT)
+    };
+    if let Err(error) = restart_with(&opening.config) {
+        restart_with(&text)?;
+        return Err(error);
+    }
+    address::put(cluster, opening.address.clone(), false).await?;
+    let mut sockets = opening.address.to_socket_addrs().into_iter().flatten();
+    if !sockets.any(|socket| TcpStream::connect_timeout(&socket, PROBE_TIMEOUT).is_ok()) {
+        message!(
+            "warning: this host cannot connect to {0}; if that address is wrong, run: holdfastctl address remove {0}",
+            opening.address
+        );
+    }
+    Ok(())
+}
+
+/// Replaces a file durably. It keeps its owner and mode, because the controller's account must be able to read it.
+fn replace_file(path: &Path, text: &str) -> std::io::Result<()> {
+    let path = path.canonicalize()?;
+    let (dir, old) = (path.parent().unwrap_or(&path), fs::metadata(&path)?);
+    let mut new = tempfile::NamedTempFile::new_in(dir)?;
+    new.write_all(text.as_bytes())?;
+    fchown(new.as_file(), Some(old.uid()), Some(old.gid()))?;
+    new.as_file().set_permissions(old.permissions())?;
+    new.as_file().sync_all()?;
+    new.persist(&path)?;
+    fs::File::open(dir)?.sync_all()
+}
+
+fn describe_access(addresses: &[String]) -> String {
+    match addresses
+        .iter()
+        .find(|address| !are_loopback(std::slice::from_ref(address)))
+    {
+        Some(address) => format!("Other hosts connect to {address}; allow that TCP port in the firewall."),
+        None => {
+            "Only this host can connect. Before you add another, run: holdfastctl setup --address THIS_HOST"
+                .into()
+        }
+    }
+}
+
+/// Lists the keys that remain on this host, and how to remove each.
+fn describe_keys(context: &Path, kit: Option<&Path>) -> String {
+    let kit = kit.filter(|kit| kit.exists()).map(|kit| {
+        format!(
+            "  {}\n    Decrypts every backup. Store it offline in two places, then delete it here.\n",
+            kit.display()
+        )
+    });
+    format!(
+        "Keys on this host:\n{}  {}\n    \
+         Decrypts every backup and administers the cluster. Once other hosts can connect, copy it to\n    \
+         ~/.config/holdfast on a workstation, run `holdfastctl status` there, then delete it here.\n  \
+         /var/lib/holdfast-agent\n    \
+         Decrypts only this host's backups. The agent needs it.",
+        kit.unwrap_or_default(),
+        context.display()
+    )
 }
 
 /// The host name without its domain.
@@ -126,7 +246,11 @@ fn systemctl(arguments: &[&str]) -> Result<Output> {
 
 /// Enables a unit and waits until it is ready.
 fn start(unit: &str) -> Result<()> {
-    if systemctl(&["enable", "--now", unit])?.status.success() {
+    control_unit(&["enable", "--now"], unit)
+}
+
+fn control_unit(verb: &[&str], unit: &str) -> Result<()> {
+    if systemctl(&[verb, &[unit]].concat())?.status.success() {
         return Ok(());
     }
     Err(
@@ -172,20 +296,5 @@ async fn wait_connected(cluster: &Cluster, agent: &Name) -> Result<()> {
             let text = format!("agent {agent} has not connected");
             return Err(fault(ErrorKind::Unavailable, text).with_hint(format!("journalctl -u {AGENT_UNIT}")));
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_repeated_run_refuses_another_address() {
-        let known = ["ctl1:7443".to_owned()];
-        for same in ["ctl1", "ctl1:7443", SetupArgs::DEFAULT_ADDRESS] {
-            assert!(check_address(&known, same).is_ok(), "{same}");
-        }
-        let refusal = check_address(&known, "ctl2").unwrap_err();
-        assert!(refusal.hint.unwrap().contains("listen"));
     }
 }

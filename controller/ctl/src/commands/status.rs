@@ -1,6 +1,7 @@
 //! `status`: prints an overview of the cluster: whether each source is protected, and the state of the controllers,
 //! stores and agents. `doctor` and the console use the same [`Status`].
 
+pub(super) mod next_steps;
 mod proof;
 mod standbys;
 
@@ -38,7 +39,7 @@ pub(crate) struct Status {
     /// The node IDs of the leader (0 if there is none) and of the member that answered.
     pub(super) leader: u64,
     node: u64,
-    members: Vec<MemberRow>,
+    pub(super) members: Vec<MemberRow>,
     /// The members' sites, and what happens if each of them is lost.
     sites: Vec<SiteRow>,
     /// How many members must store a write.
@@ -49,6 +50,7 @@ pub(crate) struct Status {
     /// The secondary stores.
     pub(super) copies: Vec<StoreRow>,
     rule_3_2_1_1_0: Rule,
+    pub(super) next_steps: Vec<String>,
     standbys: Vec<Standby>,
     agents: u64,
     pub(super) agents_connected: u64,
@@ -192,7 +194,9 @@ impl From<v1::Recoverable> for Recoverable {
 impl TryFrom<v1::StatusResponse> for Status {
     type Error = Fault;
     fn try_from(wire: v1::StatusResponse) -> Result<Self> {
+        let next_steps = next_steps::of(&wire);
         let v1::StatusResponse {
+            lacks_channels: _,
             cluster,
             name,
             version,
@@ -236,6 +240,7 @@ impl TryFrom<v1::StatusResponse> for Status {
         } = wire;
         Ok(Self {
             cluster: id(&cluster)?,
+            next_steps,
             name,
             version,
             now: time(now),
@@ -427,7 +432,7 @@ fn text(status: &Status, is_wide: bool) -> String {
     for warning in &status.warnings {
         text.push_str(&format!("warning    {warning}\n"));
     }
-    text
+    text + &next_steps::lines(&status.next_steps)
 }
 
 fn store_line(store: &Store, now_millis: u64) -> String {
@@ -516,7 +521,7 @@ fn cluster_lines(status: &Status) -> String {
 /// The first line of the output, which states whether everything is protected.
 fn headline(status: &Status) -> String {
     if status.sources == 0 {
-        return "nothing is backed up yet; define a source: holdfastctl apply -f FILE".into();
+        return "nothing is backed up yet".into();
     }
     if status.broken > 0 {
         return format!(

@@ -22,6 +22,7 @@ pub(crate) struct AgentRow {
     joined_at: Option<String>,
     last_seen_at: Option<String>,
     allow: Vec<String>,
+    may_protect: bool,
     signing_public_key: Option<String>,
     sealing_recipient: Option<String>,
     #[serde(skip)]
@@ -62,6 +63,7 @@ impl TryFrom<v1::Agent> for AgentRow {
             key_epoch,
             granted_epoch,
             has_key_conflict,
+            may_protect,
         } = wire;
         Ok(Self {
             name,
@@ -73,6 +75,7 @@ impl TryFrom<v1::Agent> for AgentRow {
             joined_at: time(joined_at),
             last_seen_at: time(last_seen_at),
             allow,
+            may_protect,
             signing_public_key: text(hex::encode(&signing_key)),
             sealing_recipient: text(String::from_utf8_lossy(&sealing_key).into_owned()),
             keys: AgentKeys {

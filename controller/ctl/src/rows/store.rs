@@ -153,8 +153,8 @@ impl Rule {
     /// Formats the rule's lines in `status`.
     pub(crate) fn lines(&self) -> String {
         match &self.next_step {
-            Some(step) => format!(
-                "3-2-1-1-0  rule not met; missing: {}\nnext step  {step}\n",
+            Some(_) => format!(
+                "3-2-1-1-0  rule not met; missing: {}\n",
                 self.shortfalls.join(", ")
             ),
             None if self.met.is_empty() => String::new(),

@@ -5,6 +5,7 @@ use crate::{
     catalog::{
         Actor, CatalogView, Page, Queries as _,
         model::{Snapshot, SnapshotState},
+        registration::RegistrationQueries as _,
     },
     error::{Error, Result},
     policies::Policies,
@@ -77,12 +78,10 @@ impl Control {
                     .vault(agent.vault)?
                     .map_or_else(String::new, |vault| vault.name.to_string());
                 let connected = self.fleet.is_connected(&agent.name);
-                agents.push(wire_agent(
-                    &agent,
-                    vault,
-                    connected,
-                    self.fleet.last_seen(&agent.name),
-                ));
+                agents.push(v1::Agent {
+                    may_protect: view.may_register(&agent)?,
+                    ..wire_agent(&agent, vault, connected, self.fleet.last_seen(&agent.name))
+                });
             }
             Ok(v1::ListAgentsResponse { agents, next })
         })

@@ -2,6 +2,7 @@
 
 mod approvals;
 mod matrix;
+mod registration;
 mod tenants;
 mod users;
 

@@ -85,6 +85,7 @@ fn describe(command: &Command) -> (&'static str, String) {
             )
         }
         Command::UseToken { name, .. } => ("token.use", name.to_string()),
+        Command::Registration(change) => change.describe(),
         Command::AgentHello { agent, .. } => ("agent.hello", agent.to_string()),
         Command::PutAddress { address, remove } => (
             if *remove { "address.remove" } else { "address.add" },

@@ -121,6 +121,7 @@ pub(crate) fn operation(view: &impl Queries, command: &Command) -> Result<Option
         | Command::MoveJob { .. }
         | Command::PutAddress { .. }
         | Command::PutVault { .. }
+        | Command::Registration(_)
         | Command::Split(_)
         | Command::TakeBackPacks { .. }
         | Command::TakeBackSnapshot { .. }

@@ -23,12 +23,16 @@ pub(crate) fn remove_expired<R: Read>(
         return Ok(());
     }
     let mut expired = Vec::new();
-    txn.scan(&[keys::TOKEN], |key, value| {
-        if decode::<Token>(value)?.expires_at <= now {
-            expired.push(key.to_vec());
+    txn.scan(&[keys::TOKEN], |_, value| {
+        let token: Token = decode(value)?;
+        if token.expires_at <= now {
+            expired.push(token.auth_hash);
         }
         Ok(expired.len() < REMOVED_PER_ENTRY)
     })?;
-    expired.into_iter().for_each(|key| txn.delete(key));
+    for auth_hash in &expired {
+        txn.delete(keys::token(auth_hash));
+        txn.delete(keys::protect_token(auth_hash));
+    }
     Ok(())
 }

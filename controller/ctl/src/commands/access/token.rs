@@ -40,6 +40,7 @@ pub(crate) async fn for_agent(cluster: &Cluster, name: &Name) -> Result<Zeroizin
         ttl: IMMEDIATE_TTL,
         out: None,
         replace: false,
+        allow_protect: true,
         output: OutputArgs {
             output: Format::Table,
         },
@@ -48,6 +49,9 @@ pub(crate) async fn for_agent(cluster: &Cluster, name: &Name) -> Result<Zeroizin
 }
 
 async fn issue(cluster: &Cluster, args: &TokenArgs) -> Result<(JoinToken, Option<AgentVault>)> {
+    if args.allow_protect && args.role != Role::Agent {
+        return Err(crate::error::invalid("--allow-protect applies only to agents"));
+    }
     let vault = match args.role {
         Role::Agent => Some(vault::find_or_create(cluster, args).await?),
         Role::Controller | Role::Admin | Role::User => None,
@@ -86,6 +90,9 @@ async fn issue(cluster: &Cluster, args: &TokenArgs) -> Result<(JoinToken, Option
     };
     let response = cluster.call(Control::create_token, &request).await?;
     token.expires_at = response.expires_at;
+    if args.allow_protect {
+        super::agent::set_permission(cluster, &args.name, true, &request.join_auth_hash).await?;
+    }
     Ok((token, vault))
 }
 
@@ -118,6 +125,7 @@ fn output_token(args: &TokenArgs, token: &JoinToken, vault: Option<&AgentVault>)
     let is_machine_readable = matches!(format, Format::Json | Format::Yaml);
     let (program, options) = match args.role {
         Role::Controller => ("holdfast-controller", "--address HOST"),
+        _ if args.allow_protect => ("holdfast-agent", "--install-unit"),
         _ => ("holdfast-agent", "--allow DIR"),
     };
     let until = output::short_time(token.expires_at);
@@ -126,7 +134,7 @@ fn output_token(args: &TokenArgs, token: &JoinToken, vault: Option<&AgentVault>)
         .unwrap_or_default();
     if are_loopback(&token.addresses) {
         notes.push_str(&format!(
-            "The token works only on the controller's host, because it has only a loopback address. For another host, {}; then create a new token.\n",
+            "The token works only on the controller's host, because it has only a loopback address. For another host, run `holdfastctl setup --address HOST`, or without systemd {}; then create a new token.\n",
             crate::commands::cluster::address::REMOTE_ACCESS_HINT
         ));
     }

@@ -73,7 +73,7 @@ pub(crate) async fn advertise_host_name(cluster: &Cluster) -> Result<()> {
 }
 
 /// Adds the address to the advertised ones, or removes it if `remove` is set. Returns the new list.
-async fn put(cluster: &Cluster, address: String, remove: bool) -> Result<Vec<String>> {
+pub(crate) async fn put(cluster: &Cluster, address: String, remove: bool) -> Result<Vec<String>> {
     let request = v1::PutAddressRequest {
         request_id: request_id(),
         address,

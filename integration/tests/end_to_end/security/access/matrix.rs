@@ -29,6 +29,7 @@ fn is_allowed(role: &str, is_limited: bool, service: &str, method: &str) -> bool
     let within = |list: &str| list.split(' ').any(|name| name == method);
     match (service, role) {
         ("AgentService", _) => method == "Join" || role == "agent",
+        ("RegistrationService", "agent") => true,
         ("DataService", "agent") => true,
         ("DataService", "kit-admin" | "admin" | "operator") => within(DATA_READS),
         ("StreamService", "agent") => true,

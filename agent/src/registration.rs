@@ -1,0 +1,201 @@
+//! The client with which `protect` registers, checks and withdraws this host's sources. It uses the agent's identity,
+//! and works while the agent is running.
+
+use crate::{config::Config, error::Result, state::State};
+use holdfast_core::{ErrorKind, Name, SourceRef};
+use holdfast_net::{
+    Fault,
+    client::{ClientTls, ConnectOptions, Connection, connect},
+    retry::{Backoff, across_failover},
+};
+use holdfast_proto::{
+    job_state,
+    v1::{self, registration_service_client::RegistrationServiceClient},
+};
+use std::time::{Duration, Instant};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a job may wait for the agent to start it.
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long to wait for a source's state to settle.
+const STATE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The longest pause between two requests for a source's state.
+const STATE_PAUSE_MAX: Duration = Duration::from_secs(2);
+
+/// What a source backs up. A database's section in the configuration has the name of its source.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum SourceData {
+    Files {
+        roots: Vec<String>,
+        exclude: Vec<String>,
+    },
+    Git {
+        roots: Vec<String>,
+    },
+    /// `is_streamed` selects asynchronous streaming.
+    Postgres {
+        is_streamed: bool,
+    },
+    Redis {
+        is_continuous: bool,
+    },
+}
+
+/// The effect of a registration. An existing source keeps its settings and its policy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Registered {
+    Created,
+    /// The source had been withdrawn.
+    Resumed,
+    Unchanged,
+}
+
+/// A connection to the controllers on behalf of this host.
+pub struct Registrar {
+    agent: Name,
+    client: RegistrationServiceClient<Connection>,
+}
+
+impl Registrar {
+    /// Connects with the identity in the configuration's state directory.
+    pub async fn connect(config: &Config) -> Result<Self> {
+        let state = State::read(&config.state_dir)?;
+        state.name_controllers(&config.controllers)?;
+        let tls = ClientTls::new(&state.tls()?, &state.root)?;
+        let connection = connect(&state.addresses, &tls, &ConnectOptions::default()).await?;
+        Ok(Self {
+            agent: state.membership.name.clone(),
+            client: RegistrationServiceClient::new(connection),
+        })
+    }
+
+    /// The full name of one of this host's sources.
+    #[must_use]
+    pub fn source(&self, name: &Name) -> SourceRef {
+        SourceRef {
+            agent: self.agent.clone(),
+            source: name.clone(),
+        }
+    }
+
+    /// Registers a source. A dry run fails in the same cases, for example if the host lacks the permission.
+    pub async fn register(
+        &self,
+        name: &Name,
+        data: &SourceData,
+        policy: Option<&Name>,
+        dry_run: bool,
+    ) -> Result<Registered> {
+        let (kind, roots, exclude, continuous) = match data.clone() {
+            SourceData::Files { roots, exclude } => ("files", roots, exclude, false),
+            SourceData::Git { roots } => ("git", roots, Vec::new(), false),
+            SourceData::Postgres { is_streamed } => ("postgres", Vec::new(), Vec::new(), is_streamed),
+            SourceData::Redis { is_continuous } => ("redis", Vec::new(), Vec::new(), is_continuous),
+        };
+        let request = v1::RegisterSourceRequest {
+            name: name.to_string(),
+            kind: kind.into(),
+            roots,
+            exclude,
+            continuous,
+            policy: policy.map(ToString::to_string).unwrap_or_default(),
+            dry_run,
+        };
+        let response =
+            across_failover(|| async { self.client.clone().register_source(request.clone()).await }).await?;
+        Ok(match (response.created, response.resumed) {
+            (true, _) => Registered::Created,
+            (_, true) => Registered::Resumed,
+            _ => Registered::Unchanged,
+        })
+    }
+
+    /// Withdraws a source, if it exists. The running agent then stops its stream and drops its replication slot.
+    /// Returns whether the source is retained for its backups. It is then at risk until its policy is removed.
+    pub async fn withdraw(&self, name: &Name, dry_run: bool) -> Result<bool> {
+        let request = v1::WithdrawSourceRequest {
+            name: name.to_string(),
+            dry_run,
+        };
+        let response =
+            across_failover(|| async { self.client.clone().withdraw_source(request.clone()).await }).await?;
+        Ok(response.retained)
+    }
+
+    /// Has the running agent check the source, as `holdfastctl check` does, and returns the findings.
+    pub async fn check(&self, name: &Name) -> Result<Vec<v1::CheckFinding>> {
+        Ok(self
+            .run_job(name, "check")
+            .await?
+            .map(|job| job.findings)
+            .unwrap_or_default())
+    }
+
+    /// Takes the first backup, or waits for a backup that is running. Returns its job, which has succeeded or is
+    /// partial, or `None` if the source already has a restorable backup.
+    pub async fn first_backup(&self, name: &Name) -> Result<Option<v1::Job>> {
+        self.run_job(name, "backup").await
+    }
+
+    /// Returns the source's state as `status` reports it, once `is_settled` accepts it or after a timeout.
+    pub async fn wait_for_state(
+        &self,
+        name: &Name,
+        is_settled: impl Fn(&v1::GetOwnSourceResponse) -> bool,
+    ) -> Result<v1::GetOwnSourceResponse> {
+        let request = v1::GetOwnSourceRequest {
+            name: name.to_string(),
+        };
+        let mut backoff = Backoff::within(STATE_TIMEOUT).at_most(STATE_PAUSE_MAX);
+        loop {
+            let state =
+                across_failover(|| async { self.client.clone().get_own_source(request.clone()).await })
+                    .await?;
+            if is_settled(&state) || !backoff.pause().await {
+                return Ok(state);
+            }
+        }
+    }
+
+    async fn run_job(&self, name: &Name, kind: &str) -> Result<Option<v1::Job>> {
+        let request = v1::StartOwnJobRequest {
+            name: name.to_string(),
+            kind: kind.into(),
+        };
+        let started =
+            across_failover(|| async { self.client.clone().start_own_job(request.clone()).await }).await?;
+        if started.job.is_empty() {
+            return Ok(None);
+        }
+        let request = v1::WatchJobRequest { job: started.job };
+        let mut waiting_since = Instant::now();
+        loop {
+            let job =
+                across_failover(|| async { self.client.clone().get_own_job(request.clone()).await }).await?;
+            match job.state.as_str() {
+                job_state::SUCCEEDED | job_state::PARTIAL => return Ok(Some(job)),
+                job_state::RUNNING => waiting_since = Instant::now(),
+                job_state::QUEUED | job_state::OFFERED if waiting_since.elapsed() < START_TIMEOUT => {}
+                job_state::QUEUED | job_state::OFFERED => {
+                    let text = format!("the {kind} of {} is still queued", self.source(name));
+                    let hint = "it starts when the agent is connected and the policy's window is open";
+                    return Err(Fault::new(ErrorKind::Unavailable, text).with_hint(hint).into());
+                }
+                state => {
+                    let reason = if job.error.is_empty() { state } else { &job.error };
+                    let text = format!(
+                        "the {kind} of {} failed: {}",
+                        self.source(name),
+                        holdfast_core::escape(reason)
+                    );
+                    return Err(Fault::new(
+                        ErrorKind::from_wire(&job.error_kind).unwrap_or(ErrorKind::Interrupted),
+                        text,
+                    )
+                    .into());
+                }
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}

@@ -1,0 +1,205 @@
+//! Applies the commands with which hosts register and withdraw their own sources.
+
+use super::{Context, Outcome, refuse, sources};
+use crate::{
+    command::{Actor, Reply},
+    keys,
+    kv::Read,
+    model::{Agent, Source, Streaming},
+    query::{Queries as _, groups::GroupQueries as _},
+    registration::{NewSource, Registration, RegistrationChange, RegistrationQueries as _},
+};
+use holdfast_core::{ErrorKind, HostLimits, Name, SourceRef};
+use serde_json::Value;
+
+/// A host cannot register a source once it has this many.
+const SOURCES_MAX: usize = 64;
+
+pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &RegistrationChange) -> Outcome {
+    match change {
+        RegistrationChange::Permit { agent, is_allowed } => {
+            let incarnation = existing_agent(cx, agent)?.incarnation;
+            if *is_allowed {
+                cx.txn.put(keys::protect_permission(agent), &incarnation)?;
+            } else {
+                cx.txn.delete(keys::protect_permission(agent));
+            }
+            Ok(Reply::Done)
+        }
+        RegistrationChange::PermitToken { agent, auth_hash } => {
+            if !cx
+                .txn
+                .token(auth_hash)?
+                .is_some_and(|token| token.is_good(agent, cx.now))
+            {
+                return refuse(ErrorKind::NotFound, super::TOKEN_NOT_VALID);
+            }
+            cx.txn.put(keys::protect_token(auth_hash), &true)?;
+            Ok(Reply::Done)
+        }
+        RegistrationChange::Register(new) => register(cx, new),
+        RegistrationChange::Withdraw { source } => withdraw(cx, source),
+    }
+}
+
+/// Passes a token's permission, if it has one, to the agent that has joined with it.
+pub(super) fn inherit_from_token<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    auth_hash: &[u8; 32],
+    agent: &Agent,
+) -> Outcome<()> {
+    if cx.txn.get(&keys::protect_token(auth_hash))?.is_some() {
+        cx.txn
+            .put(keys::protect_permission(&agent.name), &agent.incarnation)?;
+    }
+    Ok(())
+}
+
+fn register<R: Read>(cx: &mut Context<'_, '_, R>, new: &NewSource) -> Outcome {
+    let name = &new.source;
+    check_owner(cx, name)?;
+    check_permission(cx, &name.agent)?;
+    if let Some(existing) = cx.txn.source(name)? {
+        if existing.is_deleted() || !has_same_data(&existing, new) {
+            return refuse(
+                ErrorKind::Conflict,
+                format!(
+                    "source {name} already exists with other settings, which only an administrator can change; choose another name with --name"
+                ),
+            );
+        }
+        return set_withdrawn(cx, name, false);
+    }
+    if cx
+        .txn
+        .page(&keys::sources_prefix(&name.agent), None, SOURCES_MAX)?
+        .len()
+        == SOURCES_MAX
+    {
+        return refuse(
+            ErrorKind::TooLarge,
+            format!(
+                "agent {} has {SOURCES_MAX} sources; only an administrator can add more",
+                name.agent
+            ),
+        );
+    }
+    let settings = sources::Settings {
+        files: &new.files,
+        postgres: &new.postgres,
+        spec: new.spec.as_ref(),
+        limits: &HostLimits::default(),
+    };
+    let reply = sources::put(cx, name, &new.document, settings, &new.policy)?;
+    let registration = Registration {
+        is_created_by_host: true,
+        is_withdrawn: false,
+    };
+    cx.txn.put(keys::registration(name), &registration)?;
+    Ok(reply)
+}
+
+/// Whether an existing source backs up what the host asks for. An administrator may have changed its other settings.
+fn has_same_data(old: &Source, new: &NewSource) -> bool {
+    if let (Some(old), Some(new)) = (&old.files, &new.files) {
+        return new.roots.iter().all(|root| old.roots.contains(root))
+            && new.exclude.iter().all(|pattern| old.exclude.contains(pattern));
+    }
+    if let (Some(old), Some(new)) = (&old.postgres, &new.postgres) {
+        return old.cluster == new.cluster && (old.streaming.is_some() || new.streaming.is_none());
+    }
+    let (Some(old_spec), Some(new_spec)) = (&old.spec, &new.spec) else {
+        return false;
+    };
+    // `roots` locates Git repositories, and `instance` a Redis server.
+    let location = |settings: &str| {
+        let settings: Value = serde_json::from_str(settings).unwrap_or_default();
+        let instance = settings["instance"]
+            .as_str()
+            .unwrap_or(new.source.source.as_str());
+        (settings["roots"].clone(), instance.to_owned())
+    };
+    old_spec.kind == new_spec.kind
+        && (old_spec.journal.is_some() || new_spec.journal.is_none())
+        && location(&old_spec.settings) == location(&new_spec.settings)
+}
+
+fn withdraw<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> Outcome {
+    check_owner(cx, name)?;
+    let Some(source) = cx.txn.source(name)? else {
+        return Ok(Reply::Count(0));
+    };
+    // A host can undo its own registration even after it has lost the permission.
+    let is_created_by_host = cx.txn.registration(name)?.is_created_by_host;
+    if !is_created_by_host {
+        check_permission(cx, &name.agent)?;
+    }
+    // Commits would wait forever for a synchronous stream, and the other members' streams would stop too.
+    if source.streaming() == Some(Streaming::Sync) || source.agents().count() > 1 {
+        return refuse(
+            ErrorKind::Conflict,
+            format!(
+                "source {name} has `streaming: sync` or `members`; ask an administrator to remove that setting first"
+            ),
+        );
+    }
+    let is_unused = source.journal.is_none()
+        && source.active_job.is_none()
+        && source.open_session.is_none()
+        && cx.txn.group_of(name)?.is_none()
+        && cx
+            .txn
+            .page(&keys::snapshot_by_source_prefix(name), None, 1)?
+            .is_empty();
+    if is_created_by_host && is_unused {
+        sources::delete(cx, name)?;
+        return Ok(Reply::Count(1));
+    }
+    set_withdrawn(cx, name, true)
+}
+
+pub(super) fn set_withdrawn<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    name: &SourceRef,
+    is_withdrawn: bool,
+) -> Outcome {
+    let before = cx.txn.registration(name)?;
+    let changed = before.is_withdrawn != is_withdrawn;
+    if changed {
+        cx.txn.put(
+            keys::registration(name),
+            &Registration {
+                is_withdrawn,
+                ..before
+            },
+        )?;
+    }
+    Ok(Reply::Put {
+        created: false,
+        changed,
+    })
+}
+
+fn check_owner<R: Read>(cx: &Context<'_, '_, R>, name: &SourceRef) -> Outcome<()> {
+    if cx.proposal.actor == Actor::Agent(name.agent.clone()) {
+        return Ok(());
+    }
+    refuse(
+        ErrorKind::Denied,
+        format!("source {name} belongs to another host"),
+    )
+}
+
+fn check_permission<R: Read>(cx: &Context<'_, '_, R>, agent: &Name) -> Outcome<()> {
+    if cx.txn.may_register(&existing_agent(cx, agent)?)? {
+        return Ok(());
+    }
+    refuse(ErrorKind::Denied, crate::registration::not_permitted(agent))
+}
+
+fn existing_agent<R: Read>(cx: &Context<'_, '_, R>, name: &Name) -> Outcome<Agent> {
+    match cx.txn.agent(name)? {
+        Some(agent) => Ok(agent),
+        None => refuse(ErrorKind::NotFound, format!("there is no agent {name}")),
+    }
+}

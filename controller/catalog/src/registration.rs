@@ -1,0 +1,85 @@
+//! Sources that hosts register themselves, and the permission to do so.
+//!
+//! A host may be compromised, so it can only add protection. It cannot change an existing source or its policy, and a
+//! source that it withdraws keeps its backups and is reported as at risk.
+
+use crate::{
+    error::Result,
+    keys,
+    model::{Agent, FilesSpec, PolicyChange, PostgresSpec, SourceSpec},
+    query::Queries,
+};
+use holdfast_core::{Name, SourceRef};
+use serde::{Deserialize, Serialize};
+
+/// The state of a source that its host has registered or withdrawn.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Registration {
+    /// Whether the host created the source.
+    pub is_created_by_host: bool,
+    /// Whether the host has stopped protecting the source. Its stream is then not followed.
+    pub is_withdrawn: bool,
+}
+
+/// A source that a host asks for. The fields are those of `Source`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewSource {
+    pub source: SourceRef,
+    pub document: String,
+    pub files: Option<FilesSpec>,
+    pub postgres: Option<PostgresSpec>,
+    pub spec: Option<SourceSpec>,
+    pub policy: PolicyChange,
+}
+
+/// A change to a host's permission or to its own sources.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RegistrationChange {
+    /// Grants or revokes the permission of the agent's current incarnation.
+    Permit { agent: Name, is_allowed: bool },
+    /// Grants the permission to the host that joins with this token.
+    PermitToken { agent: Name, auth_hash: [u8; 32] },
+    /// Creates or resumes a source. The reply is `Put`.
+    Register(Box<NewSource>),
+    /// Withdraws a source. The reply is `Put` if the source is retained, and otherwise the `Count` of deleted sources.
+    Withdraw { source: SourceRef },
+}
+
+impl RegistrationChange {
+    /// The action and object of the audit record.
+    pub(crate) fn describe(&self) -> (&'static str, String) {
+        match self {
+            Self::Permit {
+                agent,
+                is_allowed: true,
+            } => ("agent.allow-protect", agent.to_string()),
+            Self::Permit { agent, .. } => ("agent.deny-protect", agent.to_string()),
+            Self::PermitToken { agent, .. } => ("token.allow-protect", agent.to_string()),
+            Self::Register(new) => ("source.register", new.source.to_string()),
+            Self::Withdraw { source } => ("source.withdraw", source.to_string()),
+        }
+    }
+}
+
+/// Reads permissions and registrations.
+pub trait RegistrationQueries: Queries {
+    /// Whether the agent may register sources. A host that replaces it does not inherit the permission.
+    fn may_register(&self, agent: &Agent) -> Result<bool> {
+        Ok(self.record(&keys::protect_permission(&agent.name))? == Some(agent.incarnation))
+    }
+
+    /// The source's registration; the default if its host has never registered or withdrawn it.
+    fn registration(&self, source: &SourceRef) -> Result<Registration> {
+        Ok(self.record(&keys::registration(source))?.unwrap_or_default())
+    }
+}
+
+impl<Q: Queries> RegistrationQueries for Q {}
+
+/// The message for a host that lacks the permission.
+#[must_use]
+pub fn not_permitted(agent: &Name) -> String {
+    format!(
+        "host {agent} may not manage its own sources; ask an administrator to run: holdfastctl agent allow-protect {agent}"
+    )
+}

@@ -1,0 +1,219 @@
+//! `RegistrationService`, with which a host protects its own data, and the call that permits it.
+
+use super::{Control, name_of, policies::parse_policy_change, request_id_of, unexpected};
+use crate::{
+    catalog::{
+        Actor, Command, Queries as _, Reply, apply,
+        model::JobWork,
+        registration::{RegistrationChange, RegistrationQueries as _, not_permitted},
+    },
+    error::{Error, Result},
+    scheduling::newest_restorable,
+    scope::Scope,
+    wire::{id, invalid, new_source, wire_job},
+};
+use holdfast_core::{ErrorKind, JobId, Name, SourceRef, VaultId};
+use holdfast_net::{server::PeerIdentity, status::to_status};
+use holdfast_proto::v1::{self, registration_service_server::RegistrationService};
+use tonic::{Request, Response, Status};
+
+impl Control {
+    pub(super) async fn allow_protect(
+        &self,
+        actor: Actor,
+        request: v1::AllowProtectRequest,
+    ) -> Result<v1::AllowProtectResponse> {
+        let agent = self.agent_for(&actor, &request.agent)?;
+        let change = match (&request.join_auth_hash[..], request.allow) {
+            ([], is_allowed) => RegistrationChange::Permit { agent, is_allowed },
+            (hash, true) => RegistrationChange::PermitToken {
+                agent,
+                auth_hash: hash
+                    .try_into()
+                    .map_err(|_| invalid("join_auth_hash must be 32 bytes"))?,
+            },
+            (_, false) => return Err(invalid("join_auth_hash requires `allow`")),
+        };
+        let request_id = request_id_of(&request.request_id)?;
+        self.catalog
+            .propose(actor, request_id, Command::Registration(change))
+            .await?;
+        Ok(v1::AllowProtectResponse {})
+    }
+
+    async fn register_source(
+        &self,
+        agent: &Name,
+        request: v1::RegisterSourceRequest,
+    ) -> Result<v1::RegisterSourceResponse> {
+        let policy = parse_policy_change(&request.policy)?;
+        let new = new_source(own_source(agent, &request.name)?, &request, policy)?;
+        let change = RegistrationChange::Register(Box::new(new));
+        match self.change_own_source(agent, change, request.dry_run).await? {
+            Reply::Put { created, changed } => Ok(v1::RegisterSourceResponse {
+                created,
+                resumed: changed && !created,
+            }),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    async fn withdraw_source(
+        &self,
+        agent: &Name,
+        request: v1::WithdrawSourceRequest,
+    ) -> Result<v1::WithdrawSourceResponse> {
+        let change = RegistrationChange::Withdraw {
+            source: own_source(agent, &request.name)?,
+        };
+        let reply = self.change_own_source(agent, change, request.dry_run).await?;
+        Ok(v1::WithdrawSourceResponse {
+            retained: matches!(reply, Reply::Put { .. }),
+        })
+    }
+
+    /// Every change is previewed first, so that a refused one does not enter the Raft log.
+    async fn change_own_source(
+        &self,
+        agent: &Name,
+        change: RegistrationChange,
+        is_dry_run: bool,
+    ) -> Result<Reply> {
+        let (actor, command) = (Actor::Agent(agent.clone()), Command::Registration(change));
+        let reply = apply::preview(&self.catalog.read().await?, actor.clone(), command.clone())?;
+        if is_dry_run {
+            return Ok(reply);
+        }
+        self.catalog.propose(actor, None, command).await
+    }
+
+    async fn start_own_job(
+        &self,
+        agent: &Name,
+        request: v1::StartOwnJobRequest,
+    ) -> Result<v1::StartOwnJobResponse> {
+        let work = match request.kind.as_str() {
+            "check" => JobWork::Check,
+            "backup" => JobWork::Backup,
+            _ => return Err(invalid("a host can start only a check or a backup")),
+        };
+        self.permitted_vault(agent).await?;
+        let source = own_source(agent, &request.name)?;
+        let job = match self.find_or_create_job(&source, &work).await {
+            // The controller may have started the same backup at that moment.
+            Err(Error::Refused(refusal)) if refusal.kind == ErrorKind::Conflict => {
+                self.find_or_create_job(&source, &work).await?
+            }
+            result => result?,
+        };
+        Ok(v1::StartOwnJobResponse {
+            job: job.map(|job| job.as_bytes().to_vec()).unwrap_or_default().into(),
+        })
+    }
+
+    /// A host can start only the first backup. With more, it could displace good backups from `keep.last`.
+    async fn find_or_create_job(&self, name: &SourceRef, work: &JobWork) -> Result<Option<JobId>> {
+        let view = self.catalog.read().await?;
+        let record = view.source(name)?.ok_or_else(|| no_source(name))?;
+        let active = view.active_jobs(Some(&name.agent))?;
+        if let Some(job) = active.iter().find(|job| job.source == *name && job.work == *work) {
+            return Ok(Some(job.id));
+        }
+        let is_backup = *work == JobWork::Backup;
+        if is_backup && newest_restorable(&view, &record)?.is_some() {
+            return Ok(None);
+        }
+        let (job, source, agent) = (JobId::generate(), name.clone(), name.agent.clone());
+        let command = match view.source_plan(name)? {
+            // The snapshot of a policy's run expires. Repeating the last planned time leaves the schedule unchanged.
+            Some(plan) if is_backup => Command::RunPlanned {
+                job,
+                source,
+                agent,
+                planned: plan.planned,
+            },
+            _ => Command::CreateJob {
+                job,
+                work: work.clone(),
+                source,
+                agent,
+            },
+        };
+        self.catalog.propose(Actor::System, None, command).await?;
+        Ok(Some(job))
+    }
+
+    async fn get_own_job(&self, agent: &Name, request: v1::WatchJobRequest) -> Result<v1::Job> {
+        self.permitted_vault(agent).await?;
+        match self.catalog.view().job(id(&request.job)?)? {
+            Some(job) if job.source.agent == *agent => Ok(wire_job(&job, None)),
+            _ => Err(Error::refused(ErrorKind::NotFound, "this host has no such job")),
+        }
+    }
+
+    async fn get_own_source(
+        &self,
+        agent: &Name,
+        request: v1::GetOwnSourceRequest,
+    ) -> Result<v1::GetOwnSourceResponse> {
+        let vault = self.permitted_vault(agent).await?;
+        let (view, name) = (self.catalog.view(), own_source(agent, &request.name)?);
+        let report = self.health.check_scope(&Scope::of_vault(&view, vault)).await?;
+        let health = report.sources.get(&name).ok_or_else(|| no_source(&name))?;
+        let stream = report
+            .streams
+            .iter()
+            .find(|stream| stream.source == name.to_string());
+        Ok(v1::GetOwnSourceResponse {
+            state: health.state.as_str().into(),
+            reason: health.reason.clone(),
+            stream_state: stream.map(|stream| stream.state.clone()).unwrap_or_default(),
+            policy: view
+                .source_plan(&name)?
+                .map(|plan| plan.policy.to_string())
+                .unwrap_or_default(),
+        })
+    }
+
+    /// Returns the vault of an agent that may register sources, and refuses any other agent.
+    async fn permitted_vault(&self, name: &Name) -> Result<VaultId> {
+        let view = self.catalog.read().await?;
+        match view.agent(name)? {
+            Some(agent) if view.may_register(&agent)? => Ok(agent.vault),
+            _ => Err(Error::refused(ErrorKind::Denied, not_permitted(name))),
+        }
+    }
+}
+
+fn own_source(agent: &Name, name: &str) -> Result<SourceRef> {
+    Ok(SourceRef {
+        agent: agent.clone(),
+        source: name_of(name)?,
+    })
+}
+
+fn no_source(name: &SourceRef) -> Error {
+    Error::refused(ErrorKind::NotFound, format!("there is no source {name}"))
+}
+
+/// Forwards each call, with the agent's name, to the `Control` method of the same name. `rules` admits only agents.
+macro_rules! registration_service {
+    ($($method:ident: $request:ident -> $response:ident;)*) => {
+        #[tonic::async_trait]
+        impl RegistrationService for Control {
+            $(async fn $method(&self, request: Request<v1::$request>) -> Result<Response<v1::$response>, Status> {
+                let agent = PeerIdentity::of(&request)?.name.clone();
+                let answer = Self::$method(self, &agent, request.into_inner()).await;
+                answer.map(Response::new).map_err(|error| to_status(&error))
+            })*
+        }
+    };
+}
+
+registration_service! {
+    register_source: RegisterSourceRequest -> RegisterSourceResponse;
+    withdraw_source: WithdrawSourceRequest -> WithdrawSourceResponse;
+    start_own_job: StartOwnJobRequest -> StartOwnJobResponse;
+    get_own_job: WatchJobRequest -> Job;
+    get_own_source: GetOwnSourceRequest -> GetOwnSourceResponse;
+}

@@ -1,0 +1,40 @@
+//! The state of a source that its host has stopped protecting.
+
+use super::{Concern, Protection, Report, SourceHealth, roots};
+use crate::{
+    catalog::{CatalogView, Queries as _, model::Source},
+    error::Result,
+    scheduling::newest_restorable,
+};
+
+const REASON: &str = "its host stopped protecting it with `holdfast-agent protect --undo`";
+
+/// The source is at risk until an administrator removes its policy, so that a host cannot end its backups unnoticed.
+pub(super) fn check(view: &CatalogView, source: &Source, report: &mut Report) -> Result<()> {
+    let name = &source.source;
+    let mut concerns = Vec::new();
+    roots::add_damage_concerns(view, source, &mut concerns)?;
+    let state = if view.source_plan(name)?.is_some() {
+        let concern = Concern::new(format!("withdrawn {name}"), name.to_string(), REASON);
+        concerns.push(concern.broken().with_remedy(format!(
+            "if that was intended, run: holdfastctl policy set none --source {name}"
+        )));
+        Protection::AtRisk
+    } else {
+        Protection::Retired
+    };
+    for mut concern in concerns {
+        concern.source = Some(name.clone());
+        report.concerns.push(concern);
+    }
+    report.counts.sources += 1;
+    report.counts.snapshots += source.snapshots;
+    let health = SourceHealth {
+        state,
+        reason: REASON.into(),
+        is_observed: true,
+        restorable_at: newest_restorable(view, source)?.map(|snapshot| snapshot.finished_at),
+    };
+    report.sources.insert(name.clone(), health);
+    Ok(())
+}

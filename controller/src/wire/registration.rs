@@ -1,0 +1,130 @@
+//! Builds a source from a host's request. The controller writes the document, so that it always matches the settings.
+
+use super::{invalid, opaque_spec};
+use crate::{
+    catalog::{
+        model::{FilesSpec, PolicyChange, PostgresSpec, Streaming},
+        registration::NewSource,
+    },
+    error::Result,
+};
+use holdfast_core::SourceRef;
+use holdfast_proto::v1;
+use serde_json::json;
+use std::path::Path;
+
+/// Maximum number of roots, and of exclude patterns, as in a document.
+const LIST_MAX: usize = 256;
+/// Maximum length of a path or pattern, equal to `PATH_MAX`.
+const TEXT_MAX: usize = 4096;
+
+/// The JSON is written in the key order of `holdfastctl`, so that applying the same source again changes nothing.
+pub(crate) fn new_source(
+    source: SourceRef,
+    request: &v1::RegisterSourceRequest,
+    policy: PolicyChange,
+) -> Result<NewSource> {
+    let v1::RegisterSourceRequest {
+        kind,
+        roots,
+        exclude,
+        continuous,
+        ..
+    } = request;
+    let mut new = NewSource {
+        source,
+        document: String::new(),
+        files: None,
+        postgres: None,
+        spec: None,
+        policy,
+    };
+    let settings = match (kind.as_str(), *continuous) {
+        ("files", false) => {
+            check_paths(roots, exclude)?;
+            new.files = Some(FilesSpec {
+                roots: roots.clone(),
+                exclude: exclude.clone(),
+                ..FilesSpec::default()
+            });
+            format!(
+                r#"{{"roots":{},"exclude":{},"cross_mounts":false}}"#,
+                json!(roots),
+                json!(exclude)
+            )
+        }
+        ("git", false) if exclude.is_empty() => {
+            check_paths(roots, exclude)?;
+            json!({"roots": roots}).to_string()
+        }
+        ("postgres", _) => {
+            let cluster = &new.source.source;
+            new.postgres = Some(PostgresSpec {
+                cluster: cluster.clone(),
+                fast_checkpoint: true,
+                members: Vec::new(),
+                streaming: continuous.then_some(Streaming::Async),
+            });
+            let streaming = if *continuous {
+                r#","streaming":"async""#
+            } else {
+                ""
+            };
+            format!(
+                r#"{{"cluster":{},"fast_checkpoint":true{streaming}}}"#,
+                json!(cluster)
+            )
+        }
+        ("redis", _) => {
+            let continuous = if *continuous { r#","continuous":true"# } else { "" };
+            format!(r#"{{"method":"replication","read_from":"prefer-replica"{continuous}}}"#)
+        }
+        _ => {
+            return Err(invalid(
+                "a host cannot register a source of this kind with these settings",
+            ));
+        }
+    };
+    new.document = format!(
+        r#"{{"kind":"Source","name":{},"{kind}":{settings}}}"#,
+        json!(new.source)
+    );
+    if new.files.is_none() && new.postgres.is_none() {
+        new.spec = Some(opaque_spec(v1::SourceSpec {
+            kind: kind.clone(),
+            settings,
+            members: Vec::new(),
+            journal: if *continuous { "continuous" } else { "" }.into(),
+        })?);
+    }
+    Ok(new)
+}
+
+fn check_paths(roots: &[String], exclude: &[String]) -> Result<()> {
+    if roots.is_empty() || roots.len().max(exclude.len()) > LIST_MAX {
+        return Err(invalid(format!(
+            "specify 1 to {LIST_MAX} paths, and at most as many patterns"
+        )));
+    }
+    let is_valid = |text: &String| (1..=TEXT_MAX).contains(&text.len()) && !text.contains(char::is_control);
+    if !roots.iter().chain(exclude).all(is_valid) {
+        return Err(invalid(format!(
+            "a path or pattern must have 1 to {TEXT_MAX} bytes and no control characters"
+        )));
+    }
+    let mut sorted: Vec<&Path> = roots.iter().map(Path::new).collect();
+    sorted.sort();
+    if let Some([outer, inner]) = sorted.windows(2).find(|pair| pair[1].starts_with(pair[0])) {
+        return Err(invalid(format!(
+            "{inner:?} is inside {outer:?}; omit it, or protect it separately if it is another file system"
+        )));
+    }
+    let is_absolute =
+        |root: &String| root.starts_with('/') && !root.split('/').any(|part| matches!(part, "." | ".."));
+    match roots.iter().find(|root| !is_absolute(root)) {
+        Some(root) => Err(invalid(format!(
+            "{root:?} is not an absolute path without `.` and `..`"
+        ))),
+        None => Ok(()),
+    }
+}
