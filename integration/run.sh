@@ -40,8 +40,8 @@ readonly AZURITE_VERSION=3.35.0
 # These tests mount file systems, create namespaces or switch users. Each entry is a part of test names.
 readonly ROOT_TESTS="controllers::partitions:: controllers::tolerance:: git::repositories_refs_ agent_socket:: full_disk:: \
 left_out::disks_ odd_targets:: power_cut:: powercut:: units::"
-# The shop example starts MinIO. The others use Object Lock requests that moto does not support.
-readonly MINIO_TESTS="controllers::shop:: replicas::accounts::s3_accepts_ replicas::locks::lock_for_ replicas::locks::locks_that_"
+# The shop example and the first-day tutorial start MinIO. The others use Object Lock requests that moto does not support.
+readonly MINIO_TESTS="controllers::shop:: units::first_day_ replicas::accounts::s3_accepts_ replicas::locks::lock_for_ replicas::locks::locks_that_"
 # Separate workspaces with their own lock files.
 readonly FUZZ_WORKSPACES="common/repo/fuzz integration/fuzz"
 
@@ -452,6 +452,17 @@ need_for_root_tests() {
     need dpkg-shlibdeps dpkg-dev
     need /lib/systemd/systemd systemd
     need pgrep procps
+    # The first-day tutorial answers prompts, and installs Debian's Redis service on a test host.
+    need expect expect
+    export HOLDFAST_REDIS_PACKAGE=$CARGO_TARGET_DIR/tools/redis-server.deb
+    if [ ! -f "$HOLDFAST_REDIS_PACKAGE" ]; then
+        [ "$install" = yes ] || fail "$HOLDFAST_REDIS_PACKAGE is missing, and --no-install was given"
+        [ "$apt_updated" = yes ] || apt-get update -qq
+        apt_updated=yes
+        mkdir -p "$CARGO_TARGET_DIR/tools"
+        echo "+ apt-get download redis-server"
+        (cd "$CARGO_TARGET_DIR/tools" && apt-get download -qq redis-server && mv redis-server_*.deb "$HOLDFAST_REDIS_PACKAGE")
+    fi
 }
 
 run_lints() {

@@ -7,55 +7,6 @@
 # Needs root, git and PostgreSQL 15. Exits with 77 if systemd cannot be booted.
 set -euo pipefail
 
-skip() {
-    printf 'units.sh: skipped: %s\n' "$*"
-    exit 77
-}
-
-# boot DIR BIN REPO: executes systemd in the new namespaces. Installs the programs of BIN manually, unless BIN is empty.
-boot() {
-    local dir=$1 bin=$2 repo=$3 root=$1/root node
-    mount --make-rprivate /
-    mount -t tmpfs tmpfs "$dir/layer"
-    mkdir "$dir/layer/upper" "$dir/layer/work"
-    mount -t overlay overlay -o "lowerdir=/,upperdir=$dir/layer/upper,workdir=$dir/layer/work" "$root"
-    mount -t proc proc "$root/proc"
-    # Kernel settings are shared with the real machine, so make them read-only.
-    mount --bind "$root/proc/sys" "$root/proc/sys"
-    mount -o remount,bind,ro "$root/proc/sys"
-    mount -t sysfs -o ro sysfs "$root/sys"
-    mount -t cgroup2 cgroup2 "$root/sys/fs/cgroup"
-    mount -t tmpfs -o mode=755 tmpfs "$root/run"
-    mount -t tmpfs -o mode=755 tmpfs "$root/dev"
-    for node in null zero full random urandom tty; do cp -a "/dev/$node" "$root/dev/"; done
-    mkdir "$root/dev/shm" "$root/dev/pts"
-    mount -t tmpfs tmpfs "$root/dev/shm"
-    mount -t devpts -o newinstance,ptmxmode=666 devpts "$root/dev/pts"
-    ln -s pts/ptmx "$root/dev/ptmx"
-    ln -s /proc/self/fd "$root/dev/fd"
-
-    # Disable all of the machine's units except the journal, and remove any existing Holdfast installation.
-    rm -rf "$root"/etc/systemd/system/*.{wants,requires} "$root"/etc/systemd/system/holdfast* \
-        "$root"/etc/holdfast "$root"/var/lib/holdfast* "$root/root/.config/holdfast"
-    find "$root"/usr/lib/systemd/system -path '*.wants/*' ! -name 'systemd-journald*' -delete
-    ln -sf /dev/null "$root/etc/systemd/system/network-online.target"
-    sed -i '/^holdfast:/d' "$root"/etc/{passwd,group,shadow,gshadow}
-    # The test host is an ordinary server, whereas container images forbid packages to restart services.
-    rm -f "$root/usr/sbin/policy-rc.d"
-    cp -r "$dir/files" "$root/root/files"
-    if [ -n "$bin" ]; then
-        install "$bin"/holdfast-{controller,agent} "$bin/holdfastctl" "$root/usr/bin/"
-        install -m 644 "$repo"/deploy/systemd/* "$root/etc/systemd/system/"
-    fi
-
-    mkdir "$root/old"
-    cd "$root"
-    pivot_root . old
-    cd /
-    umount -l /old
-    exec env -i container=holdfast-test PATH="$PATH" /lib/systemd/systemd --system --unit=basic.target </dev/null
-}
-
 # Prints the message and the end of the services' logs, and exits.
 fail() {
     printf 'units.sh: %s\n' "$*" >&2
@@ -83,6 +34,17 @@ tutorial() {
     grep 'holdfastctl setup' tutorial.sh | bash -e || fail "setup cannot be repeated"
     if holdfastctl backup create web1/etc /etc/apt; then fail "backup create replaced a source"; fi
     holdfastctl backup create web1/etc /etc || fail "backup create cannot be repeated"
+
+    # A later run opens the controller to other hosts, once, and the local agent keeps working.
+    local pid
+    ip address add 192.0.2.1/32 dev lo
+    holdfastctl setup --address 192.0.2.1 || fail "setup does not open the controller"
+    (: <>/dev/tcp/192.0.2.1/7443) || fail "the controller does not listen on the new address"
+    holdfastctl token create web2 --out web2.token 2>&1 | grep loopback && fail "the token lacks the new address"
+    pid=$(systemctl show -P MainPID holdfast-controller)
+    holdfastctl setup --address 192.0.2.1
+    [ "$pid" = "$(systemctl show -P MainPID holdfast-controller)" ] || fail "a repeated setup restarted the controller"
+    holdfastctl backup run web1/etc --wait || fail "no backup after the controller was opened"
 }
 
 # Installs the packages over the manual installation, purges them, and installs them again.
@@ -238,10 +200,6 @@ END
 }
 
 case ${1:-} in
-    boot)
-        "$@" </dev/null
-        exit
-        ;;
     inside)
         export HOME=/root
         unset HOLDFAST_CONFIG_DIR XDG_CONFIG_HOME
@@ -253,57 +211,17 @@ esac
 
 bin=$(realpath -e "$1")
 script=$(readlink -f "$0")
-repo=$(dirname "$(dirname "$script")")
-[ "$(id -u)" = 0 ] || skip "needs root"
-[ -x /lib/systemd/systemd ] || skip "systemd is not installed"
-cgroups=/sys/fs/cgroup/unified
-[ -d "$cgroups" ] || cgroups=/sys/fs/cgroup
-cgroup=$cgroups/holdfast-units-$$
-mkdir "$cgroup" 2>/dev/null || skip "cannot create a control group"
-dir=$(mktemp -d)
-mkdir "$dir/root" "$dir/layer" "$dir/files"
-host_pid=
-# Killing PID 1 of the namespace kills all its other processes.
-halt() {
-    [ -n "$host_pid" ] || return 0
-    kill -KILL "$host_pid" 2>/dev/null || true
-    wait "$host_pid" 2>/dev/null || true
-    host_pid=
-}
-cleanup() {
-    halt
-    for _ in $(seq 50); do
-        find "$cgroup" -depth -type d -exec rmdir {} + 2>/dev/null && break
-        sleep 0.1
-    done
-    rm -rf --one-file-system "$dir"
-}
-trap cleanup EXIT
-inside() { nsenter -t "$(pgrep -P "$host_pid" | head -n 1)" -m -p -u -i -C -n "$@"; }
+# shellcheck source=integration/systemd-hosts.sh
+. "$(dirname "$script")/systemd-hosts.sh"
 
 # on_new_host BIN SCENARIO...: boots a host, runs the scenarios on it, and halts it.
 on_new_host() {
-    local state=
-    mkdir "$cgroup/$2"
-    # shellcheck disable=SC2016 # The inner shell expands them.
-    setsid bash -c 'echo $$ >"$1/cgroup.procs"; shift; exec unshare --pid --fork --kill-child --mount --uts --ipc --cgroup --net "$@"' \
-        _ "$cgroup/$2" bash "$script" boot "$dir" "$1" "$repo" >"$dir/log" 2>&1 </dev/null &
-    host_pid=$!
-    for _ in $(seq 600); do
-        sleep 0.1
-        state=$(inside systemctl is-system-running 2>/dev/null || true)
-        case $state in running | degraded) break ;; esac
-        kill -0 "$host_pid" 2>/dev/null || break
-    done
-    case $state in
-        running | degraded) ;;
-        *) skip "systemd did not start: $(tail -n 1 "$dir/log")" ;;
-    esac
-    inside bash -s inside "${@:2}" <"$script"
-    halt
+    start_host "$2" "$1"
+    on "$2" bash -s inside "${@:2}" <"$script"
+    halt_host "$2"
 }
 
-DPKG_DEB_COMPRESSOR_TYPE=none HOLDFAST_BIN_DIR=$bin HOLDFAST_PACKAGE_DIR=$dir/files "$repo/deploy/package.sh" deb
+build_packages "$bin"
 # Extract the first code block of the section "One host".
 awk '/^## One host/ { section = 1 } section && /^```$/ { exit } block; section && /^```sh$/ { block = 1 }' \
     "$repo/docs/install.md" >"$dir/files/tutorial.sh"

@@ -9,8 +9,16 @@ const SKIPPED_EXIT_CODE: i32 = 77;
 
 #[test]
 fn shipped_units_back_up_and_restore() {
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/units.sh");
-    let mut command = Command::new(script);
+    run_script("units.sh");
+}
+
+#[test]
+fn first_day_tutorial_works_on_two_hosts() {
+    run_script("first-day.sh");
+}
+
+fn run_script(name: &str) {
+    let mut command = Command::new(format!("{}/{name}", env!("CARGO_MANIFEST_DIR")));
     command.arg(Binaries::find().dir());
     let output = Output::of(command);
     if output.code == SKIPPED_EXIT_CODE {
