@@ -1,6 +1,7 @@
 //! Detects problems in the cluster. `status`, alerts and metrics all use this one report, so that they always agree.
 
 mod anomalies;
+mod channels;
 mod cluster;
 mod coverage;
 mod drills;
@@ -294,6 +295,9 @@ impl Health {
         self.add_proofs(&view, &policies, &storage, now, &mut report)?;
         if !scope.is_limited() {
             report.concerns.extend(groups::concerns(&view, &policies, now)?);
+            report
+                .concerns
+                .extend(channels::unusable(&self.member.channels())?);
         }
         report
             .concerns
@@ -306,7 +310,7 @@ impl Health {
             view: &view,
             tails: TailSpans::of(&self.member),
             fleet: &*self.fleet,
-            channels: &self.member.config().notify,
+            channels: &self.member.channels(),
             now,
         })?);
         report

@@ -28,6 +28,7 @@ pub mod recovery;
 pub mod retention;
 pub mod scheduling;
 mod scope;
+pub mod secrets;
 mod selection;
 pub mod serve;
 pub mod startup;

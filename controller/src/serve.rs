@@ -16,7 +16,7 @@ use crate::{
         session::{Leases, expire_leases},
     },
     duties::{
-        AlertDuty, AutomaticTests, BaseBackups, Channels, Collect, GroupExpiry, Groups, Retention, RootScrub,
+        AlertDuty, AutomaticTests, BaseBackups, Collect, GroupExpiry, Groups, Retention, RootScrub,
         Schedules, Scrub, StreamRetention, TestRestores, Tick, log_clock_steps,
     },
     duty::{Board, Duty, supervise},
@@ -138,7 +138,7 @@ async fn start_services(
     let (config, index, certificates) = (member.config(), member.index(), member.certificates()?);
 
     // Open the stores, and create the service that receives and serves backup data.
-    let secondary_stores = StoreSet::new(catalog.clone(), member.store())?;
+    let secondary_stores = StoreSet::with_keys(catalog.clone(), member.store(), member.settings_keys())?;
     let store = secondary_stores.store();
     // Only a standalone controller syncs its index here. A cluster member has kept its index current as a follower.
     if !member.is_clustered() {
@@ -227,11 +227,11 @@ async fn start_services(
         certificates: Arc::clone(&certificates),
         board: duty_board.clone(),
     };
-    let channels: Channels = Arc::new(config.notify.clone());
+    let channels = member.channels();
     let report_schedule = config
         .report_schedule()
         .map_err(|error| Error::Config(format!("report: {error}")))?;
-    let plan_checks = PlanChecks::new(hub.clone(), Arc::clone(&channels)).with_tails(TailSpans::of(member));
+    let plan_checks = PlanChecks::new(hub.clone(), channels.clone()).with_tails(TailSpans::of(member));
     let duties: Vec<Box<dyn Duty>> = vec![
         Box::new(Tick {
             store: Arc::clone(&store),
@@ -249,16 +249,12 @@ async fn start_services(
         Box::new(AutomaticTests::new(hub.clone())),
         Box::new(plan_checks.clone()),
         Box::new(Drills::new(plan_checks)),
-        Box::new(AlertDuty::new(
-            health.clone(),
-            Arc::clone(&channels),
-            report_schedule,
-        )),
+        Box::new(AlertDuty::new(health.clone(), channels.clone(), report_schedule)),
     ];
     let gauges = metrics::export_gauges(metrics.clone(), health.clone(), stop.clone());
 
     // Assemble the gRPC services.
-    let control = Control::new(health, Arc::clone(&channels), node_id_and_address);
+    let control = Control::new(health, channels.clone(), node_id_and_address);
     let agents = Agents {
         member: Arc::clone(member),
         catalog: catalog.clone(),

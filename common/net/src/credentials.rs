@@ -3,4 +3,5 @@
 pub mod kit;
 pub mod sealed;
 pub mod seed;
+pub mod settings_key;
 pub mod token;

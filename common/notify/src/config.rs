@@ -1,5 +1,6 @@
 //! The `[notify.NAME]` sections of `controller.toml`, which configure notification channels.
 
+mod remote;
 pub(crate) mod url;
 
 use crate::{Severity, error::SendError, http::is_loopback_host, secret::Secret};
@@ -54,6 +55,9 @@ pub(crate) struct Email {
     tls: Option<Tls>,
     pub(crate) user: Option<String>,
     pub(crate) password_file: Option<PathBuf>,
+    /// Replaces `password_file` in a stored channel.
+    #[serde(skip)]
+    pub(crate) password: Option<Secret>,
     from: String,
     to: Vec<String>,
 }
@@ -90,6 +94,9 @@ pub(crate) struct Webhook {
     pub(crate) chat: Option<String>,
     pub(crate) token_file: Option<PathBuf>,
     pub(crate) secret_file: Option<PathBuf>,
+    /// Replaces `token_file` or `secret_file` in a stored channel.
+    #[serde(skip)]
+    pub(crate) secret: Option<Secret>,
 }
 
 /// The service whose payload format a webhook uses.
@@ -201,20 +208,23 @@ impl Email {
         let (host, port) = self.server()?;
         self.mailboxes()?;
         check_file("email.password_file", self.password_file.as_ref())?;
-        match (&self.user, &self.password_file) {
-            (Some(_), None) => {
+        match (
+            &self.user,
+            self.password_file.is_some() || self.password.is_some(),
+        ) {
+            (Some(_), false) => {
                 return Err("email.user needs a password; store it in a file and set password_file".into());
             }
-            (None, Some(_)) => return Err("email.password_file needs email.user".into()),
-            (None, None) => {}
-            (Some(_), Some(_)) if self.tls(&host, port) == Tls::None && !is_loopback_host(&host) => {
+            (None, true) => return Err("email.password_file needs email.user".into()),
+            (None, false) => {}
+            (Some(_), true) if self.tls(&host, port) == Tls::None && !is_loopback_host(&host) => {
                 return Err(
                     "email.tls is \"none\", so the password would be sent unencrypted; use \"starttls\" or \
                      \"implicit\", or remove user and password_file"
                         .into(),
                 );
             }
-            (Some(_), Some(_)) => {}
+            (Some(_), true) => {}
         }
         Ok(())
     }

@@ -43,9 +43,12 @@ pub(crate) async fn send(config: &Email, message: &Message) -> Result<(), SendEr
         server: host.clone(),
         redactor: Redactor::default(),
     };
-    let credentials = match (&config.user, &config.password_file) {
-        (Some(user), Some(file)) => {
-            let password = Secret::read_password(file).await?;
+    let password = match &config.password_file {
+        Some(file) => Some(Secret::read_password(file).await?),
+        None => config.password.clone(),
+    };
+    let credentials = match (&config.user, password) {
+        (Some(user), Some(password)) => {
             // Some servers echo a command that they did not understand, including the encoded password.
             attempt.redactor.add(password.expose());
             attempt.redactor.add(&BASE64.encode(password.expose()));

@@ -40,7 +40,7 @@ const TELEGRAM_HINTS: &[(u16, &str)] = &[
 const NTFY_HINTS: &[(u16, &str)] = &[
     (
         401,
-        "this topic needs an access token; store it in a file and set token_file",
+        "this topic needs an access token; store it in a file and set token_file or --secret-file",
     ),
     (403, "this user or token is not allowed to publish to the topic"),
 ];
@@ -50,6 +50,10 @@ pub(crate) async fn send(config: &Webhook, message: &Message) -> Result<(), Send
     let invalid_url = |reason| SendError::never(format!("url: {reason}"));
     let url = target(config.style, text.expose()).map_err(invalid_url)?;
     let chat = config.chat.as_deref().unwrap_or_default();
+    let secret = match config.token_file.as_ref().or(config.secret_file.as_ref()) {
+        Some(file) => Some(Secret::read_word(file).await?),
+        None => config.secret.clone(),
+    };
     let request = match config.style {
         Style::Slack => post(url, &chat::slack(message)),
         Style::Discord => post(url, &chat::discord(message)),
@@ -64,8 +68,7 @@ pub(crate) async fn send(config: &Webhook, message: &Message) -> Result<(), Send
             // The topic is a secret, because anyone who knows its name can read its messages.
             redactor.add(&topic);
             let mut headers = Vec::new();
-            if let Some(file) = &config.token_file {
-                let token = Secret::read_word(file).await?;
+            if let Some(token) = &secret {
                 redactor.add(token.expose());
                 headers.push(("authorization", format!("Bearer {}", token.expose())));
             }
@@ -78,8 +81,8 @@ pub(crate) async fn send(config: &Webhook, message: &Message) -> Result<(), Send
         }
         Style::Generic => {
             let body = message.document(&wording::subject(message));
-            let headers = match &config.secret_file {
-                Some(file) => signature_headers(&Secret::read_word(file).await?, &message.id(), &body)?,
+            let headers = match &secret {
+                Some(secret) => signature_headers(secret, &message.id(), &body)?,
                 None => Vec::new(),
             };
             Request {

@@ -47,7 +47,7 @@ pub use priority::{Priority, admit};
 pub use restore_step::{ExistingObjects, RecoveryPoint, Replay, RestoreStep};
 pub use retention::{Reason, RetentionCandidate, Rules, retention_reasons};
 pub use schedule::{Due, Schedule, ScheduleError};
-pub use store::StoreDocument;
+pub use store::{STORED_CREDENTIALS, StoreDocument};
 pub use strength::{keeps_required_sites, keeps_schedule, retains_as_much};
 pub use surge::ChangeBaseline;
 pub use timetable::{Missed, Progress, Run, Timetable};

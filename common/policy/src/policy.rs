@@ -72,7 +72,7 @@ pub struct Policy {
     /// syntax of `schedule`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub test_restore: Option<String>,
-    /// The channels that receive alerts, as `[notify.NAME]` sections of `controller.toml`. The default is all channels.
+    /// The channels that receive alerts. The default is all channels.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub notify: Option<Vec<Name>>,
     /// Sites that hold copies, in addition to the primary site.

@@ -10,6 +10,8 @@ use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 use std::ops::{Not, RangeInclusive};
 
+/// The value of `credentials` for a bucket whose endpoint and keys are stored, encrypted, in the catalog.
+pub const STORED_CREDENTIALS: &str = "stored";
 /// Minimum bandwidth in bytes per second. At a lower rate, one pack would take hours.
 const BANDWIDTH_MIN: u64 = 16 * 1024;
 /// The accepted values of `lock_for`, in days. A shorter lock would lapse in a brief outage, and a longer one is
@@ -33,7 +35,7 @@ pub struct StoreDocument {
     pub site: Name,
     /// The store's path or bucket URL, as seen from the controller's host.
     pub location: String,
-    /// For a bucket, the file on the controller's host that holds the endpoint and keys.
+    /// For a bucket, the file on the controller's host that holds the endpoint and keys, or `stored`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials: Option<String>,
     /// Whether the store is a removable disk, whose absence is not an error.
@@ -136,10 +138,18 @@ impl StoreDocument {
             _ if is_bucket && self.removable => "cannot be `removable`",
             None if !is_bucket => return Ok(()),
             Some(_) if !is_bucket => "does not use `credentials`",
-            Some(file) if file.starts_with('/') => return Ok(()),
-            _ => "needs `credentials`: the absolute path of a file on the controller's host",
+            Some(file) if file.starts_with('/') || file == STORED_CREDENTIALS => return Ok(()),
+            _ => {
+                "needs `credentials`: the absolute path of a file on the controller's host; or use `holdfastctl store add`"
+            }
         };
         Err(invalid_setting("location", &self.location, why))
+    }
+
+    /// Whether the bucket's credentials are stored in the catalog.
+    #[must_use]
+    pub fn has_stored_credentials(&self) -> bool {
+        self.credentials.as_deref() == Some(STORED_CREDENTIALS)
     }
 
     /// Whether the location is a file system path.

@@ -17,6 +17,7 @@ mod s3;
 mod versions;
 mod xml;
 
+pub use access::CredentialSource;
 pub use client::is_world_accessible;
 
 use crate::{
@@ -44,14 +45,14 @@ pub struct BucketStore {
 }
 
 impl BucketStore {
-    /// Opens the store at `s3://BUCKET/PREFIX` or `azure://CONTAINER/PREFIX`. The endpoint and keys come only from the
-    /// `credentials` file.
+    /// Opens the store at `s3://BUCKET/PREFIX` or `azure://CONTAINER/PREFIX`. The endpoint and keys come only from
+    /// `credentials`.
     ///
     /// # Errors
     /// [`StoreError::Remote`] if the service is unreachable or refuses the request, [`StoreError::Unmarked`] if the
     /// marker is missing.
-    pub async fn open(location: &str, credentials: &Path) -> Result<Self, StoreError> {
-        Self::from_client(Client::new(location, credentials).await?).await
+    pub async fn open(location: &str, credentials: impl Into<CredentialSource>) -> Result<Self, StoreError> {
+        Self::from_client(Client::new(location, credentials.into()).await?).await
     }
 
     /// Opens the store, first creating it with `id` if the location is empty. A missing bucket is created too.
@@ -61,36 +62,46 @@ impl BucketStore {
     /// As [`Self::open`]; [`StoreError::Conflict`] if the location contains other objects.
     pub async fn open_or_create(
         location: &str,
-        credentials: &Path,
+        credentials: impl Into<CredentialSource>,
         id: StoreId,
         object_lock: bool,
     ) -> Result<Self, StoreError> {
-        let client = Client::new(location, credentials).await?;
+        let client = Client::new(location, credentials.into()).await?;
         let response = client.send(Request::object(Method::GET, MARKER)).await?;
         if response.status == 404 {
             if response.is_missing_bucket() {
                 client.create_bucket(object_lock).await?;
             }
-            // Web consoles create an empty object for each folder, so ignore the object that is named like the prefix
-            // itself.
-            let page = listing::page(&client, "", None).await?;
-            if let Some(name) = page
-                .objects
-                .iter()
-                .map(|object| &object.name)
-                .find(|name| !name.is_empty())
-            {
-                return Err(StoreError::Conflict {
-                    path: location.into(),
-                    reason: format!("it already contains {name:?}; a new store needs an empty prefix"),
-                });
-            }
+            require_empty(&client).await?;
             put_new(&client, MARKER, marker::text(id).into()).await?;
         }
         if object_lock {
             lock::check_enabled(&client).await?;
         }
         Self::from_client(client).await
+    }
+
+    /// Runs the checks of [`Self::open_or_create`] without writing. Returns `None` if that would create the store.
+    ///
+    /// # Errors
+    /// As [`Self::open_or_create`].
+    pub async fn inspect(
+        location: &str,
+        credentials: CredentialSource,
+        object_lock: bool,
+    ) -> Result<Option<Self>, StoreError> {
+        let client = Client::new(location, credentials).await?;
+        let response = client.send(Request::object(Method::GET, MARKER)).await?;
+        if response.is_missing_bucket() {
+            return Ok(None);
+        }
+        if object_lock {
+            lock::check_enabled(&client).await?;
+        }
+        if response.status == 404 {
+            return require_empty(&client).await.map(|()| None);
+        }
+        Self::from_client(client).await.map(Some)
     }
 
     /// Opens a store for an offline restore. The store waits out outages, and accepts a credentials file with any mode,
@@ -101,11 +112,11 @@ impl BucketStore {
     /// As [`Self::open`].
     pub async fn open_for_recovery(
         location: &str,
-        credentials: &Path,
+        credentials: impl Into<CredentialSource>,
         reads_versions: bool,
     ) -> Result<Self, StoreError> {
         // `false`: do not check the mode of the credentials file.
-        let client = Client::load(location, credentials, false).await?;
+        let client = Client::load(location, credentials.into(), false).await?;
         let store = if reads_versions {
             Self::from_client_with_versions(client).await?
         } else {
@@ -213,6 +224,24 @@ fn upload_request(client: &Client, name: &str, body: Bytes) -> Request {
         return client.with_storage_class(request);
     }
     request
+}
+
+async fn require_empty(client: &Client) -> Result<(), StoreError> {
+    // Web consoles create an empty object for each folder, so ignore the object that is named like the prefix
+    // itself.
+    let page = listing::page(client, "", None).await?;
+    if let Some(name) = page
+        .objects
+        .iter()
+        .map(|object| &object.name)
+        .find(|name| !name.is_empty())
+    {
+        return Err(StoreError::Conflict {
+            path: client.location.clone().into(),
+            reason: format!("it already contains {name:?}; a new store needs an empty prefix"),
+        });
+    }
+    Ok(())
 }
 
 async fn read_marker(client: &Client) -> Result<StoreId, StoreError> {

@@ -26,7 +26,7 @@ mod read;
 mod store;
 
 #[cfg(feature = "buckets")]
-pub use bucket::{BucketStore, is_world_accessible};
+pub use bucket::{BucketStore, CredentialSource, is_world_accessible};
 pub use dir::{DirStore, is_foreign, marker_hint, record_suspect_pack, suspect_packs};
 pub use error::StoreError;
 pub use mem::MemStore;

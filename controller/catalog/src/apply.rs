@@ -16,6 +16,7 @@ mod recovery;
 mod registration;
 mod requests;
 mod sessions;
+mod settings;
 mod snapshots;
 mod sources;
 mod storage;
@@ -227,6 +228,7 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
         Command::Drill(change) => drills::change(cx, change),
         Command::Split(change) => split::change(cx, change),
         Command::Replica(change) => replicas::change(cx, change),
+        Command::Settings(change) => settings::change(cx, change),
         Command::Group(change) => groups::change(cx, change),
         Command::Keys(change) => rotation::change(cx, change),
         Command::AddStore { store, site, path } => identity::add_store(cx, *store, site, path),

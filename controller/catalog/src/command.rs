@@ -473,6 +473,8 @@ pub enum Command {
     },
     /// Changes the records of secondary stores.
     Replica(ReplicaChange),
+    /// Changes stored channels or bucket credentials.
+    Settings(crate::settings::SettingsChange),
     /// Rotates a vault's keys.
     Keys(KeyChange),
     /// Changes a host's own sources, or its permission to do so.

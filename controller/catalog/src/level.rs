@@ -45,7 +45,10 @@ pub fn detects_anomalies(view: &impl Queries) -> Result<bool> {
 }
 
 /// Refuses a command that needs a higher level than the one in force.
-pub(crate) fn check(view: &impl Queries, needed: u8) -> Result<Option<Refusal>> {
+///
+/// # Errors
+/// If the catalog cannot be read.
+pub fn check(view: &impl Queries, needed: u8) -> Result<Option<Refusal>> {
     if needed == FIRST {
         return Ok(None);
     }
@@ -106,6 +109,7 @@ impl Command {
             }
             Self::PutSourceSpec { spec, .. } => spec.journal.is_some(),
             Self::Registration(_) => return FIRST_DAY,
+            Self::Settings(_) => return FIRST_DAY,
             Self::CommitSnapshot { snapshot, .. } => snapshot.position.is_some(),
             Self::TakeBackSnapshot { snapshot, .. } => snapshot.position.is_some(),
             Self::TakeOverSource { source, .. } => has_stream_fields(source),

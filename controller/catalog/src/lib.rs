@@ -37,6 +37,7 @@ pub mod query;
 pub mod raft;
 pub mod recovery;
 pub mod registration;
+pub mod settings;
 pub mod split;
 pub mod store;
 #[cfg(any(test, feature = "testing"))]

@@ -17,6 +17,7 @@ mod members;
 mod monitoring;
 mod plan;
 mod restore;
+pub(crate) mod settings;
 mod setup;
 mod site;
 mod snapshots;
@@ -228,6 +229,9 @@ pub(crate) enum Command {
     /// Delete, undelete, hold or lock snapshots.
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
+    /// Change schedules and retention.
+    #[command(subcommand)]
+    Policy(settings::PolicyCommand),
     /// Preview or resume the expiry of snapshots.
     #[command(subcommand)]
     Retention(RetentionCommand),
@@ -243,7 +247,7 @@ pub(crate) enum Command {
     /// it. To use it from another machine, forward its port with SSH.
     #[command(after_help = examples::CONSOLE)]
     Console(ConsoleArgs),
-    /// Test notification channels.
+    /// Manage notification channels.
     #[command(subcommand)]
     Notify(NotifyCommand),
     /// Manage stores.

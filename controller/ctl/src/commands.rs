@@ -12,6 +12,7 @@ pub(crate) mod logs;
 pub(crate) mod manual;
 pub(crate) mod notify;
 pub(crate) mod plan;
+pub(crate) mod policy;
 pub(crate) mod recover;
 pub(crate) mod restore;
 pub(crate) mod setup;

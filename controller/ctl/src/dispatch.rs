@@ -4,7 +4,7 @@ use crate::{
     address::Address,
     cli::{
         AdminCommand, BackupCommand, Cli, Command, DiffArgs, DrillCommand, JobCommand, JournalCommand,
-        NotifyCommand, PlanCommand, RetentionCommand, SnapshotCommand, TokenCommand,
+        PlanCommand, RetentionCommand, SnapshotCommand, TokenCommand, settings::PolicyCommand,
     },
     cluster::Cluster,
     commands::{
@@ -13,7 +13,7 @@ use crate::{
         backup::{self, check, group, job, journal, retention, snapshot},
         browse::{self, compare, find},
         cluster::{address, members, site},
-        connect, doctor, get, init, logs, manual, notify, plan, recover, restore, setup, status,
+        connect, doctor, get, init, logs, manual, notify, plan, policy, recover, restore, setup, status,
         stores::{self, gc, takeover, verify},
     },
     context,
@@ -78,6 +78,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
         Command::User(command) => user::run(&connect(config_dir).await?, command).await,
         Command::Approve(args) => approve::run(&connect(config_dir).await?, &args).await,
         Command::Store(command) => stores::run(&connect(config_dir).await?, command).await,
+        Command::Policy(PolicyCommand::Set(args)) => policy::set(&connect(config_dir).await?, &args).await,
         Command::Cluster(command) => members::run(config_dir, command).await,
         Command::Site(command) => site::run(config_dir, command).await,
         Command::Address(command) => address::run(&connect(config_dir).await?, command).await,
@@ -223,9 +224,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             status::run(&connect(config_dir).await?, args.check, args.output.output).await
         }
         Command::Console(args) => crate::console::run(connect(config_dir).await?, args.listen).await,
-        Command::Notify(NotifyCommand::Test { channel, output }) => {
-            notify::test(&connect(config_dir).await?, channel.as_ref(), output.output).await
-        }
+        Command::Notify(command) => notify::run(&connect(config_dir).await?, command).await,
         // A drill report is verified without a connection.
         Command::Plan(PlanCommand::Drill(DrillCommand::VerifyReport { file, ca, output })) => {
             plan::drill::verify(config_dir, &file, ca.as_deref(), output.output)

@@ -65,7 +65,7 @@ pub struct SourceDocument {
     /// The source's policy, or `none`. If omitted, a new source gets `standard` and an existing source keeps its
     /// policy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    policy: Option<Name>,
+    pub(crate) policy: Option<Name>,
     #[serde(skip_serializing_if = "Option::is_none")]
     spec: Option<Spec>,
 }

@@ -56,6 +56,10 @@ const SCOPES: [&str; 5] = ["cluster", "instance", "selector", "content", "cluste
 pub(crate) const RELEASE_COMMITS: &str =
     "remove the agent from synchronous_standby_names and reload the server";
 
+/// The effects of replacing and of removing a notification channel.
+pub(crate) const CHANNEL_REPLACED: &str = "its present recipients may no longer receive alerts";
+pub(crate) const CHANNEL_REMOVED: &str = "its recipients no longer receive alerts";
+
 /// The kind and settings of a source, which determine the data that it backs up.
 #[derive(Clone, Copy)]
 pub(crate) struct Coverage<'a> {

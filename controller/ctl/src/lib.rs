@@ -23,6 +23,7 @@ mod drills;
 mod effects;
 mod output;
 mod progress;
+mod prompt;
 mod recovery;
 mod report;
 mod rows;

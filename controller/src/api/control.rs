@@ -2,6 +2,7 @@
 
 mod addresses;
 mod approvals;
+mod channels;
 mod drills;
 mod groups;
 mod jobs;
@@ -14,6 +15,7 @@ mod recovery;
 mod registration;
 mod renewal;
 mod rotation;
+mod settings;
 mod sources;
 mod status;
 mod stores;
@@ -28,7 +30,6 @@ use crate::{
         model::{SnapshotState, TokenRole},
     },
     data::spools,
-    duties::Channels,
     duty::Board,
     error::{Error, Result},
     fleet::Fleet,
@@ -36,6 +37,7 @@ use crate::{
     raft::Catalog,
     retention::retired,
     scope::{Scope, actor_of},
+    secrets::ChannelSource,
     startup::certificate::Certificates,
     storage::maintenance::Maintenance,
     wire::{id, invalid, source_ref},
@@ -59,13 +61,13 @@ pub struct Control {
     /// The status of the leader's duties.
     pub(super) board: Board,
     pub(super) health: Health,
-    pub(super) channels: Channels,
+    pub(super) channels: ChannelSource,
 }
 
 impl Control {
     /// Creates the service. `node` is this node's ID and address.
     #[must_use]
-    pub fn new(health: Health, channels: Channels, node: (u64, String)) -> Self {
+    pub fn new(health: Health, channels: impl Into<ChannelSource>, node: (u64, String)) -> Self {
         Self {
             catalog: health.catalog.clone(),
             fleet: Arc::clone(&health.fleet),
@@ -74,7 +76,7 @@ impl Control {
             certificates: Arc::clone(&health.certificates),
             board: health.board.clone(),
             health,
-            channels,
+            channels: channels.into(),
         }
     }
 
@@ -463,6 +465,10 @@ control_service! {
     get_recovery_run: GetRecoveryRunRequest -> GetRecoveryRunResponse;
     list_recovery_runs: ListRecoveryRunsRequest -> ListRecoveryRunsResponse;
     test_channels: TestChannelsRequest -> TestChannelsResponse;
+    put_channel: PutChannelRequest -> PutChannelResponse;
+    delete_channel: DeleteChannelRequest -> DeleteChannelResponse;
+    list_channels: ListChannelsRequest -> ListChannelsResponse;
+    check_settings: CheckSettingsRequest -> CheckSettingsResponse;
     start_drill: StartDrillRequest -> StartDrillResponse;
     list_drill_reports: ListDrillReportsRequest -> ListDrillReportsResponse;
     get_drill_report: GetDrillReportRequest -> GetDrillReportResponse;

@@ -34,6 +34,7 @@ use crate::{
     error::{Error, Result},
     index::ChunkIndex,
     raft::{Catalog, machine::Machine, storage::LogStore},
+    secrets::SettingsKeys,
     startup::certificate::Certificates,
     storage::ingest::reserve_of,
     stream_tail::TailSummary,
@@ -77,6 +78,7 @@ pub struct LocalMember {
     /// This member's store, chunk index and stream tails.
     pub(super) copy: Arc<LocalCopy>,
     pub(super) credentials: Credentials,
+    pub(super) settings_keys: Arc<SettingsKeys>,
     pub(super) state: Mutex<State>,
     /// The version of the peer list (`Directory`) that was last saved to the member file. Locked during a refresh.
     pub(super) saved_version: Mutex<u64>,
@@ -512,6 +514,7 @@ impl LocalMember {
             copy,
             ca_expires_at: state.ca_expires_at,
             channels: self.config.notify.keys().cloned().collect(),
+            settings_keys: self.settings_keys.ids(),
             problems,
             wall: Some(SystemClock.wall()),
             agreeing_clocks: clock_offsets

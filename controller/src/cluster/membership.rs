@@ -8,6 +8,7 @@ pub(super) mod addresses;
 pub(super) mod credentials;
 pub(super) mod directory;
 pub mod join;
+pub(super) mod settings_keys;
 mod upgrade;
 pub(super) mod witness;
 
@@ -400,7 +401,11 @@ pub(super) async fn keep_aligned(member: Arc<LocalMember>, catalog: Catalog) {
                 // A witness has no store to bring in sync, but it must have applied the current roster.
                 let has_log =
                     |report: &Arc<Report>| !report.is_witness || report.applied_index >= roster.changed_at;
-                reachable.get(&id).is_some_and(has_log)
+                let has_keys =
+                    |report: &Arc<Report>| report.is_witness || member.shares_settings_keys(report);
+                reachable
+                    .get(&id)
+                    .is_some_and(|report| has_log(report) && has_keys(report))
             });
             if ids.is_empty() {
                 Ok(())

@@ -14,7 +14,7 @@ use super::{
         addresses::refuse_if_running,
         credentials::Credentials,
         directory::{MemberFile, PEER_KEY_FILE},
-        witness,
+        settings_keys, witness,
     },
     mirror::{catch_up, leftovers, local_copy::LocalCopy, stream_copy},
     network::{listener, peers::Peers, transport::Transport},
@@ -29,6 +29,7 @@ use crate::{
     error::{Error, Result, from_net_error},
     index::{ChunkIndex, IndexOptions},
     raft::{Node, NodeOptions, node::SNAPSHOT_LOG_BYTES},
+    secrets::SettingsKeys,
     startup::{
         check::identity,
         moved::refuse_if_moved,
@@ -131,6 +132,7 @@ pub(crate) async fn open(config: &Config) -> Result<(Node, TcpListener, Arc<Loca
         catalog,
         peers,
         credentials,
+        settings_keys: Arc::new(SettingsKeys::load(dir)?),
         state: Default::default(),
         saved_version: member_file.directory.version.into(),
         clients: Default::default(),
@@ -324,6 +326,7 @@ async fn member_tasks(member: Arc<LocalMember>) -> Result<()> {
     tasks.spawn(log_disk::probe_log_disk(Arc::clone(&member)));
     if !member.is_witness() {
         tasks.spawn(leftovers::keep_swept(Arc::clone(&member)));
+        tasks.spawn(settings_keys::keep_shared(Arc::clone(&member)));
         tasks.spawn(watch::probe_store(Arc::clone(&member)));
         tasks.spawn(watch::check_secondary_stores(Arc::clone(&member)));
         tasks.spawn(catch_up::keep_complete(Arc::clone(&member)));

@@ -226,6 +226,10 @@ pub(super) async fn check_secondary_stores(member: Arc<LocalMember>) {
 fn check_store(document: &str) -> Result<()> {
     let store: StoreDocument =
         serde_json::from_str(document).map_err(|error| Error::Config(error.to_string()))?;
+    // `settings_keys` reports a member that cannot decrypt stored credentials.
+    if store.has_stored_credentials() {
+        return Ok(());
+    }
     let needed = match store.credentials {
         Some(file) => file.into(),
         // A removable store may be absent.

@@ -12,6 +12,7 @@ use crate::{
     error::Result,
     health::{ALERT_DUTY_NAME, Concern, Health, Protection, Report},
     policies::Policies,
+    secrets::ChannelSource,
 };
 use channel::Channel;
 use holdfast_core::{Name, UnixMillis, count_of};
@@ -23,7 +24,7 @@ use std::{
     time::Duration,
 };
 
-/// The notification channels of `controller.toml`, by name.
+/// The notification channels, by name.
 pub type Channels = Arc<BTreeMap<Name, ChannelConfig>>;
 
 /// How often to check whether there is anything to send.
@@ -41,6 +42,8 @@ const REPORT_KEY: &str = "report";
 /// The duty that sends alerts, reports and pings.
 pub struct AlertDuty {
     health: Health,
+    source: ChannelSource,
+    /// The channels as of the last step.
     channels: Channels,
     /// The schedule of the periodic report.
     reports: Option<Schedule>,
@@ -59,20 +62,33 @@ pub struct AlertDuty {
 impl AlertDuty {
     /// Creates the duty. `reports` is the schedule of the periodic report, if any.
     #[must_use]
-    pub fn new(health: Health, channels: Channels, reports: Option<Schedule>) -> Self {
+    pub fn new(health: Health, channels: impl Into<ChannelSource>, reports: Option<Schedule>) -> Self {
         Self {
-            deliveries: channels
-                .iter()
-                .map(|(name, config)| Channel::new(name.clone(), config.clone()))
-                .collect(),
+            deliveries: Vec::new(),
             health,
-            channels,
+            source: channels.into(),
+            channels: Channels::default(),
             reports,
             present_since: BTreeMap::new(),
             absent_since: BTreeMap::new(),
             checked_index: 0,
             recheck_at: 0,
         }
+    }
+
+    /// Adopts added, replaced and removed channels. The others keep their delivery state.
+    fn refresh_channels(&mut self) -> Result<()> {
+        let current = self.source.current()?;
+        self.deliveries
+            .retain(|channel| current.get(&channel.name) == Some(&channel.config));
+        for (name, config) in &current {
+            if self.channels.get(name) != Some(config) {
+                self.deliveries.push(Channel::new(name.clone(), config.clone()));
+                self.recheck_at = 0;
+            }
+        }
+        self.channels = Arc::new(current);
+        Ok(())
     }
 
     /// Returns the concerns that have persisted long enough to alert, and the keys of the alerts that count as
@@ -119,6 +135,7 @@ impl Duty for AlertDuty {
 
     async fn step(&mut self, leader: &LeaderTerm) -> Result<Next> {
         let (view, now) = (leader.view(), leader.now());
+        self.refresh_channels()?;
         if self.channels.is_empty() || (self.checked_index == view.applied_index() && now < self.recheck_at) {
             return Ok(Next::idle(POLL_INTERVAL));
         }

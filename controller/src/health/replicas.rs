@@ -240,7 +240,7 @@ fn site_concern(site: &Name, requirements: &SiteRequirements, stores: &[ReplicaR
     if stores.is_empty() {
         return Some(
             concern("a policy requires this site, but it has no store".into())
-                .with_remedy("apply a Store document, or remove the site from the policy"),
+                .with_remedy("add one with `holdfastctl store add`, or remove the site from the policy"),
         );
     }
     if let Some(source) = requirements.waiting.first()

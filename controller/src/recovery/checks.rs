@@ -4,7 +4,7 @@
 //! the steps need in the catalog, and each agent verifies that it could do its part. A plan is *ready* if its check
 //! succeeds.
 
-use super::{notify::ChannelMap, readiness::PlanCheckContext};
+use super::readiness::PlanCheckContext;
 use crate::{
     catalog::{
         CatalogView, Command,
@@ -14,11 +14,11 @@ use crate::{
     duty::{Duty, LeaderTerm, Next},
     error::{Error, Result},
     fleet::Fleet,
+    secrets::ChannelSource,
 };
-use holdfast_core::{Name, UnixMillis};
-use holdfast_notify::ChannelConfig;
+use holdfast_core::UnixMillis;
 use holdfast_recovery::{Finding, RecoveryPlan, RunId, RunKind, RunState};
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval between checks of a plan that is ready.
@@ -32,7 +32,7 @@ pub struct PlanChecks {
     /// The connected agents.
     fleet: Arc<dyn Fleet>,
     /// The notification channels that a plan's `notify` steps may use.
-    channels: Arc<ChannelMap>,
+    channels: ChannelSource,
     /// The ranges of recently streamed WAL that the controllers hold, but have not stored in a journal page yet.
     tails: TailSpans,
 }
@@ -40,10 +40,10 @@ pub struct PlanChecks {
 impl PlanChecks {
     /// Creates the duty for these agents and notification channels.
     #[must_use]
-    pub fn new(fleet: Arc<dyn Fleet>, channels: Arc<BTreeMap<Name, ChannelConfig>>) -> Self {
+    pub fn new(fleet: Arc<dyn Fleet>, channels: impl Into<ChannelSource>) -> Self {
         Self {
             fleet,
-            channels,
+            channels: channels.into(),
             tails: TailSpans::default(),
         }
     }

@@ -1,11 +1,7 @@
 //! Advances the active recovery runs on the leader. All state except notifications in transit is in the catalog, so a
 //! new leader simply continues.
 
-use super::{
-    launch,
-    notify::{self, ChannelMap},
-    step_outcome,
-};
+use super::{launch, notify, step_outcome};
 use crate::{
     catalog::{
         Actor, Command, Queries as _, Reply,
@@ -16,10 +12,10 @@ use crate::{
     error::{Error, Result},
     fleet::Fleet,
     raft::Catalog,
+    secrets::ChannelSource,
 };
 use futures::FutureExt as _;
-use holdfast_core::{Name, UnixMillis, limits};
-use holdfast_notify::ChannelConfig;
+use holdfast_core::{UnixMillis, limits};
 use holdfast_policy::format_duration;
 use holdfast_recovery::{Operation, Run, RunId, StepOutcome, StepRun, StepState};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -40,7 +36,7 @@ pub async fn advance_runs_with_tails(
     catalog: Catalog,
     tails: TailSpans,
     fleet: Arc<dyn Fleet>,
-    channels: Arc<BTreeMap<Name, ChannelConfig>>,
+    channels: impl Into<ChannelSource>,
     stop: CancellationToken,
 ) {
     let mut applied = catalog.subscribe();
@@ -48,7 +44,7 @@ pub async fn advance_runs_with_tails(
         catalog,
         tails,
         fleet,
-        channels,
+        channels: channels.into(),
         started_at: Instant::now(),
         deliveries: BTreeMap::new(),
     };
@@ -86,7 +82,7 @@ struct Engine {
     catalog: Catalog,
     tails: TailSpans,
     fleet: Arc<dyn Fleet>,
-    channels: Arc<ChannelMap>,
+    channels: ChannelSource,
     started_at: Instant,
     /// Keyed by run, step index and attempt.
     deliveries: BTreeMap<(RunId, usize, u32), Delivery>,
@@ -220,11 +216,12 @@ impl Engine {
             .meta()?
             .map(|meta| meta.name)
             .unwrap_or_default();
+        let available = self.channels.current()?;
         let delivery = self
             .deliveries
             .entry((run.id, index, step.attempts))
             .or_insert_with(|| {
-                let (channels, problems) = notify::channels(&self.channels, settings);
+                let (channels, problems) = notify::channels(&available, settings);
                 let message = notify::message(cluster, run, settings, step.started_at);
                 Delivery::Sending(tokio::spawn(notify::send(channels, problems, message)))
             });

@@ -5,7 +5,7 @@ use holdfast_notify::{ChannelConfig, Message, Problem};
 use holdfast_recovery::{NotifyStep, Run, StepOutcome};
 use std::collections::BTreeMap;
 
-/// The channels of `controller.toml`.
+/// Notification channels, by name.
 pub(crate) type ChannelMap = BTreeMap<Name, ChannelConfig>;
 
 /// Returns the channels that can receive the step's message, and one error text for each requested channel that cannot.
@@ -16,10 +16,10 @@ pub(super) fn channels(all: &ChannelMap, step: &NotifyStep) -> (ChannelMap, Vec<
     });
     let missing = step.channels.iter().filter(|name| !usable.contains_key(*name));
     let mut problems: Vec<String> = missing
-        .map(|name| format!("controller.toml has no section [notify.{name}] that accepts messages"))
+        .map(|name| format!("there is no channel {name} that accepts messages"))
         .collect();
     if usable.is_empty() && problems.is_empty() {
-        problems.push("controller.toml has no notification channel".into());
+        problems.push("there is no notification channel; add one with `holdfastctl notify add`".into());
     }
     (usable, problems)
 }

@@ -4,9 +4,7 @@
 //! programs or free space are known only to that agent, so they are taken from the newest check of the plan.
 
 use super::{
-    launch,
-    notify::{self, ChannelMap},
-    omissions,
+    launch, notify, omissions,
     prediction::{self, PlannedRestore},
     repetition, step_order,
 };
@@ -15,6 +13,7 @@ use crate::{
     cluster::mirror::tail_spans::TailSpans,
     error::{Error, Result},
     fleet::Fleet,
+    secrets::ChannelSource,
 };
 use holdfast_core::{ErrorKind, Name, UnixMillis};
 use holdfast_recovery::{
@@ -27,7 +26,7 @@ pub(crate) struct PlanCheckContext<'a> {
     pub view: &'a CatalogView,
     pub tails: TailSpans,
     pub fleet: &'a dyn Fleet,
-    pub channels: &'a ChannelMap,
+    pub channels: &'a ChannelSource,
     pub now: UnixMillis,
 }
 
@@ -178,7 +177,7 @@ impl PlanCheckContext<'_> {
             let subject = format!("step {}", task.name);
             let mut warnings = match &task.operation {
                 Operation::Notify(step) => {
-                    let (_, channel_problems) = notify::channels(self.channels, step);
+                    let (_, channel_problems) = notify::channels(&self.channels.current()?, step);
                     channel_problems
                 }
                 _ => Vec::new(),

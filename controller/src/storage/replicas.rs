@@ -9,6 +9,7 @@
 mod acknowledge;
 mod backlog;
 mod check;
+mod directory;
 mod healing;
 mod keys;
 mod location;
@@ -16,6 +17,7 @@ mod locks;
 mod members;
 mod ownership;
 mod placement;
+mod prepare;
 mod primary;
 mod protect;
 mod prune;
@@ -33,9 +35,10 @@ pub(crate) use report::ReplicaReport;
 
 use crate::{
     blocking::blocking,
-    catalog::{Actor, Command, Queries as _, model::ReplicaChange},
+    catalog::{Actor, Command, Queries as _, model::ReplicaChange, settings::SettingsQueries as _},
     error::{Error, Result},
     raft::Catalog,
+    secrets::SettingsKeys,
     storage::{objects, verify::Verify},
 };
 use holdfast_core::{ErrorKind, Name, PackId, VaultId};
@@ -58,6 +61,7 @@ const TRANSFERS_MAX: usize = 4;
 pub struct StoreSet {
     catalog: Catalog,
     primary: Arc<dyn Store>,
+    settings_keys: Arc<SettingsKeys>,
     replicas: Mutex<Vec<Arc<Replica>>>,
     /// Signalled to restart the tasks of all secondary stores, for example after their documents changed.
     reloaded: Notify,
@@ -80,9 +84,19 @@ impl StoreSet {
     /// # Errors
     /// When the catalog cannot be read.
     pub fn new(catalog: Catalog, primary: Arc<dyn Store>) -> Result<Arc<Self>> {
+        Self::with_keys(catalog, primary, Arc::default())
+    }
+
+    /// Like [`Self::new`], with the keys that decrypt stored credentials.
+    pub(crate) fn with_keys(
+        catalog: Catalog,
+        primary: Arc<dyn Store>,
+        settings_keys: Arc<SettingsKeys>,
+    ) -> Result<Arc<Self>> {
         let sites = Self {
             catalog,
             primary,
+            settings_keys,
             replicas: Mutex::default(),
             reloaded: Notify::new(),
             listed: Notify::new(),
@@ -138,10 +152,19 @@ impl StoreSet {
                     error.to_string(),
                 )
             })?;
+            let secret = view.stored_credentials(&record.name)?;
             next.push(match replicas.iter().find(|replica| replica.id == record.id) {
-                Some(existing) if existing.document == document => Arc::clone(existing),
-                Some(existing) => Arc::new(existing.with_document(document)),
-                None => Arc::new(Replica::load(&view, record.id, document)?),
+                Some(existing) if existing.document == document && existing.secret == secret => {
+                    Arc::clone(existing)
+                }
+                Some(existing) => Arc::new(existing.with_document(document, secret)),
+                None => Arc::new(Replica::load(
+                    &view,
+                    record.id,
+                    document,
+                    secret,
+                    Arc::clone(&self.settings_keys),
+                )?),
             });
         }
         // Reads try the nearest store first.

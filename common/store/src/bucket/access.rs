@@ -9,11 +9,47 @@ use super::{
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use holdfast_core::text;
 use reqwest::Url;
-use std::{fs::File, io::Read as _, path::Path};
+use std::{
+    fs::File,
+    io::Read as _,
+    path::{Path, PathBuf},
+};
 use zeroize::Zeroizing;
 
 /// Maximum number of bytes read from a file.
 const FILE_MAX: u64 = 1 << 20;
+
+/// The origin of a bucket's endpoint and keys.
+#[derive(Clone)]
+pub enum CredentialSource {
+    /// A credentials file, which the owner of this host controls.
+    File(PathBuf),
+    /// The same format, from a remote caller. It can use neither this host's files nor its cloud identity.
+    Text(Zeroizing<String>),
+}
+
+impl<P: AsRef<Path> + ?Sized> From<&P> for CredentialSource {
+    fn from(path: &P) -> Self {
+        Self::File(path.as_ref().to_owned())
+    }
+}
+
+impl CredentialSource {
+    /// Describes the settings for the bucket at `location`, without the keys.
+    ///
+    /// # Errors
+    /// If the location or a setting is invalid.
+    pub fn describe(&self, location: &str) -> Result<String, String> {
+        let access = Access::load(location, self)?;
+        let mut parts = vec![access.url.to_string()];
+        if let Service::S3 { region } = &access.service {
+            parts.push(format!("region {region}"));
+        }
+        parts.extend(access.storage_class.map(|class| format!("storage class {class}")));
+        parts.extend(access.ca.map(|_| "private CA".to_owned()));
+        Ok(parts.join(", "))
+    }
+}
 
 /// The address of a bucket and the settings for accessing it.
 pub(super) struct Access {
@@ -36,10 +72,14 @@ pub(super) enum Service {
 
 impl Access {
     /// Parses the location and reads the credentials file. Errors never quote the file's content.
-    pub fn load(location: &str, credentials: &Path) -> Result<Self, String> {
+    pub fn load(location: &str, source: &CredentialSource) -> Result<Self, String> {
         let (scheme, bucket, prefix) = split_location(location).ok_or(
             "expected s3://BUCKET/PREFIX or azure://CONTAINER/PREFIX, using only letters, digits, `.`, `_` and `-`",
         )?;
+        let credentials = match source {
+            CredentialSource::File(path) => path,
+            CredentialSource::Text(text) => return Self::parse_remote(scheme, &bucket, prefix, text),
+        };
         let text = Zeroizing::new(read_text_file(credentials)?);
         Self::parse(scheme, &bucket, prefix, &text)
             .map_err(|reason| format!("{}: {reason}", credentials.display()))
@@ -47,11 +87,36 @@ impl Access {
 
     fn parse(scheme: &str, bucket: &str, prefix: String, text: &str) -> Result<Self, String> {
         let mut settings = Settings::parse(text)?;
-        let endpoint = settings.url("endpoint")?.ok_or_else(|| missing("endpoint"))?;
         let ca = settings
             .optional("ca_file")?
             .map(|path| read_text_file(Path::new(&path)))
             .transpose()?;
+        Self::from_settings(scheme, bucket, prefix, settings, ca)
+    }
+
+    fn parse_remote(scheme: &str, bucket: &str, prefix: String, text: &str) -> Result<Self, String> {
+        let mut settings = Settings::parse(text)?;
+        // Token files and metadata services are used only if `auth` selects a role.
+        if ["auth", "ca_file"]
+            .iter()
+            .any(|name| settings.table.contains_key(*name))
+        {
+            return Err(
+                "`auth` and `ca_file` are allowed only in a credentials file on the controller's host".into(),
+            );
+        }
+        let ca = settings.optional("ca")?;
+        Self::from_settings(scheme, bucket, prefix, settings, ca)
+    }
+
+    fn from_settings(
+        scheme: &str,
+        bucket: &str,
+        prefix: String,
+        mut settings: Settings,
+        ca: Option<String>,
+    ) -> Result<Self, String> {
+        let endpoint = settings.url("endpoint")?.ok_or_else(|| missing("endpoint"))?;
         let storage_class = settings.optional("storage_class")?;
         if storage_class.as_deref().is_some_and(is_archive_class) {
             return Err(

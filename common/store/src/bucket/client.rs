@@ -4,7 +4,7 @@
 //! needed again.
 
 use super::{
-    access::{Access, Service},
+    access::{Access, CredentialSource, Service},
     answer::{ServiceResponse, http_date},
     azure,
     credentials::{Credential, sas_query},
@@ -62,25 +62,28 @@ pub fn is_world_accessible(file: &Path) -> bool {
 }
 
 impl Client {
-    pub async fn new(location: &str, credentials: &Path) -> Result<Self, StoreError> {
+    pub async fn new(location: &str, credentials: CredentialSource) -> Result<Self, StoreError> {
         Self::load(location, credentials, true).await
     }
 
     /// Creates a client. If `checks_permissions` is set, a credentials file that all users can access is refused.
     pub async fn load(
         location: &str,
-        credentials: &Path,
+        credentials: CredentialSource,
         checks_permissions: bool,
     ) -> Result<Self, StoreError> {
-        let (location, credentials) = (location.to_owned(), credentials.to_owned());
+        let location = location.to_owned();
         let task = tokio::task::spawn_blocking(move || {
             let unusable = |reason| StoreError::Conflict {
                 path: location.clone().into(),
                 reason,
             };
             let access = Access::load(&location, &credentials).map_err(unusable)?;
-            if checks_permissions && is_world_accessible(&credentials) {
-                let file = credentials.display();
+            if checks_permissions
+                && let CredentialSource::File(path) = &credentials
+                && is_world_accessible(path)
+            {
+                let file = path.display();
                 return Err(unusable(format!(
                     "{file} is accessible to all users; run chmod o= {file}, and make sure that it belongs to the user \
                      that reads it (`holdfast` for the packaged controller)"

@@ -1,13 +1,14 @@
 //! S3 Object Lock in compliance mode. A lock is trusted only after it has been read back.
 
 use super::{
-    BucketStore, access::Service, answer::ServiceResponse, client::Client, request::Request, xml::Document,
+    BucketStore, CredentialSource, access::Service, answer::ServiceResponse, client::Client,
+    request::Request, xml::Document,
 };
 use crate::{MARKER, ObjectName, StoreError};
 use holdfast_core::UnixMillis;
 use jiff::Timestamp;
 use reqwest::Method;
-use std::{path::Path, sync::atomic::Ordering};
+use std::sync::atomic::Ordering;
 
 impl BucketStore {
     /// Opens a store in which each upload is locked for `period` milliseconds, in compliance mode.
@@ -16,10 +17,10 @@ impl BucketStore {
     /// As [`Self::open`].
     pub async fn open_locking(
         location: &str,
-        credentials: &Path,
+        credentials: impl Into<CredentialSource>,
         period: Option<u64>,
     ) -> Result<Self, StoreError> {
-        let mut client = Client::new(location, credentials).await?;
+        let mut client = Client::new(location, credentials.into()).await?;
         client.lock_period = period;
         Self::from_client(client).await
     }

@@ -4,7 +4,7 @@
 //! even with an earlier date. If a name has several versions, their content therefore decides which one is genuine.
 
 use super::{
-    BucketStore,
+    BucketStore, CredentialSource,
     client::Client,
     listing::{PAGE_MAX, PAGES_MAX},
     request::Request,
@@ -58,8 +58,11 @@ impl BucketStore {
     ///
     /// # Errors
     /// As [`Self::open`], and if the service cannot list versions.
-    pub async fn open_versions(location: &str, credentials: &Path) -> Result<Self, StoreError> {
-        Self::from_client_with_versions(Client::new(location, credentials).await?).await
+    pub async fn open_versions(
+        location: &str,
+        credentials: impl Into<CredentialSource>,
+    ) -> Result<Self, StoreError> {
+        Self::from_client_with_versions(Client::new(location, credentials.into()).await?).await
     }
 
     pub(super) async fn from_client_with_versions(mut client: Client) -> Result<Self, StoreError> {

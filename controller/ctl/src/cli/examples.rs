@@ -150,6 +150,20 @@ examples! {
         "holdfastctl console",
         "holdfastctl console --listen 127.0.0.1:7480",
     ]
+    STORE_ADD: [
+        "holdfastctl store add nas /mnt/nas/holdfast --yes",
+        "holdfastctl store add offsite s3://example-backups/prod --offsite \\",
+        "    --endpoint https://s3.example.com --access-key-id ID",
+    ]
+    POLICY_SET: [
+        "holdfastctl policy set standard --keep-daily 30 --dry-run",
+        "holdfastctl policy set often --schedule '@every 6h' --source web1/uploads",
+    ]
+    NOTIFY_ADD: [
+        "holdfastctl notify add ops --webhook slack --url-file slack.url",
+        "holdfastctl notify add mail --email ops@example.com --user backup \\",
+        "    --from backup@example.com --server smtp.example.com:587",
+    ]
     NOTIFY_TEST: [
         "holdfastctl notify test",
         "holdfastctl notify test slack",

@@ -5,7 +5,10 @@ use clap::Command;
 /// Headings with their commands, in display order. Commands that are not named here are listed under [`OTHER`].
 pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Setup commands", &["setup", "init", "token", "apply", "delete"]),
-    ("Backup commands", &["backup", "check", "job", "journal"]),
+    (
+        "Backup commands",
+        &["backup", "policy", "check", "job", "journal"],
+    ),
     (
         "Restore commands",
         &["restore", "ls", "find", "cat", "diff", "logs"],

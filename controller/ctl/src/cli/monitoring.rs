@@ -1,6 +1,9 @@
 //! Arguments of the monitoring commands `console`, `status` and `notify`.
 
-use super::{OutputArgs, examples};
+use super::{
+    OutputArgs, examples,
+    settings::{AddChannelArgs, ChangeArgs},
+};
 use clap::{Args, Subcommand};
 use holdfast_core::Name;
 use std::net::SocketAddr;
@@ -33,12 +36,30 @@ pub(crate) struct StatusArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum NotifyCommand {
-    /// Send a test message to the channels in controller.toml.
+    /// Add a channel for alerts: email, a webhook or a ping.
+    ///
+    /// The channel is stored for all controllers, and only if it accepts a test message. On a terminal, missing secrets
+    /// are prompted for. A channel that runs a program can be defined only in controller.toml.
+    #[command(after_help = examples::NOTIFY_ADD)]
+    Add(Box<AddChannelArgs>),
+    /// List the channels, without their secrets.
+    List {
+        #[command(flatten)]
+        output: OutputArgs,
+    },
+    /// Remove a channel.
+    Remove {
+        /// Name of the channel.
+        name: Name,
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+    /// Send a test message to the channels.
     ///
     /// Exits with 4 if a delivery fails.
     #[command(after_help = examples::NOTIFY_TEST)]
     Test {
-        /// Channel to test: the NAME of a `[notify.NAME]` section [default: all channels].
+        /// Channel to test [default: all channels].
         channel: Option<Name>,
         #[command(flatten)]
         output: OutputArgs,

@@ -1,11 +1,25 @@
 //! Arguments of `store` and `snapshot protect`, which manage secondary stores.
 
-use super::OutputArgs;
+use super::{
+    OutputArgs, examples,
+    settings::{AddStoreArgs, StoreCredentialsArgs},
+};
 use clap::{Args, Subcommand};
 use holdfast_core::Name;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum StoreCommand {
+    /// Add a directory or a bucket as a secondary store.
+    ///
+    /// Tests the location, adds the store, and offers to copy all sources to it. A bucket's credentials are stored
+    /// encrypted for all controllers. Repeating the command changes only the settings that it names.
+    #[command(after_help = examples::STORE_ADD)]
+    Add(Box<AddStoreArgs>),
+    /// Replace the credentials of a bucket.
+    ///
+    /// Replaces all bucket options, so repeat those that still apply, such as --region. If the test fails, the old
+    /// credentials remain in use.
+    Credentials(Box<StoreCredentialsArgs>),
     /// Take ownership of a secondary store from another cluster or a cloned controller.
     Claim {
         /// Name of the store.

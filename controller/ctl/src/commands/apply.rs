@@ -1,34 +1,29 @@
 //! `apply`, `diff -f` and `delete`: create, compare and delete the resources that YAML documents define.
 
+pub(crate) mod change_set;
+mod credentials;
 mod warnings;
+
+pub(crate) use change_set::ChangeSet;
+pub(crate) use credentials::{BucketCredentials, KEEP_WITH_KIT};
+pub(crate) use warnings::NO_POLICY;
 
 use super::{backup::group, stores};
 use crate::{
-    cli::{DeleteKind, FileArgs},
+    cli::{DeleteKind, FileArgs, settings::ChangeArgs},
     cluster::{Cluster, Control, request_id, wire_source},
     document::{self, Document, SourceDocument, SourceSpec},
     error::{Result, fault, lift_display},
     output::{self, Format, List},
     rows::{PolicyRow, SourceRow},
 };
-use holdfast_core::{ErrorKind, Name, SourceRef, message};
+use change_set::{Applied, Change, Outcome};
+use holdfast_core::{ErrorKind, Name, SourceRef, escape, message};
 use holdfast_policy::Policy;
 use holdfast_proto::v1;
 use serde::Serialize;
 use std::path::PathBuf;
 use warnings::Current;
-
-/// The result of applying one document.
-#[derive(Serialize)]
-struct Applied {
-    #[serde(flatten)]
-    subject: Subject,
-    /// `created`, `changed` or `unchanged`.
-    outcome: &'static str,
-    /// How the change reduces protection.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    warnings: Vec<String>,
-}
 
 /// The resource that a document defines.
 #[derive(Serialize)]
@@ -63,52 +58,71 @@ impl Subject {
 }
 
 pub(crate) async fn apply(cluster: &Cluster, args: &FileArgs) -> Result<()> {
-    let format = args.output.output;
-    let mut applied = Vec::new();
-    let mut result = Ok(());
-    let mut may_delete_snapshots = false;
-    let documents = document::load(&args.file)?;
-    check_run_after(cluster, &documents).await?;
-    let current = fetch_current(cluster, &documents).await?;
-    if !args.change_kind {
-        current.check_kinds(&documents)?;
+    let set = ChangeSet {
+        change_kind: args.change_kind,
+        ..ChangeSet::new(document::load(&args.file)?)
+    };
+    apply_and_report(cluster, &set, args.output.output).await
+}
+
+/// Tests all documents, then applies them or, in a dry run, prints their differences.
+pub(super) async fn submit(cluster: &Cluster, set: &ChangeSet, args: ChangeArgs) -> Result<()> {
+    let (changes, format) = (set.preview(cluster).await?, args.output.output);
+    if !args.dry_run {
+        return apply_and_report(cluster, set, format).await;
     }
-    for document in &documents {
-        let warnings = current.warn(document, &documents)?;
-        let outcome = match put(cluster, document).await {
-            Ok(outcome) => outcome,
-            Err(fault) => {
-                result = Err(fault);
-                break;
-            }
-        };
-        may_delete_snapshots |=
-            outcome != "unchanged" && matches!(document, Document::Policy(policy) if policy.keep.is_some());
-        let subject = Subject::of(document);
-        match format {
-            Format::Table | Format::Wide => output::report(&format!("{}: {outcome}\n", document.title())),
-            Format::Name => output::report(&subject.line()),
-            Format::Json | Format::Yaml => applied.push(Applied {
-                subject,
-                outcome,
-                warnings,
-            }),
-        }
-    }
+    report_changes(&changes, format)?;
+    message!("Dry run: nothing was changed, and the need for approval was not checked.");
+    Ok(())
+}
+
+async fn apply_and_report(cluster: &Cluster, set: &ChangeSet, format: Format) -> Result<()> {
+    let Outcome { applied, error } = set.apply(cluster, warn).await?;
     // Print the results even if a later document was refused, because the earlier ones took effect.
-    if matches!(format, Format::Json | Format::Yaml) {
-        let list = List {
-            kind: "AppliedList",
-            items: &applied,
-        };
-        output::report(&output::value(&list, format)?);
-    }
+    let list = List {
+        kind: "AppliedList",
+        items: &applied,
+    };
+    let line = |result: &Applied| match format {
+        Format::Name => result.subject.line(),
+        _ => format!("{}: {}\n", result.title, result.outcome),
+    };
+    output::report_as(&list, format, || applied.iter().map(line).collect())?;
+    let may_delete_snapshots = applied.iter().zip(&set.documents).any(|(result, document)| {
+        result.outcome != "unchanged" && matches!(document, Document::Policy(policy) if policy.keep.is_some())
+    });
     if may_delete_snapshots {
         message!(
             "The policy deletes nothing for an hour. To preview its deletions: holdfastctl retention plan SOURCE"
         );
     }
-    result
+    error.map_or(Ok(()), Err)
+}
+
+fn warn(change: &Change) {
+    for loss in &change.warnings {
+        message!("warning: {}: {}", change.title, escape(loss));
+    }
+}
+
+fn report_changes(changes: &[Change], format: Format) -> Result<()> {
+    changes.iter().for_each(warn);
+    let list = List {
+        kind: "DocumentDifferenceList",
+        items: changes,
+    };
+    let text = |change: &Change| match format {
+        Format::Name => change.subject.line(),
+        _ if change.diff.is_empty() => format!("{}: {}\n", change.title, change.change),
+        _ => change.diff.clone(),
+    };
+    output::report_as(&list, format, || changes.iter().map(text).collect())?;
+    for change in changes {
+        for note in &change.notes {
+            message!("note: {}: {}", change.title, escape(note));
+        }
+    }
+    Ok(())
 }
 
 /// Refuses a `run_after` that names an unknown source. The controller cannot check this, because policies are applied
@@ -142,7 +156,7 @@ pub(super) async fn put(cluster: &Cluster, document: &Document) -> Result<&'stat
         Document::Source(source) => put_source(cluster, source).await?,
         Document::Plan(plan) => super::plan::put(cluster, plan).await?,
         Document::Group(document) => group::put(cluster, document).await?,
-        Document::Store(document) => stores::put(cluster, document).await?,
+        Document::Store(document) => stores::put(cluster, document, None).await?,
         Document::Policy(policy) => {
             let request = v1::PutPolicyRequest {
                 request_id: request_id(),
@@ -153,11 +167,15 @@ pub(super) async fn put(cluster: &Cluster, document: &Document) -> Result<&'stat
             (response.created, response.changed)
         }
     };
-    Ok(match (created, changed) {
+    Ok(outcome_of((created, changed)))
+}
+
+pub(super) fn outcome_of((created, changed): (bool, bool)) -> &'static str {
+    match (created, changed) {
         (true, _) => "created",
         (false, true) => "changed",
         (false, false) => "unchanged",
-    })
+    }
 }
 
 /// Creates or updates a source. Returns `(created, changed)`.
@@ -190,19 +208,6 @@ pub(super) async fn put_source(cluster: &Cluster, document: &SourceDocument) -> 
         );
     }
     Ok((response.created, response.changed))
-}
-
-/// The change that `apply` would make for one document.
-#[derive(Serialize)]
-struct Change {
-    #[serde(flatten)]
-    subject: Subject,
-    /// `created` or `changed`.
-    change: &'static str,
-    before: Option<serde_json::Value>,
-    after: serde_json::Value,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    warnings: Vec<String>,
 }
 
 /// Fetches the existing resources of the kinds that occur in `documents`.
@@ -268,32 +273,9 @@ async fn fetch_current(cluster: &Cluster, documents: &[Document]) -> Result<Curr
 pub(crate) async fn diff(cluster: &Cluster, files: &[PathBuf], format: Format) -> Result<()> {
     let documents = document::load(files)?;
     let current = fetch_current(cluster, &documents).await?;
-    let mut text = String::new();
-    let mut changes = Vec::new();
-    for document in &documents {
-        let before = current.documents.get(&document.title());
-        let difference = difference(before, document)?;
-        if difference.is_empty() {
-            continue;
-        }
-        text.push_str(&difference);
-        let subject = Subject::of(document);
-        changes.push(Change {
-            subject,
-            change: if before.is_some() { "changed" } else { "created" },
-            before: before.map(json).transpose()?,
-            after: json(document)?,
-            warnings: current.warn(document, &documents)?,
-        });
-    }
-    let list = List {
-        kind: "DocumentDifferenceList",
-        items: &changes,
-    };
-    output::report_as(&list, format, || match format {
-        Format::Name => changes.iter().map(|change| change.subject.line()).collect(),
-        _ => text,
-    })?;
+    let mut changes = ChangeSet::new(documents).compare(&current)?;
+    changes.retain(|change| !change.diff.is_empty());
+    report_changes(&changes, format)?;
     if changes.is_empty() {
         return Ok(());
     }
@@ -440,7 +422,7 @@ fn deletion_text(kind: DeleteKind, name: &str, kept_until: u64) -> String {
 }
 
 /// Returns all policies, including the built-in one.
-pub(super) async fn policies(cluster: &Cluster) -> Result<Vec<PolicyRow>> {
+pub(crate) async fn policies(cluster: &Cluster) -> Result<Vec<PolicyRow>> {
     let response = cluster
         .control()
         .list_policies(v1::ListPoliciesRequest {})
@@ -449,7 +431,7 @@ pub(super) async fn policies(cluster: &Cluster) -> Result<Vec<PolicyRow>> {
     policies.map(PolicyRow::try_from).collect()
 }
 
-pub(super) async fn sources(cluster: &Cluster) -> Result<Vec<SourceRow>> {
+pub(crate) async fn sources(cluster: &Cluster) -> Result<Vec<SourceRow>> {
     let found = cluster.sources().await?;
     found.into_iter().map(SourceRow::try_from).collect()
 }

@@ -1,6 +1,9 @@
-//! `notify test`: sends a test message to the notification channels.
+//! The `notify` commands, and in particular `notify test`, which sends a test message to the channels.
+
+mod stored;
 
 use crate::{
+    cli::NotifyCommand,
     cluster::Cluster,
     error::{Result, fault},
     output::{self, Format, Row},
@@ -37,7 +40,16 @@ impl Row for ChannelResult {
     }
 }
 
-pub(crate) async fn test(cluster: &Cluster, channel: Option<&Name>, format: Format) -> Result<()> {
+pub(crate) async fn run(cluster: &Cluster, command: NotifyCommand) -> Result<()> {
+    match command {
+        NotifyCommand::Add(args) => stored::add(cluster, &args).await,
+        NotifyCommand::List { output } => stored::list(cluster, output.output).await,
+        NotifyCommand::Remove { name, change } => stored::remove(cluster, &name, change).await,
+        NotifyCommand::Test { channel, output } => test(cluster, channel.as_ref(), output.output).await,
+    }
+}
+
+async fn test(cluster: &Cluster, channel: Option<&Name>, format: Format) -> Result<()> {
     let request = v1::TestChannelsRequest {
         channel: channel.map(ToString::to_string).unwrap_or_default(),
     };

@@ -1,10 +1,11 @@
 //! The commands `store` and `snapshot protect`, and the store operations of `apply`, `get` and `delete`.
 
+pub(crate) mod add;
 pub(crate) mod gc;
 pub(crate) mod takeover;
 pub(crate) mod verify;
 
-use super::recover::rebuild::shell_quoted;
+use super::{apply::BucketCredentials, recover::rebuild::shell_quoted};
 use crate::{
     cli::{ProtectArgs, StoreCommand},
     cluster::{Cluster, Control, bytes_of, request_id},
@@ -14,7 +15,7 @@ use crate::{
     selector::resolve_id,
 };
 use holdfast_core::{Name, SnapshotId};
-use holdfast_policy::StoreDocument;
+use holdfast_policy::{STORED_CREDENTIALS, StoreDocument};
 use holdfast_proto::v1;
 use serde::Serialize;
 
@@ -30,6 +31,8 @@ struct PruneResult<'a> {
 
 pub(crate) async fn run(cluster: &Cluster, command: StoreCommand) -> Result<()> {
     match command {
+        StoreCommand::Add(args) => add::add(cluster, &args).await,
+        StoreCommand::Credentials(args) => add::replace_credentials(cluster, &args).await,
         StoreCommand::Claim { name, output } => claim(cluster, &name, output.output).await,
         StoreCommand::Prune {
             name,
@@ -51,6 +54,7 @@ async fn claim(cluster: &Cluster, name: &Name, format: Format) -> Result<()> {
         if claimed.has_unknown_roots {
             let credentials = match claimed.credentials.as_str() {
                 "" => String::new(),
+                STORED_CREDENTIALS => " --credentials FILE".to_owned(),
                 file => format!(" --credentials {}", shell_quoted(file.as_ref())),
             };
             text.push_str(&format!(
@@ -145,13 +149,27 @@ pub(crate) async fn protect(cluster: &Cluster, args: &ProtectArgs) -> Result<()>
 }
 
 /// Creates or updates a store. Returns `(created, changed)`.
-pub(super) async fn put(cluster: &Cluster, store: &StoreDocument) -> Result<(bool, bool)> {
-    let request = v1::PutStoreRequest {
+pub(super) async fn put(
+    cluster: &Cluster,
+    store: &StoreDocument,
+    credentials: Option<&BucketCredentials>,
+) -> Result<(bool, bool)> {
+    let answer = cluster
+        .call(Control::put_store, &put_request(store, credentials)?)
+        .await?;
+    Ok((answer.created, answer.changed))
+}
+
+pub(super) fn put_request(
+    store: &StoreDocument,
+    credentials: Option<&BucketCredentials>,
+) -> Result<v1::PutStoreRequest> {
+    let credentials = credentials.map(|credentials| credentials.to_toml(&store.location));
+    Ok(v1::PutStoreRequest {
         request_id: request_id(),
         document: serde_json::to_string(store).map_err(lift_display)?,
-    };
-    let answer = cluster.call(Control::put_store, &request).await?;
-    Ok((answer.created, answer.changed))
+        credentials: credentials.transpose()?.unwrap_or_default(),
+    })
 }
 
 pub(super) async fn delete(cluster: &Cluster, name: &Name) -> Result<()> {
@@ -163,6 +181,6 @@ pub(super) async fn delete(cluster: &Cluster, name: &Name) -> Result<()> {
     Ok(())
 }
 
-pub(super) async fn list(cluster: &Cluster) -> Result<Vec<StoreRow>> {
+pub(crate) async fn list(cluster: &Cluster) -> Result<Vec<StoreRow>> {
     Ok(super::status::fetch(cluster).await?.copies)
 }

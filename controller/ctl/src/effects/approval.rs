@@ -45,6 +45,8 @@ fn summary(action: &str) -> Option<&'static str> {
         "retention.resume" => "lets retention delete snapshots again",
         "store.put" => "replaces the store's settings with those under `after`",
         "store.delete" => "stops copying to the store; its contents are retained",
+        "channel.put" => super::CHANNEL_REPLACED,
+        "channel.delete" => super::CHANNEL_REMOVED,
         "store.claim" => "lets this cluster write to and delete from the store",
         "store.prune" => "permanently deletes objects from the store",
         "store.take-over" => "imports snapshots and policies, which changes what retention keeps",

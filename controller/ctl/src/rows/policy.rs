@@ -13,7 +13,7 @@ use serde::Serialize;
 /// A policy, as `get policies` lists it.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub(crate) struct PolicyRow {
-    name: String,
+    pub(crate) name: String,
     /// Number of sources that use the policy.
     sources: u64,
     time_zone: String,

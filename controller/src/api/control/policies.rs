@@ -1,4 +1,4 @@
-//! The calls for policies, schedules, retention and holds, and those that test notification channels and list duties.
+//! The calls for policies, schedules, retention and holds, and the one that lists duties.
 
 use super::{
     Control,
@@ -21,7 +21,6 @@ use crate::{
     wire::{invalid, wire_ref},
 };
 use holdfast_core::{ErrorKind, Name, limits};
-use holdfast_notify::Message;
 use holdfast_policy::{Policy, Schedule};
 use holdfast_proto::v1;
 use std::collections::BTreeMap;
@@ -75,41 +74,7 @@ impl Control {
             name,
             document,
         } = request;
-        if name == NONE {
-            return Err(invalid(
-                "the name `none` is reserved for sources without a policy; choose another name",
-            ));
-        }
-        let policy =
-            Policy::from_json(&document).map_err(|error| invalid(format!("policy {name}: {error}")))?;
-        policy
-            .check()
-            .map_err(|error| invalid(format!("policy {name}: {error}")))?;
-        if policy.name.as_str() != name {
-            return Err(invalid(format!(
-                "the document defines policy {}, not {name}",
-                policy.name
-            )));
-        }
-        let unknown = policy
-            .notify
-            .iter()
-            .flatten()
-            .find(|name| !self.channels.contains_key(*name));
-        if let Some(unknown) = unknown {
-            let known: Vec<&str> = self.channels.keys().map(Name::as_str).collect();
-            let known = if known.is_empty() {
-                "no channels are configured".to_owned()
-            } else {
-                format!("configured channels: {}", known.join(", "))
-            };
-            return Err(invalid(format!(
-                "policy {name}: notify: controller.toml has no section [notify.{unknown}]; {known}"
-            )));
-        }
-        // `health.sites` manages the secondary stores.
-        self.health.sites.check_policy(&policy)?;
-        check_day_fields(&self.catalog.read().await?, &policy)?;
+        let policy = self.check_policy(&name, &document, &[]).await?;
         let command = Command::PutPolicy {
             name: policy.name,
             document,
@@ -123,6 +88,52 @@ impl Control {
             Reply::Put { created, changed } => Ok(v1::PutPolicyResponse { created, changed }),
             other => Err(unexpected(&other)),
         }
+    }
+
+    /// Parses a policy and validates it against the cluster. The `planned_sites` are about to get a store.
+    pub(super) async fn check_policy(
+        &self,
+        name: &str,
+        document: &str,
+        planned_sites: &[Name],
+    ) -> Result<Policy> {
+        if name == NONE {
+            return Err(invalid(
+                "the name `none` is reserved for sources without a policy; choose another name",
+            ));
+        }
+        let policy =
+            Policy::from_json(document).map_err(|error| invalid(format!("policy {name}: {error}")))?;
+        policy
+            .check()
+            .map_err(|error| invalid(format!("policy {name}: {error}")))?;
+        if policy.name.as_str() != name {
+            return Err(invalid(format!(
+                "the document defines policy {}, not {name}",
+                policy.name
+            )));
+        }
+        let channels = self.channels.current()?;
+        let unknown = policy
+            .notify
+            .iter()
+            .flatten()
+            .find(|name| !channels.contains_key(*name));
+        if let Some(unknown) = unknown {
+            let known: Vec<&str> = channels.keys().map(Name::as_str).collect();
+            let known = if known.is_empty() {
+                "no channels are configured".to_owned()
+            } else {
+                format!("configured channels: {}", known.join(", "))
+            };
+            return Err(invalid(format!(
+                "policy {name}: notify: there is no channel {unknown}; {known}"
+            )));
+        }
+        // `health.sites` manages the secondary stores.
+        self.health.sites.check_policy(&policy, planned_sites)?;
+        check_day_fields(&self.catalog.read().await?, &policy)?;
+        Ok(policy)
     }
 
     pub(super) async fn delete_policy(
@@ -351,51 +362,6 @@ impl Control {
         Ok(v1::PlanRetentionResponse {
             policy: policy.record.name.to_string(),
             snapshots: snapshots.collect(),
-        })
-    }
-
-    /// Sends a test message to one channel or to all, and returns the result for each.
-    pub(super) async fn test_channels(
-        &self,
-        _: Actor,
-        request: v1::TestChannelsRequest,
-    ) -> Result<v1::TestChannelsResponse> {
-        let selected = self.channels.iter();
-        let selected: Vec<_> = selected
-            .filter(|(name, _)| request.channel.is_empty() || name.as_str() == request.channel)
-            .collect();
-        if selected.is_empty() {
-            let text = match request.channel.as_str() {
-                "" => "no notification channels are configured: controller.toml has no section [notify.NAME]"
-                    .to_owned(),
-                name => format!("controller.toml has no section [notify.{name}]"),
-            };
-            return Err(Error::refused(ErrorKind::NotFound, text));
-        }
-        let meta = self.catalog.view().meta()?;
-        let message = Message {
-            cluster: meta.map(|meta| meta.name).unwrap_or_default(),
-            is_test: true,
-            ..Message::default()
-        };
-        let report = self.health.look().await?;
-        let problem = report.concerns.iter().find(|concern| concern.is_broken);
-        let problem = problem.map(ToString::to_string);
-        let tests = selected.into_iter().map(|(name, config)| async {
-            // A ping channel is a dead man's switch. Send it the real health state, so that a test cannot signal a
-            // false success.
-            let sent = if config.is_ping() {
-                holdfast_notify::ping(config, problem.as_deref().map_or(Ok(()), Err)).await
-            } else {
-                holdfast_notify::send(config, &message).await
-            };
-            v1::TestedChannel {
-                name: name.to_string(),
-                error: sent.err().map(|error| error.to_string()).unwrap_or_default(),
-            }
-        });
-        Ok(v1::TestChannelsResponse {
-            channels: futures::future::join_all(tests).await,
         })
     }
 

@@ -3,12 +3,15 @@
 
 use super::{Control, name_of, request_id_of, unexpected};
 use crate::{
-    catalog::{Actor, Command, Reply, model::ReplicaChange},
+    catalog::{Actor, Command, Reply, model::ReplicaChange, settings::SettingsChange},
     error::{Error, Result},
+    secrets::store_purpose,
     wire::{id, invalid},
 };
 use holdfast_policy::StoreDocument;
 use holdfast_proto::v1;
+use holdfast_store::CredentialSource;
+use zeroize::Zeroizing;
 
 /// Maximum size of a store document, in bytes.
 const DOCUMENT_MAX: usize = 16 * 1024;
@@ -19,33 +22,73 @@ impl Control {
         actor: Actor,
         request: v1::PutStoreRequest,
     ) -> Result<v1::PutStoreResponse> {
-        let v1::PutStoreRequest { request_id, document } = request;
+        let (store, entered) = self.parse_store(&request)?;
+        let v1::PutStoreRequest {
+            request_id,
+            document,
+            credentials,
+        } = request;
+        let credentials = Zeroizing::new(credentials);
+        let (source, description) = entered.unzip();
+        let id = self.health.sites.prepare(&store, source, false).await?;
+        let id = id.ok_or_else(|| Error::Internal("the store was not created".into()))?;
+        let command = match description {
+            Some(description) => {
+                let keys = self.health.member.replicated_settings_keys().await?;
+                let credentials = keys.encrypt(
+                    store.name.clone(),
+                    description,
+                    &store_purpose(&store),
+                    &credentials,
+                )?;
+                Command::Settings(SettingsChange::PutStore {
+                    id,
+                    document,
+                    credentials,
+                })
+            }
+            None => Command::Replica(ReplicaChange::Put {
+                name: store.name,
+                id,
+                document,
+            }),
+        };
+        match self.change_store(actor, &request_id, command).await? {
+            Reply::Put { created, changed } => Ok(v1::PutStoreResponse { created, changed }),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Validates a request. Returns the document, and any new credentials with their description.
+    pub(super) fn parse_store(
+        &self,
+        request: &v1::PutStoreRequest,
+    ) -> Result<(StoreDocument, Option<(CredentialSource, String)>)> {
+        let document = &request.document;
         if document.len() > DOCUMENT_MAX {
             return Err(invalid(format!(
                 "a store document must not exceed {DOCUMENT_MAX} bytes"
             )));
         }
         let store: StoreDocument =
-            serde_json::from_str(&document).map_err(|error| invalid(error.to_string()))?;
+            serde_json::from_str(document).map_err(|error| invalid(error.to_string()))?;
         store
             .check()
             .map_err(|error| invalid(format!("store {}: {error}", store.name)))?;
-        let id = self.health.sites.prepare(&store).await?;
-        match self
-            .change_store(
-                actor,
-                &request_id,
-                ReplicaChange::Put {
-                    name: store.name,
-                    id,
-                    document,
-                },
-            )
-            .await?
-        {
-            Reply::Put { created, changed } => Ok(v1::PutStoreResponse { created, changed }),
-            other => Err(unexpected(&other)),
+        if request.credentials.is_empty() {
+            return Ok((store, None));
         }
+        if !store.has_stored_credentials() {
+            return Err(invalid(
+                "credentials can be sent only for a store with `credentials: stored`",
+            ));
+        }
+        self.check_storable(request.credentials.len())?;
+        let source = CredentialSource::Text(request.credentials.clone().into());
+        let description = source
+            .describe(&store.location)
+            .map_err(|reason| invalid(format!("store {}: {reason}", store.name)))?;
+        Ok((store, Some((source, description))))
     }
 
     pub(super) async fn delete_store(
@@ -54,8 +97,12 @@ impl Control {
         request: v1::DeleteStoreRequest,
     ) -> Result<v1::DeleteStoreResponse> {
         let name = name_of(&request.name)?;
-        self.change_store(actor, &request.request_id, ReplicaChange::Delete { name })
-            .await?;
+        self.change_store(
+            actor,
+            &request.request_id,
+            Command::Replica(ReplicaChange::Delete { name }),
+        )
+        .await?;
         Ok(v1::DeleteStoreResponse {})
     }
 
@@ -105,13 +152,10 @@ impl Control {
 
     /// Proposes the change and reloads the stores. Runs in a separate task, so that the reconcilers see the change even
     /// if the caller disconnects.
-    async fn change_store(&self, actor: Actor, request: &[u8], change: ReplicaChange) -> Result<Reply> {
+    async fn change_store(&self, actor: Actor, request: &[u8], command: Command) -> Result<Reply> {
         let (this, request) = (self.clone(), request_id_of(request)?);
         let task = tokio::spawn(async move {
-            let reply = this
-                .catalog
-                .propose(actor, request, Command::Replica(change))
-                .await;
+            let reply = this.catalog.propose(actor, request, command).await;
             this.health.sites.reload()?;
             reply
         });

@@ -83,11 +83,13 @@ impl Control {
         }
         // The old catalog's secondary stores are imported last, after its snapshots.
         let stores = std::mem::take(&mut takeover.copy.replicas);
+        let channels = std::mem::take(&mut takeover.copy.channels);
         let mut answer = self.maintenance.take_over(actor.clone(), takeover).await?;
         if let Some(store) = store {
             self.health.sites.relist(store);
         }
         answer.stores = self.health.sites.import_stores(&actor, stores).await?;
+        answer.settings_to_enter = self.settings_to_enter(&channels)?;
         Ok(answer)
     }
 }

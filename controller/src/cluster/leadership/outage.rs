@@ -28,6 +28,7 @@ pub(crate) async fn notify(member: Arc<LocalMember>) {
     let mut reported_outages = BTreeMap::new();
     // For each channel, the time of its last failed delivery.
     let mut failed_at = BTreeMap::<_, Instant>::new();
+    let (source, mut channels) = (member.channels(), member.config.notify.clone());
     let mut last_served_at = member.catalog.now();
     loop {
         sleep(CHECK_INTERVAL).await;
@@ -35,19 +36,22 @@ pub(crate) async fn notify(member: Arc<LocalMember>) {
         if member.roster().is_none() || member.state.lock().inactive_since.is_none() {
             last_served_at = now;
         }
+        if last_served_at == now && reported_outages.is_empty() {
+            continue;
+        }
+        // If the catalog cannot be read, the last known channels are used.
+        channels = source.current().unwrap_or(channels);
         // Ping channels are skipped, because they raise their own alarm when the pings stop.
-        for (name, channel) in member
-            .config
-            .notify
-            .iter()
-            .filter(|(_, channel)| !channel.is_ping())
-        {
+        for (name, channel) in channels.iter().filter(|(_, channel)| !channel.is_ping()) {
             // Among the members that reach each other and have this channel, only the one with the lowest ID reports.
-            let is_reporter = member
-                .peers
-                .reachable()
-                .iter()
-                .all(|(id, report)| *id > member.id() || !report.channels.contains(name));
+            let is_reporter = member.peers.reachable().iter().all(|(id, report)| {
+                let has_channel = if source.is_configured(name) {
+                    report.channels.contains(name)
+                } else {
+                    member.shares_settings_keys(report)
+                };
+                *id > member.id() || !has_channel
+            });
             let mut message = Message {
                 cluster: cluster.clone(),
                 new: Vec::new(),
@@ -91,14 +95,14 @@ pub(crate) async fn notify(member: Arc<LocalMember>) {
             match holdfast_notify::send(channel, &message).await {
                 Err(error) if !error.has_reached_some() => {
                     tracing::warn!(channel = %name, %error, "cannot send a notification");
-                    failed_at.insert(name, Instant::now());
+                    failed_at.insert(name.clone(), Instant::now());
                 }
                 // The end of the outage was delivered.
                 _ if message.new.is_empty() => {
                     reported_outages.remove(name);
                 }
                 _ => {
-                    reported_outages.insert(name, last_served_at);
+                    reported_outages.insert(name.clone(), last_served_at);
                 }
             }
         }

@@ -40,6 +40,8 @@ pub(crate) enum Request {
     StreamTail(TailRequest),
     /// Answered by the active member with those of the named objects that it does not have and will not register.
     FindUnused(Vec<String>),
+    /// Adds keys for stored secrets.
+    InstallSettingsKeys(String),
 }
 
 /// A call that concerns stream tails.
@@ -150,6 +152,8 @@ pub(crate) struct Report {
     pub ca_expires_at: UnixMillis,
     /// Its notification channels.
     pub channels: Vec<Name>,
+    /// The IDs of its keys for stored secrets.
+    pub settings_keys: std::collections::BTreeSet<String>,
     pub problems: Vec<String>,
     /// Its wall clock.
     pub wall: Option<UnixMillis>,

@@ -16,7 +16,7 @@ use futures::{
     StreamExt as _,
     stream::{self, BoxStream},
 };
-use holdfast_core::{ErrorKind, PackId, limits};
+use holdfast_core::{ErrorKind, Name, PackId, limits};
 use holdfast_net::{server::PeerIdentity, status::to_status};
 use holdfast_proto::v1::{
     PeerFrame,
@@ -46,7 +46,10 @@ impl PeerService for Service {
     async fn call(&self, request: tonic::Request<PeerFrame>) -> Result<Response<PeerFrame>, Status> {
         let decoded = decode(request.get_ref()).map_err(|error| to_status(&error))?;
         match (self.require_member(&request), decoded) {
-            (Ok(()), decoded) => respond(self.answer(decoded).await),
+            (Ok(()), decoded) => {
+                let sender = PeerIdentity::of(&request)?.name.clone();
+                respond(self.answer(&sender, decoded).await)
+            }
             // A former member gets only the peer list, from which it learns of its removal. `sees_leader` keeps it from
             // campaigning.
             (Err(_), Request::Report) => respond(encode(&Report {
@@ -90,7 +93,7 @@ impl Service {
         Ok(())
     }
 
-    async fn answer(&self, request: Request) -> Result<PeerFrame> {
+    async fn answer(&self, sender: &Name, request: Request) -> Result<PeerFrame> {
         let member = Arc::clone(&self.0);
         match request {
             Request::Report => encode(&member.report()),
@@ -129,6 +132,7 @@ impl Service {
                 }
                 encode(&member.copy.scan(move |_| read_data).await?)
             }
+            Request::InstallSettingsKeys(keys) => encode(&member.accept_settings_keys(sender, keys).await?),
             Request::FindUnused(names) => encode(&member.find_unused(names).await?),
             Request::StreamTail(request) => self.answer_for_tail(request).await,
         }

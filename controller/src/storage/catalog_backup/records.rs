@@ -12,6 +12,7 @@ use crate::{
         paged,
         query::groups::GroupQueries as _,
         recovery::{PlanRecord, RecoveryQueries as _},
+        settings::SettingsQueries as _,
     },
     error::{Error, Result, from_net_error},
 };
@@ -55,6 +56,8 @@ pub struct CatalogCopy {
     pub recovery_plans: Vec<PlanRecord>,
     /// The secondary stores.
     pub replicas: Vec<ReplicaRecord>,
+    /// The names of the stored channels. Their settings are omitted, as are stored credentials.
+    pub channels: Vec<Name>,
     /// The recorded problems of each source's backups.
     pub findings: Vec<(SourceRef, Findings)>,
     /// The packs that were corrupt or missing in the primary store.
@@ -94,6 +97,7 @@ impl CatalogCopy {
             policies: view.policies()?,
             recovery_plans: view.recovery_plans()?,
             replicas: view.replicas()?,
+            channels: view.stored_channel_names()?,
             damaged_packs: damaged_packs(view)?,
             ..Self::default()
         };
@@ -275,6 +279,7 @@ fn hash_settings(view: &CatalogView, hasher: &mut DefaultHasher) -> Result<()> {
     for replica in view.replicas()? {
         replica.document.hash(hasher);
     }
+    view.stored_channel_names()?.hash(hasher);
     for plan in view.recovery_plans()? {
         plan.document.hash(hasher);
     }

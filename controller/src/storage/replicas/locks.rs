@@ -23,7 +23,6 @@ use holdfast_net::{catalog_copy, retry::Backoff};
 use holdfast_store::{Area, BucketStore, ObjectKind, ObjectName, Store};
 use std::{
     collections::{HashMap, HashSet},
-    path::Path,
     sync::Arc,
     time::Duration,
 };
@@ -154,7 +153,9 @@ impl<'a> Locker<'a> {
             .rev()
             .take(limits::LIST_PAGE);
         let document = &replica.document;
-        let credentials = Path::new(document.credentials.as_deref().unwrap_or_default());
+        let credentials = replica
+            .credentials()?
+            .ok_or_else(|| Error::Internal("only a bucket has object locks".into()))?;
         Ok(Self {
             stores,
             replica,

@@ -155,7 +155,13 @@ impl StoreSet {
         let replica = self.replica(name)?;
         let store = replica.open().await?;
         if !self.is_admitted(&replica, store.owner().await?)? {
-            location::claim(&replica.document, replica.id, replica.cluster).await?;
+            location::claim(
+                &replica.document,
+                replica.credentials()?.as_ref(),
+                replica.id,
+                replica.cluster,
+            )
+            .await?;
             replica.close().await;
         } else if let Err(error) = self.check_owner(&replica, &*store).await {
             // The check is run for its side effect: it records a clone that has not been noticed yet, so that this

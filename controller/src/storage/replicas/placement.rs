@@ -135,20 +135,23 @@ pub(super) fn policy_of(view: &CatalogView, source: &SourceRef) -> Result<Option
 }
 
 impl StoreSet {
-    /// Refuses a policy that names a site without a store.
-    pub(crate) fn check_policy(&self, policy: &Policy) -> Result<()> {
+    /// Refuses a policy that names a site without a store. The `planned` sites are about to get one.
+    pub(crate) fn check_policy(&self, policy: &Policy, planned: &[Name]) -> Result<()> {
         let mut known = primary_sites(&self.catalog.view())?;
         known.extend(
             self.replicas()
                 .iter()
                 .map(|replica| replica.document.site.clone()),
         );
-        let Some(unknown) = policy.all_sites().find(|site| !known.contains(*site)) else {
+        let Some(unknown) = policy
+            .all_sites()
+            .find(|site| !known.contains(*site) && !planned.contains(site))
+        else {
             return Ok(());
         };
         let known: Vec<&str> = known.iter().map(Name::as_str).collect();
         Err(invalid(format!(
-            "policy {}: site {unknown} has no store; apply a Store document first, or use one of: {}",
+            "policy {}: site {unknown} has no store; run `holdfastctl store add` first, or use one of: {}",
             policy.name,
             known.join(", ")
         )))

@@ -11,14 +11,16 @@ use crate::{
     catalog::{
         CatalogView, Queries as _, keys,
         model::{ReplicaChange, ReplicaRecord},
+        settings::StoredSecret,
     },
     error::{Error, Result},
+    secrets::SettingsKeys,
 };
 use holdfast_core::{
     ClusterId, ErrorKind, HasKind as _, SnapshotId, SourceRef, StoreId, UnixMillis, VaultId,
 };
 use holdfast_policy::StoreDocument;
-use holdfast_store::{ObjectKind, ObjectName, Owner, Store};
+use holdfast_store::{CredentialSource, ObjectKind, ObjectName, Owner, Store};
 use parking_lot::Mutex;
 use std::{
     collections::{HashMap, HashSet},
@@ -41,6 +43,9 @@ pub(super) struct Replica {
     /// The Holdfast cluster that this controller belongs to.
     pub cluster: ClusterId,
     pub document: StoreDocument,
+    /// The stored credentials. They are decrypted at each use, because their key may arrive later.
+    pub secret: Option<StoredSecret>,
+    settings_keys: Arc<SettingsKeys>,
     pub state: Mutex<ReplicaState>,
     /// In-memory locks that allow only one copy of an object at a time. Unrelated to a bucket's object locks.
     pub locks: Locks,
@@ -177,18 +182,40 @@ impl ReplicaState {
 
 impl Replica {
     /// Creates the state of a store, with the damage that the catalog has recorded for it.
-    pub fn load(view: &CatalogView, id: StoreId, document: StoreDocument) -> Result<Self> {
+    pub fn load(
+        view: &CatalogView,
+        id: StoreId,
+        document: StoreDocument,
+        secret: Option<StoredSecret>,
+        settings_keys: Arc<SettingsKeys>,
+    ) -> Result<Self> {
         let meta = view
             .meta()?
             .ok_or_else(|| Error::Unavailable("the cluster is not initialised".into()))?;
-        Ok(Self::new(id, meta.cluster, document, recorded_damage(view, id)?))
+        Ok(Self::new(
+            id,
+            meta.cluster,
+            document,
+            secret,
+            settings_keys,
+            recorded_damage(view, id)?,
+        ))
     }
 
-    fn new(id: StoreId, cluster: ClusterId, document: StoreDocument, damaged: HashSet<ObjectKind>) -> Self {
+    fn new(
+        id: StoreId,
+        cluster: ClusterId,
+        document: StoreDocument,
+        secret: Option<StoredSecret>,
+        settings_keys: Arc<SettingsKeys>,
+        damaged: HashSet<ObjectKind>,
+    ) -> Self {
         Self {
             id,
             cluster,
             document,
+            secret,
+            settings_keys,
             state: Mutex::new(ReplicaState {
                 damaged,
                 ..ReplicaState::default()
@@ -202,12 +229,25 @@ impl Replica {
     }
 
     /// The same store with new settings. Known damage is carried over, because a listing would not reveal it.
-    pub fn with_document(&self, document: StoreDocument) -> Self {
+    pub fn with_document(&self, document: StoreDocument, secret: Option<StoredSecret>) -> Self {
         Self {
             // Transfers under the old settings may still write the owner file.
             maintenance: Arc::clone(&self.maintenance),
-            ..Self::new(self.id, self.cluster, document, self.state.lock().damaged.clone())
+            ..Self::new(
+                self.id,
+                self.cluster,
+                document,
+                secret,
+                Arc::clone(&self.settings_keys),
+                self.state.lock().damaged.clone(),
+            )
         }
+    }
+
+    /// The bucket's credentials; `None` for a directory.
+    pub fn credentials(&self) -> Result<Option<CredentialSource>> {
+        self.settings_keys
+            .credentials(&self.document, self.secret.as_ref())
     }
 
     pub fn has(&self, object: &Object) -> bool {
@@ -254,12 +294,13 @@ impl Replica {
                 return Ok(store);
             }
             let (document, id, cluster) = (self.document.clone(), self.id, self.cluster);
+            let credentials = self.credentials()?;
             // The task holds the lock, so that a hanging file server blocks one thread rather than one per attempt.
             let task = tokio::spawn(async move {
-                let store = match location::open(&document, id, cluster).await {
+                let store = match location::open(&document, credentials.as_ref(), id, cluster).await {
                     Err(error) if error.kind() == ErrorKind::Conflict => {
                         tokio::time::sleep(LOCK_BACKOFF).await;
-                        location::open(&document, id, cluster).await?
+                        location::open(&document, credentials.as_ref(), id, cluster).await?
                     }
                     store => store?,
                 };

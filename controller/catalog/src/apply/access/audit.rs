@@ -224,6 +224,7 @@ fn describe(command: &Command) -> (&'static str, String) {
         Command::Drill(change) => change.describe(),
         Command::Split(change) => crate::apply::members::split::describe(change),
         Command::Replica(change) => crate::apply::storage::replicas::describe(change),
+        Command::Settings(change) => change.describe(),
         Command::Group(change) => crate::apply::groups::describe(change),
         Command::Keys(change) => crate::apply::storage::rotation::describe(change),
         Command::AddStore { store, site, .. } => ("store.add", format!("{site} ({store})")),

@@ -94,6 +94,7 @@ pub(crate) fn operation(view: &impl Queries, command: &Command) -> Result<Option
         }
         Command::Group(GroupChange::Put(spec)) => group_change_operation(view, spec)?,
         Command::Group(GroupChange::Delete { name }) => operation_for("group.delete", name, json!({})),
+        Command::Settings(change) => crate::apply::settings::operation_to_approve(view, change)?,
         Command::Replica(ReplicaChange::Delete { name }) => operation_for("store.delete", name, json!({})),
         Command::Replica(ReplicaChange::Put { name, document, .. }) => {
             let before = view.replicas()?.into_iter().find(|store| store.name == *name);

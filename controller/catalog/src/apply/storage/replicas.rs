@@ -8,6 +8,7 @@ use crate::{
     kv::Read,
     model::{Degraded, Job, JobOutcome, JobState, ReplicaChange, ReplicaRecord},
     query::Queries,
+    settings::credentials_key,
 };
 use holdfast_core::{ErrorKind, Name, SnapshotId, StoreId, UnixMillis};
 use std::collections::BTreeMap;
@@ -24,6 +25,7 @@ pub(crate) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &ReplicaChang
                 return refuse(ErrorKind::NotFound, format!("there is no store {name}"));
             }
             cx.txn.delete(keys::replica(name));
+            forget_credentials(cx, name)?;
         }
         ReplicaChange::Mark { id, vault, mark } => update(cx, *id, |record| {
             record.marks.remove(vault);
@@ -86,7 +88,7 @@ pub(crate) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &ReplicaChang
 }
 
 /// Adds a secondary store, or changes its settings.
-fn put<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, id: StoreId, document: &str) -> Outcome {
+pub(crate) fn put<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, id: StoreId, document: &str) -> Outcome {
     let stores = cx.txn.replicas()?;
     // Names and IDs must match one to one, so refuse a store that shares only one of them.
     if let Some(other) = stores
@@ -119,10 +121,22 @@ fn put<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, id: StoreId, document:
         contested_at: previous.map_or(0, |previous| previous.contested_at),
     };
     cx.txn.put(keys::replica(name), &record)?;
+    let fields: serde_json::Value = serde_json::from_str(document).unwrap_or_default();
+    if fields["credentials"] != holdfast_policy::STORED_CREDENTIALS {
+        forget_credentials(cx, name)?;
+    }
     Ok(Reply::Put {
         created: previous.is_none(),
         changed: previous != Some(&record),
     })
+}
+
+/// Deletes a store's credentials. Below `level::FIRST_DAY` there are none, so all versions get the same result.
+fn forget_credentials<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name) -> Outcome<()> {
+    if cx.txn.get(&credentials_key(name))?.is_some() {
+        cx.txn.delete(credentials_key(name));
+    }
+    Ok(())
 }
 
 /// Returns the fields of a store document that determine object locks. The JSON is parsed untyped, so that every

@@ -7,13 +7,13 @@ use crate::{
     error::{Result, fault},
     rows::SourceRow,
 };
-use holdfast_core::{ErrorKind, Name, escape, message};
+use holdfast_core::{ErrorKind, Name, message};
 use holdfast_policy::{Policy, STANDARD};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
 /// The policy name that stands for no policy.
-const NO_POLICY: &str = "none";
+pub(crate) const NO_POLICY: &str = "none";
 
 /// The existing resources that a set of documents can change. A document's title is its kind and name, such as `source
 /// web1/data`.
@@ -50,18 +50,9 @@ impl Current {
         Ok(())
     }
 
-    /// Prints and returns the ways in which applying `document` reduces protection. `all` holds every document of the
-    /// same `apply`.
-    pub(super) fn warn(&self, document: &Document, all: &[Document]) -> Result<Vec<String>> {
-        let losses = self.losses(document, all)?;
-        for loss in &losses {
-            message!("warning: {}: {}", document.title(), escape(loss));
-        }
-        Ok(losses)
-    }
-
-    /// Describes each way in which applying `document` reduces protection.
-    fn losses(&self, document: &Document, all: &[Document]) -> Result<Vec<String>> {
+    /// Describes each way in which applying `document` reduces protection. `all` holds every document of the same
+    /// `apply`.
+    pub(super) fn losses(&self, document: &Document, all: &[Document]) -> Result<Vec<String>> {
         if let Document::Policy(new) = document {
             let old = self.policies.get(new.name.as_str());
             return Ok(old

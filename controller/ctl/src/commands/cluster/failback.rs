@@ -372,6 +372,9 @@ async fn add_to_catalog(
         count_of(imported.pages.saturating_sub(imported.known_pages), "page"),
         count_of(imported.repaired, "damaged object")
     );
+    for command in &imported.settings_to_enter {
+        message!("note: a stored secret of {name} was not imported; if you still need it, run: {command}");
+    }
     for snapshot in &imported.holds {
         message!("note: snapshot {snapshot} is now held, as it was on {name}");
     }

@@ -37,6 +37,8 @@ struct Report<'a> {
     sources_to_apply: &'a [String],
     /// Imported secondary stores, which the operator may have to claim.
     stores: &'a [String],
+    /// Commands for the stored channels and credentials, which are not imported.
+    settings_to_enter: &'a [String],
     /// How many of `snapshots` and `journal_pages` were already in the catalog.
     known_snapshots: u64,
     known_journal_pages: u64,
@@ -99,6 +101,7 @@ pub(crate) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
         },
         sources_to_apply: &imported.bare_sources,
         stores: &imported.stores,
+        settings_to_enter: &imported.settings_to_enter,
         known_snapshots: imported.known_snapshots,
         known_journal_pages: imported.known_pages,
     };
@@ -270,6 +273,12 @@ impl Report<'_> {
             text.push_str(&format!(
                 "  holdfastctl token create {agent} --replace --out {agent}.token\n"
             ));
+        }
+        if !self.settings_to_enter.is_empty() {
+            text.push_str("Stores contain no bucket credentials or channel secrets. Enter them again:\n");
+        }
+        for command in self.settings_to_enter {
+            text.push_str(&format!("  {command}\n"));
         }
         if !self.stores.is_empty() {
             text.push_str("Before any backup runs, check `holdfastctl get stores`. Unless this is a drill, claim the `foreign` stores:\n");

@@ -1,0 +1,183 @@
+//! Previews and applies a set of documents without printing or prompting. `apply`, `diff -f`, `store add`, `policy set`
+//! and the console share this code.
+
+use super::{
+    BucketCredentials, Subject, check_run_after, difference, fetch_current, json, outcome_of, put,
+    warnings::Current,
+};
+use crate::{
+    cluster::{Cluster, Control},
+    commands::stores,
+    document::Document,
+    error::{Result, lift_display},
+};
+use holdfast_core::{ErrorKind, Name};
+use holdfast_net::Fault;
+use holdfast_proto::v1;
+use serde::Serialize;
+use std::collections::BTreeMap;
+
+/// Documents to apply, in the order that `document::parse` returns.
+#[derive(Clone, Default)]
+pub(crate) struct ChangeSet {
+    pub(crate) documents: Vec<Document>,
+    /// New credentials by store name. The store's document must specify `credentials: stored`.
+    pub(crate) credentials: BTreeMap<Name, BucketCredentials>,
+    /// Whether a source may be replaced by one of another kind.
+    pub(crate) change_kind: bool,
+}
+
+/// The change that applying one document would make. It contains no secrets.
+#[derive(Serialize)]
+pub(crate) struct Change {
+    #[serde(flatten)]
+    pub(super) subject: Subject,
+    /// The kind and name, such as `policy standard`.
+    #[serde(skip)]
+    pub(crate) title: String,
+    /// `created`, `changed` or `unchanged`.
+    pub(crate) change: &'static str,
+    pub(crate) before: Option<serde_json::Value>,
+    pub(crate) after: serde_json::Value,
+    /// A title line, then the YAML lines, each marked with `+`, `-` or a space. Empty if the document is unchanged.
+    #[serde(skip)]
+    pub(crate) diff: String,
+    /// How the change reduces protection.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) warnings: Vec<String>,
+    /// The controller's remarks, including what it did not test.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) notes: Vec<String>,
+}
+
+/// The result of applying one document.
+#[derive(Serialize)]
+pub(crate) struct Applied {
+    #[serde(flatten)]
+    pub(super) subject: Subject,
+    #[serde(skip)]
+    pub(crate) title: String,
+    /// `created`, `changed` or `unchanged`.
+    pub(crate) outcome: &'static str,
+    /// How the change reduces protection.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) warnings: Vec<String>,
+}
+
+/// The documents that took effect, and the error that stopped the remaining ones.
+#[derive(Default)]
+pub(crate) struct Outcome {
+    pub(crate) applied: Vec<Applied>,
+    pub(crate) error: Option<Fault>,
+}
+
+impl ChangeSet {
+    pub(crate) fn new(documents: Vec<Document>) -> Self {
+        Self {
+            documents,
+            ..Self::default()
+        }
+    }
+
+    /// Returns one change per document, after the controller has checked the stores and policies. Changes nothing.
+    pub(crate) async fn preview(&self, cluster: &Cluster) -> Result<Vec<Change>> {
+        let mut current = self.validate(cluster).await?;
+        // Show an edit of the built-in policy as a change to it.
+        for policy in current.policies.values() {
+            let document = Document::Policy(Box::new(policy.clone()));
+            current.documents.entry(document.title()).or_insert(document);
+        }
+        let mut changes = self.compare(&current)?;
+        for (document, change) in self.documents.iter().zip(&mut changes) {
+            let checked = self.check(cluster, document).await?;
+            change.notes = checked.notes;
+            if checked.changes_credentials && change.before.is_some() {
+                change.change = "changed";
+            }
+        }
+        Ok(changes)
+    }
+
+    /// Applies the documents in order, until one is refused. `announce` is called before each one is sent.
+    pub(crate) async fn apply(&self, cluster: &Cluster, announce: fn(&Change)) -> Result<Outcome> {
+        let changes = self.compare(&self.validate(cluster).await?)?;
+        let mut result = Outcome::default();
+        for (document, change) in self.documents.iter().zip(changes) {
+            announce(&change);
+            let sent = match document {
+                Document::Store(store) => stores::put(cluster, store, self.credentials.get(&store.name))
+                    .await
+                    .map(outcome_of),
+                other => put(cluster, other).await,
+            };
+            match sent {
+                Ok(outcome) => result.applied.push(Applied {
+                    subject: change.subject,
+                    title: change.title,
+                    outcome,
+                    warnings: change.warnings,
+                }),
+                Err(fault) => {
+                    result.error = Some(fault);
+                    break;
+                }
+            }
+        }
+        Ok(result)
+    }
+
+    /// Runs the checks that concern the whole set, and returns the existing resources.
+    async fn validate(&self, cluster: &Cluster) -> Result<Current> {
+        check_run_after(cluster, &self.documents).await?;
+        let current = fetch_current(cluster, &self.documents).await?;
+        if !self.change_kind {
+            current.check_kinds(&self.documents)?;
+        }
+        Ok(current)
+    }
+
+    pub(super) fn compare(&self, current: &Current) -> Result<Vec<Change>> {
+        let compare = |document: &Document| {
+            let before = current.documents.get(&document.title());
+            let diff = difference(before, document)?;
+            Ok(Change {
+                subject: Subject::of(document),
+                title: document.title(),
+                change: outcome_of((before.is_none(), !diff.is_empty())),
+                before: before.map(json).transpose()?,
+                after: json(document)?,
+                diff,
+                warnings: current.losses(document, &self.documents)?,
+                notes: Vec::new(),
+            })
+        };
+        self.documents.iter().map(compare).collect()
+    }
+
+    /// Asks the controller whether it would accept a document.
+    async fn check(&self, cluster: &Cluster, document: &Document) -> Result<v1::CheckSettingsResponse> {
+        let unchecked = || v1::CheckSettingsResponse {
+            notes: vec!["the controller checks this document only when it is applied".into()],
+            changes_credentials: false,
+        };
+        let mut request = v1::CheckSettingsRequest::default();
+        match document {
+            Document::Store(store) => {
+                request.store = Some(stores::put_request(store, self.credentials.get(&store.name))?);
+            }
+            Document::Policy(policy) => request.policy = policy.to_json().map_err(lift_display)?,
+            _ => return Ok(unchecked()),
+        }
+        for other in &self.documents {
+            if let Document::Store(store) = other {
+                request.planned_sites.push(store.site.to_string());
+            }
+        }
+        match cluster.call(Control::check_settings, &request).await {
+            Err(fault) if fault.kind == ErrorKind::Unsupported && self.credentials.is_empty() => {
+                Ok(unchecked())
+            }
+            checked => checked,
+        }
+    }
+}

@@ -1,0 +1,61 @@
+//! The endpoint and keys of a bucket, as they are sent to the controller.
+
+use crate::error::{Result, invalid};
+use zeroize::Zeroizing;
+
+/// The reminder for everyone who stores a bucket's credentials.
+pub(crate) const KEEP_WITH_KIT: &str = "Keep the bucket's location, endpoint and keys with the recovery kit. The kit does not \
+    contain them, and `holdfastctl recover` needs them if the controllers are lost.";
+
+/// An empty field is not set.
+#[derive(Clone, Default)]
+pub(crate) struct BucketCredentials {
+    pub(crate) endpoint: String,
+    /// S3 only.
+    pub(crate) access_key_id: String,
+    /// S3 only.
+    pub(crate) region: String,
+    /// S3 only.
+    pub(crate) virtual_hosted: bool,
+    /// Azure only.
+    pub(crate) account: String,
+    /// The S3 secret access key, or the Azure account key or SAS token.
+    pub(crate) secret: Zeroizing<String>,
+    pub(crate) storage_class: String,
+    /// PEM certificates that are trusted instead of the system's.
+    pub(crate) ca: String,
+}
+
+impl BucketCredentials {
+    /// Returns the settings for the bucket at `location`, in the format of a credentials file.
+    pub(crate) fn to_toml(&self, location: &str) -> Result<String> {
+        let is_sas = self.secret.split(['?', '&']).any(|part| part.starts_with("sig="));
+        let secret_name = match location.split_once("://") {
+            Some(("s3", _)) => "secret_access_key",
+            Some(("azure", _)) if is_sas => "sas_token",
+            Some(("azure", _)) => "key",
+            _ => return Err(invalid("only a bucket has credentials")),
+        };
+        let mut table = toml::Table::new();
+        for (name, value) in [
+            ("endpoint", &self.endpoint),
+            ("access_key_id", &self.access_key_id),
+            ("region", &self.region),
+            ("account", &self.account),
+            (secret_name, &*self.secret),
+            ("storage_class", &self.storage_class),
+            ("ca", &self.ca),
+        ] {
+            if !value.is_empty() {
+                table.insert(name.into(), value.as_str().into());
+            }
+        }
+        if self.virtual_hosted {
+            table.insert("virtual_hosted".into(), true.into());
+        }
+        if table.is_empty() {
+            return Err(invalid("a bucket needs an endpoint and keys"));
+        }
+        Ok(table.to_string())
+    }
+}

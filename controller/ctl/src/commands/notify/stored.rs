@@ -1,0 +1,156 @@
+//! `notify add`, `notify list` and `notify remove`: manage the channels that the cluster stores.
+
+use crate::{
+    cli::settings::{AddChannelArgs, ChangeArgs},
+    cluster::{Cluster, Control, request_id},
+    commands::{apply::outcome_of, policy::set_given},
+    effects::{CHANNEL_REMOVED, CHANNEL_REPLACED},
+    error::{Result, invalid},
+    output::{self, Format, Row},
+    prompt,
+};
+use holdfast_core::{Name, message};
+use holdfast_proto::v1;
+use serde::Serialize;
+use serde_json::json;
+use std::path::Path;
+
+#[derive(Serialize)]
+struct ChannelRow {
+    name: String,
+    destination: String,
+    /// `cluster` or `controller.toml`.
+    defined_in: &'static str,
+    /// Why the channel is not used.
+    error: Option<String>,
+}
+
+impl Row for ChannelRow {
+    const LIST: &'static str = "ChannelList";
+    const COLUMNS: &'static [&'static str] = &["NAME", "DEFINED IN", "DESTINATION"];
+    const NARROW: usize = 3;
+
+    fn name(&self) -> String {
+        self.name.clone()
+    }
+
+    fn cells(&self) -> Vec<String> {
+        let destination = match &self.error {
+            Some(error) => format!("{} (not used: {error})", self.destination),
+            None => self.destination.clone(),
+        };
+        vec![self.name.clone(), self.defined_in.into(), destination]
+    }
+}
+
+pub(super) async fn list(cluster: &Cluster, format: Format) -> Result<()> {
+    output::print(&output::rows(&rows(cluster).await?, format)?)
+}
+
+pub(super) async fn add(cluster: &Cluster, args: &AddChannelArgs) -> Result<()> {
+    let mut request = preview_request(args)?;
+    let mut response = cluster.call(Control::put_channel, &request).await?;
+    let warnings = Vec::from_iter((response.changed && !response.created).then_some(CHANNEL_REPLACED));
+    warn(&args.name, &warnings);
+    if !args.change.dry_run {
+        request.dry_run = false;
+        response = cluster.call(Control::put_channel, &request).await?;
+    }
+    report(
+        &args.name,
+        outcome_of((response.created, response.changed)),
+        &warnings,
+        args.change,
+    )?;
+    let destination = holdfast_core::escape(&response.description);
+    if args.change.dry_run {
+        message!("No test message was sent ({destination}).");
+    } else {
+        message!("The test message was accepted ({destination}); check that it arrived.");
+    }
+    Ok(())
+}
+
+pub(super) async fn remove(cluster: &Cluster, name: &Name, args: ChangeArgs) -> Result<()> {
+    let mut request = v1::DeleteChannelRequest {
+        request_id: request_id(),
+        name: name.to_string(),
+        dry_run: true,
+    };
+    cluster.call(Control::delete_channel, &request).await?;
+    let mut warnings = vec![CHANNEL_REMOVED];
+    if rows(cluster).await?.len() == 1 {
+        warnings.push("it is the only channel, so nobody is notified of failures");
+    }
+    warn(name, &warnings);
+    if !args.dry_run {
+        request.dry_run = false;
+        cluster.call(Control::delete_channel, &request).await?;
+    }
+    report(name, "deleted", &warnings, args)
+}
+
+async fn rows(cluster: &Cluster) -> Result<Vec<ChannelRow>> {
+    let response = cluster
+        .call(Control::list_channels, &v1::ListChannelsRequest {})
+        .await?;
+    let rows = response.channels.into_iter().map(|channel| ChannelRow {
+        name: channel.name,
+        destination: channel.description,
+        defined_in: if channel.is_stored {
+            "cluster"
+        } else {
+            "controller.toml"
+        },
+        error: Some(channel.error).filter(|error| !error.is_empty()),
+    });
+    Ok(rows.collect())
+}
+
+/// Reads the secrets, and builds the request for a dry run.
+fn preview_request(args: &AddChannelArgs) -> Result<v1::PutChannelRequest> {
+    let (url_file, secret_file) = (args.url_file.as_deref(), args.secret_file.as_deref());
+    if [url_file, secret_file] == [Some(Path::new("-")); 2] && !prompt::is_interactive() {
+        return Err(invalid(
+            "only one of --url-file and --secret-file can read standard input",
+        ));
+    }
+    let mut given = if args.email.is_empty() {
+        let url = prompt::secret("URL", "--url-file", url_file)?;
+        let method = if args.ping { "ping" } else { "webhook" };
+        json!({method: {"style": args.webhook, "url": url.trim(), "chat": args.chat}})
+    } else {
+        json!({"email": {"to": args.email, "server": args.server, "from": args.from, "user": args.user, "tls": args.tls}})
+    };
+    given["min_severity"] = json!(args.min_severity);
+    let mut settings = json!({});
+    set_given(&mut settings, given);
+    let secret = match (&args.user, secret_file) {
+        (None, None) => String::new(),
+        (Some(_), _) => prompt::secret("password", "--secret-file", secret_file)?.to_string(),
+        (None, Some(_)) => prompt::secret("token or key", "--secret-file", secret_file)?.to_string(),
+    };
+    Ok(v1::PutChannelRequest {
+        request_id: request_id(),
+        name: args.name.to_string(),
+        settings: settings.to_string(),
+        secret,
+        replace: args.replace,
+        dry_run: true,
+    })
+}
+
+fn warn(name: &Name, warnings: &[&str]) {
+    for warning in warnings {
+        message!("warning: channel {name}: {warning}");
+    }
+}
+
+fn report(name: &Name, outcome: &str, warnings: &[&str], args: ChangeArgs) -> Result<()> {
+    let result = json!({"channel": name, "outcome": outcome, "dry_run": args.dry_run, "warnings": warnings});
+    output::report_as(&result, args.output.output, || match args.output.output {
+        Format::Name => format!("{name}\n"),
+        _ if args.dry_run => format!("channel {name}: would be {outcome}\n"),
+        _ => format!("channel {name}: {outcome}\n"),
+    })
+}

@@ -1,0 +1,136 @@
+//! `policy set`: changes the named fields of a policy, and assigns it to sources.
+
+use super::apply::{self, ChangeSet, NO_POLICY};
+use crate::{
+    cli::settings::SetPolicyArgs,
+    cluster::Cluster,
+    document::{Document, SourceDocument},
+    error::{Result, fault, invalid, lift_display},
+};
+use holdfast_core::{ErrorKind, message};
+use holdfast_policy::{Policy, STANDARD};
+use serde_json::{Value, json};
+use std::collections::BTreeSet;
+
+pub(crate) async fn set(cluster: &Cluster, args: &SetPolicyArgs) -> Result<()> {
+    let has_edits = is_given(&given_fields(args)) || !args.unset.is_empty();
+    let mut set = ChangeSet::default();
+    if args.name.as_str() != NO_POLICY {
+        set.documents
+            .extend(policy_document(cluster, args, has_edits).await?);
+    } else if has_edits {
+        return Err(invalid(
+            "`none` stands for no policy and has no settings; use it only with --source",
+        ));
+    }
+    let sources = apply::sources(cluster).await?;
+    for name in args.source.iter().collect::<BTreeSet<_>>() {
+        let Some(row) = sources.iter().find(|row| row.name == *name) else {
+            return Err(fault(ErrorKind::NotFound, format!("there is no source {name}"))
+                .with_hint("holdfastctl get sources"));
+        };
+        let source = SourceDocument::from_json(&row.document_text)
+            .ok()
+            .filter(|source| source.name == *name);
+        let mut source = source.ok_or_else(|| {
+            invalid(format!("the stored document of source {name} is not usable"))
+                .with_hint("apply a complete document with `policy` instead")
+        })?;
+        source.policy = Some(args.name.clone());
+        set.documents.push(Document::Source(Box::new(source)));
+    }
+    if set.documents.is_empty() {
+        return Err(invalid("no change was specified")
+            .with_hint("name a setting, such as --keep-daily 30, or a --source"));
+    }
+    apply::submit(cluster, &set, args.change).await
+}
+
+/// Copies the values that are not null from the object `given` into the object `document`.
+pub(super) fn set_given(document: &mut Value, given: Value) {
+    match given {
+        Value::Object(fields) => {
+            for (key, value) in fields.into_iter().filter(|(_, value)| is_given(value)) {
+                set_given(&mut document[key], value);
+            }
+        }
+        value => *document = value,
+    }
+}
+
+fn is_given(value: &Value) -> bool {
+    value
+        .as_object()
+        .map_or(!value.is_null(), |fields| fields.values().any(is_given))
+}
+
+/// Returns the policy to apply, or `None` if it exists and is not edited.
+async fn policy_document(
+    cluster: &Cluster,
+    args: &SetPolicyArgs,
+    has_edits: bool,
+) -> Result<Option<Document>> {
+    let (rows, name) = (apply::policies(cluster).await?, &args.name);
+    let find = |name: &str| rows.iter().find(|row| row.name == name);
+    let base = match (find(name.as_str()), find(STANDARD)) {
+        (Some(_), _) if !has_edits => return Ok(None),
+        (Some(existing), _) => existing,
+        // Starting from the default policy keeps the schedule and the copies of a source that is moved from it.
+        (None, Some(standard)) => {
+            message!(
+                "note: policy {name} is new; the settings that you did not name are copied from policy {STANDARD}"
+            );
+            standard
+        }
+        (None, None) => {
+            return Err(invalid(format!(
+                "policy {STANDARD} is not usable; see `holdfastctl status`"
+            )));
+        }
+    };
+    let base = Policy::from_json(&base.document_text).map_err(lift_display)?;
+    let policy = edit(base, args).map_err(|error| invalid(format!("policy {name}: {}", error.message)))?;
+    Ok(Some(Document::Policy(Box::new(policy))))
+}
+
+fn edit(mut base: Policy, args: &SetPolicyArgs) -> Result<Policy> {
+    base.name = args.name.clone();
+    let mut document = serde_json::to_value(base).map_err(lift_display)?;
+    for field in &args.unset {
+        let (parent, key) = match field.split_once('.') {
+            Some((parent, key)) => (document.get_mut(parent), key),
+            None => (Some(&mut document), field.as_str()),
+        };
+        if let Some(fields) = parent.and_then(Value::as_object_mut) {
+            fields.remove(key);
+        }
+    }
+    set_given(&mut document, given_fields(args));
+    let policy: Policy = serde_json::from_value(document).map_err(lift_display)?;
+    policy.check().map_err(lift_display)?;
+    Ok(policy)
+}
+
+/// The options as a partial document, with null for each one that is absent.
+fn given_fields(args: &SetPolicyArgs) -> Value {
+    json!({
+        "schedule": args.schedule,
+        "time_zone": args.time_zone,
+        "window": args.window,
+        "spread": args.spread,
+        "test_restore": args.test_restore,
+        "sites": args.sites,
+        "max_lag": args.max_lag,
+        "notify": args.notify,
+        "keep": {
+            "last": args.keep_last,
+            "hourly": args.keep_hourly,
+            "daily": args.keep_daily,
+            "weekly": args.keep_weekly,
+            "monthly": args.keep_monthly,
+            "yearly": args.keep_yearly,
+            "within": args.keep_within,
+            "recovery": args.keep_recovery,
+        },
+    })
+}

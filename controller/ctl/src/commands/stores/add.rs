@@ -1,0 +1,191 @@
+//! `store add` and `store credentials`: build a store's document from options, and offer to copy the sources there.
+
+use crate::{
+    cli::settings::{AddStoreArgs, BucketArgs, StoreCredentialsArgs},
+    cluster::Cluster,
+    commands::{
+        apply::{self, BucketCredentials, ChangeSet, KEEP_WITH_KIT},
+        policy::set_given,
+    },
+    document::Document,
+    error::{Result, fault, invalid, lift, lift_display},
+    output::count_of,
+    prompt,
+};
+use holdfast_core::{ErrorKind, Name, SourceRef, message};
+use holdfast_net::durable;
+use holdfast_policy::{Policy, STANDARD, STORED_CREDENTIALS, StoreDocument};
+use serde_json::{Value, json};
+
+/// Maximum size of `--ca-file`, in bytes.
+const CA_FILE_MAX: usize = 24 * 1024;
+
+/// The policy changes that copy all sources to a site.
+#[derive(Default)]
+pub(crate) struct CopyPlan {
+    /// The default policy and the policies in use, each with the site added. Those that already name it are omitted.
+    pub(crate) policies: Vec<Document>,
+    /// Number of sources that use these policies.
+    pub(crate) sources: usize,
+    /// Sources that no policy copies.
+    pub(crate) without_policy: Vec<SourceRef>,
+}
+
+pub(crate) async fn copy_plan(cluster: &Cluster, site: &Name) -> Result<CopyPlan> {
+    let (sources, mut plan) = (apply::sources(cluster).await?, CopyPlan::default());
+    for row in apply::policies(cluster).await? {
+        let mut policy = Policy::from_json(&row.document_text).map_err(lift_display)?;
+        let name = policy.name.as_str();
+        let users = sources
+            .iter()
+            .filter(|source| source.policy.as_deref() == Some(name))
+            .count();
+        if (users > 0 || name == STANDARD) && policy.all_sites().all(|listed| listed != site) {
+            policy.sites.push(site.clone());
+            plan.policies.push(Document::Policy(Box::new(policy)));
+            plan.sources += users;
+        }
+    }
+    let without_policy = sources.into_iter().filter(|source| source.policy.is_none());
+    plan.without_policy = without_policy.map(|source| source.name).collect();
+    Ok(plan)
+}
+
+pub(super) async fn add(cluster: &Cluster, args: &AddStoreArgs) -> Result<()> {
+    let existing = find(cluster, &args.name).await?;
+    let (mut set, site) = change_set(document(args, existing)?, &args.bucket)?;
+    let mut plan = copy_plan(cluster, &site).await?;
+    let mut copies = args.yes || plan.policies.is_empty();
+    if !copies && !args.no_copy && !args.change.dry_run && prompt::is_interactive() {
+        // Report a wrong location or key before asking.
+        set.preview(cluster).await?;
+        let titles: Vec<String> = plan.policies.iter().map(Document::title).collect();
+        copies = prompt::confirm(&format!(
+            "Copy {} and future ones to this store? This adds site {site} to {}.",
+            count_of(plan.sources, "existing source"),
+            titles.join(", ")
+        ));
+        // The policies may have changed while the question was open.
+        plan = copy_plan(cluster, &site).await?;
+    }
+    if copies {
+        set.documents.append(&mut plan.policies);
+    }
+    apply::submit(cluster, &set, args.change).await?;
+    for policy in &plan.policies {
+        message!(
+            "note: {} does not copy to site {site}; to change that, repeat this command with --yes",
+            policy.title()
+        );
+    }
+    for source in plan.without_policy.iter().filter(|_| copies) {
+        message!(
+            "warning: source {source} has no policy, so no copy is required for it; assign one with: holdfastctl policy set NAME --source {source}"
+        );
+    }
+    if copies && !args.change.dry_run {
+        message!("Backups are copied in the background. To see the progress: holdfastctl get stores");
+    }
+    if !set.credentials.is_empty() {
+        message!("{KEEP_WITH_KIT}");
+    }
+    Ok(())
+}
+
+pub(super) async fn replace_credentials(cluster: &Cluster, args: &StoreCredentialsArgs) -> Result<()> {
+    let Some(mut store) = find(cluster, &args.name).await? else {
+        return Err(
+            fault(ErrorKind::NotFound, format!("there is no store {}", args.name))
+                .with_hint("holdfastctl get stores"),
+        );
+    };
+    if args.bucket.endpoint.is_none() {
+        return Err(missing_endpoint());
+    }
+    set_given(&mut store, json!({"location": args.location}));
+    let (set, _) = change_set(store, &args.bucket)?;
+    apply::submit(cluster, &set, args.change).await?;
+    message!("{KEEP_WITH_KIT}");
+    Ok(())
+}
+
+/// The document of an existing secondary store.
+async fn find(cluster: &Cluster, name: &Name) -> Result<Option<Value>> {
+    let mut documents = super::list(cluster).await?.into_iter().map(|row| row.document);
+    Ok(documents.find(|document| document["name"] == name.as_str()))
+}
+
+/// Builds the document. An existing store keeps the settings that the options do not name.
+fn document(args: &AddStoreArgs, existing: Option<Value>) -> Result<Value> {
+    let name = &args.name;
+    let mut store = existing
+        .unwrap_or_else(|| json!({"kind": "Store", "name": name, "site": name, "location": args.location}));
+    if store["location"].as_str().map(|old| old.trim_end_matches('/'))
+        != Some(args.location.trim_end_matches('/'))
+    {
+        let text = format!("store {name} already exists at {}", store["location"]);
+        return Err(fault(ErrorKind::Conflict, text).with_hint("choose another name"));
+    }
+    let given = json!({
+        "site": args.site,
+        "offsite": args.offsite.then_some(true),
+        "removable": args.removable.then_some(true),
+        "object_lock": args.object_lock.then_some(true),
+        "lock_for": args.lock_for,
+        "max_lag": args.max_lag,
+        "capacity": args.capacity,
+        "bandwidth": args.bandwidth,
+        "window": args.window,
+    });
+    set_given(&mut store, given);
+    Ok(store)
+}
+
+/// Validates the document and reads the credentials. Also returns the store's site.
+fn change_set(document: Value, bucket: &BucketArgs) -> Result<(ChangeSet, Name)> {
+    let mut store: StoreDocument = serde_json::from_value(document).map_err(lift_display)?;
+    let needs_credentials =
+        bucket.endpoint.is_some() || (!store.is_directory() && store.credentials.is_none());
+    if needs_credentials {
+        store.credentials = Some(STORED_CREDENTIALS.into());
+    }
+    store
+        .check()
+        .map_err(|error| invalid(format!("store {}: {error}", store.name)))?;
+    let (mut set, site) = (ChangeSet::default(), store.site.clone());
+    if needs_credentials {
+        set.credentials
+            .insert(store.name.clone(), read_credentials(bucket, &store.location)?);
+    }
+    set.documents.push(Document::Store(Box::new(store)));
+    Ok((set, site))
+}
+
+fn read_credentials(args: &BucketArgs, location: &str) -> Result<BucketCredentials> {
+    let endpoint = args.endpoint.clone().ok_or_else(missing_endpoint)?;
+    let label = match location.starts_with("s3://") {
+        true if args.access_key_id.is_none() => return Err(invalid("an S3 bucket needs --access-key-id")),
+        false if args.account.is_none() => return Err(invalid("an Azure container needs --account")),
+        true => "secret access key",
+        false => "account key or SAS token",
+    };
+    let ca = match &args.ca_file {
+        Some(file) => durable::read_text(file, CA_FILE_MAX).map_err(lift)?.to_string(),
+        None => String::new(),
+    };
+    Ok(BucketCredentials {
+        endpoint,
+        access_key_id: args.access_key_id.clone().unwrap_or_default(),
+        region: args.region.clone().unwrap_or_default(),
+        virtual_hosted: args.virtual_hosted,
+        account: args.account.clone().unwrap_or_default(),
+        secret: prompt::secret(label, "--secret-file", args.secret_file.as_deref())?,
+        storage_class: args.storage_class.clone().unwrap_or_default(),
+        ca,
+    })
+}
+
+fn missing_endpoint() -> holdfast_net::Fault {
+    invalid("a bucket needs --endpoint")
+        .with_hint("for example, https://s3.REGION.amazonaws.com or https://ACCOUNT.blob.core.windows.net")
+}

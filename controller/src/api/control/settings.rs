@@ -1,0 +1,110 @@
+//! Dry runs for stores and policies, and the checks that all stored secrets share.
+
+use super::{Control, name_of};
+use crate::{
+    catalog::{Actor, Queries as _, level, settings::SettingsQueries as _},
+    error::{Error, Result},
+    policies::default_zone,
+    secrets::{SECRET_MAX, credentials_command, store_purpose},
+    wire::invalid,
+};
+use holdfast_core::{Name, limits};
+use holdfast_policy::{Policy, StoreDocument};
+use holdfast_proto::v1;
+
+impl Control {
+    pub(super) async fn check_settings(
+        &self,
+        _: Actor,
+        request: v1::CheckSettingsRequest,
+    ) -> Result<v1::CheckSettingsResponse> {
+        let view = self.catalog.read().await?;
+        let mut response = match &request.store {
+            Some(store) => self.check_store(store).await?,
+            None => v1::CheckSettingsResponse::default(),
+        };
+        if !request.policy.is_empty() {
+            let sites = request.planned_sites.iter().take(limits::LIST_PAGE);
+            let sites = sites.map(|site| name_of(site)).collect::<Result<Vec<_>>>()?;
+            let name = Policy::from_json(&request.policy)
+                .map_err(|error| invalid(error.to_string()))?
+                .name;
+            let policy = self.check_policy(name.as_str(), &request.policy, &sites).await?;
+            let zone = default_zone(&view)?;
+            if let Some(old) = view.policy(&name)?
+                && policy.time_zone.is_none()
+                && old.time_zone != zone
+            {
+                response.notes.push(format!(
+                    "its time zone changes from {} to {zone}, unless you set `time_zone`",
+                    old.time_zone
+                ));
+            }
+        }
+        Ok(response)
+    }
+
+    async fn check_store(&self, request: &v1::PutStoreRequest) -> Result<v1::CheckSettingsResponse> {
+        let (store, entered) = self.parse_store(request)?;
+        let (source, description) = entered.unzip();
+        let mut response = v1::CheckSettingsResponse::default();
+        response
+            .notes
+            .push(match self.health.sites.prepare(&store, source, true).await? {
+                None if !store.is_directory() => {
+                    "a missing bucket would be created; writing was not tested".into()
+                }
+                _ => "writing was not tested".into(),
+            });
+        if let Some(description) = description {
+            let keys = self.health.member.settings_keys();
+            let note = match self.catalog.view().stored_credentials(&store.name)? {
+                Some(old) if keys.matches(&old, &store_purpose(&store), &request.credentials) => {
+                    return Ok(response);
+                }
+                Some(old) => format!(
+                    "the credentials for {} would be replaced by new ones for {description}",
+                    old.description
+                ),
+                None => format!("the credentials for {description} would be stored"),
+            };
+            response.notes.push(note);
+            response.changes_credentials = true;
+        }
+        Ok(response)
+    }
+
+    /// Refuses a secret of `len` bytes that could not be stored, before anything is tested or created.
+    pub(super) fn check_storable(&self, len: usize) -> Result<()> {
+        if len > SECRET_MAX {
+            return Err(invalid(format!(
+                "the settings must not exceed {SECRET_MAX} bytes"
+            )));
+        }
+        match level::check(&self.catalog.view(), level::FIRST_DAY)? {
+            Some(refusal) => Err(Error::refused(refusal.kind, refusal.text)),
+            None => Ok(()),
+        }
+    }
+
+    /// The commands that enter the secrets which a takeover cannot import.
+    pub(super) fn settings_to_enter(&self, old_channels: &[Name]) -> Result<Vec<String>> {
+        let (view, mut commands) = (self.catalog.view(), Vec::new());
+        for record in view.replicas()? {
+            if let Ok(store) = serde_json::from_str::<StoreDocument>(&record.document)
+                && store.has_stored_credentials()
+                && view.stored_credentials(&store.name)?.is_none()
+            {
+                commands.push(credentials_command(&store));
+            }
+        }
+        let channels = self.channels.current()?;
+        let missing = old_channels.iter().filter(|name| !channels.contains_key(*name));
+        commands.extend(
+            missing
+                .take(limits::LIST_PAGE)
+                .map(|name| format!("holdfastctl notify add {name} ...")),
+        );
+        Ok(commands)
+    }
+}
