@@ -26,5 +26,5 @@ keep:
 # sites: [standby]
 # Schedule for test restores of the newest snapshot, in the `scratch` directory of agent.toml.
 # test_restore: "0 6 * * 0"
-# Channels to notify of problems: [notify.NAME] sections of controller.toml. Defaults to all.
+# Channels to notify of problems; see `holdfastctl notify list`. Defaults to all.
 # notify: [mail]

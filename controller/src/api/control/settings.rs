@@ -4,7 +4,7 @@ use super::{Control, name_of};
 use crate::{
     catalog::{Actor, Queries as _, level, settings::SettingsQueries as _},
     error::{Error, Result},
-    policies::default_zone,
+    policies::{Policies, default_zone},
     secrets::{SECRET_MAX, credentials_command, store_purpose},
     wire::invalid,
 };
@@ -30,6 +30,12 @@ impl Control {
                 .map_err(|error| invalid(error.to_string()))?
                 .name;
             let policy = self.check_policy(name.as_str(), &request.policy, &sites).await?;
+            // An unusable policy is not listed, so the client would take it for a new one and replace its retention rules.
+            if Policies::read(&view)?.broken().any(|(broken, _)| *broken == name) {
+                return Err(invalid(format!(
+                    "policy {name} exists but is not usable; replace it with `holdfastctl apply -f`"
+                )));
+            }
             let zone = default_zone(&view)?;
             if let Some(old) = view.policy(&name)?
                 && policy.time_zone.is_none()

@@ -78,7 +78,7 @@ impl Control {
         let oldest = counts.oldest.map(|(source, at)| (source.to_string(), at));
         let (oldest_source, oldest_at) = oldest.unwrap_or_default();
         Ok(v1::StatusResponse {
-            lacks_channels: self.channels.is_empty(),
+            lacks_channels: self.channels.current()?.is_empty(),
             cluster: meta
                 .as_ref()
                 .map(|meta| meta.cluster.as_bytes().to_vec().into())

@@ -18,7 +18,7 @@ const PARTS: [(&str, &str); 5] = [
     ),
     (
         "3 copies",
-        "copy SOURCE to another disk: apply a Store document and add its site to the policy's `sites`",
+        "copy SOURCE to another disk: holdfastctl store add NAME LOCATION",
     ),
     (
         "2 media",

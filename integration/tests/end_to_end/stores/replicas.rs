@@ -16,6 +16,7 @@ mod healing;
 mod locks;
 mod priorities;
 mod rebuild;
+mod settings;
 
 use crate::{
     sources::commands::random_bytes,
