@@ -280,6 +280,7 @@ allow() {
 state_dir = "$base/agent"
 allow = [$list]
 restore_targets = ["$base/restored"]
+discovery = false
 
 [telemetry]
 log = "console"

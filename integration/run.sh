@@ -441,6 +441,7 @@ run_bench() {
 
 need_for_root_tests() {
     need_fuse
+    need mkfs.ext4 e2fsprogs
     need mount mount
     # Network namespaces for partitions between controllers.
     need ip iproute2

@@ -64,6 +64,8 @@ pub struct Config {
     pub scratch: Option<PathBuf>,
     /// Whether test restores start automatically or only on request.
     pub test_restores: Option<TestRestores>,
+    /// Whether the controllers may list this host's servers and file systems. On by default.
+    pub discovery: Option<bool>,
     /// Remote Git repositories that may be backed up, by name.
     #[serde(default)]
     pub git: BTreeMap<Name, crate::config::git::RemoteConfig>,
@@ -193,6 +195,10 @@ impl Config {
             ..new
         };
         (applied, needs_restart.map(|(name, _)| name).collect())
+    }
+
+    pub(crate) fn has_discovery(&self) -> bool {
+        self.discovery.unwrap_or(true)
     }
 
     /// Validates the settings, and returns the first error.

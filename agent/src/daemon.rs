@@ -31,7 +31,7 @@ use holdfast_net::{
     shutdown, telemetry,
 };
 use holdfast_proto::v1::{
-    AgentHello, AgentMessage, ControllerMessage, ReachReport, RenewRequest, agent_message,
+    AgentHello, AgentMessage, AskDiscovery, ControllerMessage, ReachReport, RenewRequest, agent_message,
     agent_service_client::AgentServiceClient, controller_message,
 };
 use reload::Reloader;
@@ -248,6 +248,7 @@ fn hello(state: &State, config: &Config, boot_id: u64) -> AgentHello {
         jobs: Vec::new(),
         hooks: config.hooks.keys().cloned().collect(),
         has_automatic_tests: config.test_restores == Some(TestRestores::Automatic),
+        has_discovery: Some(config.has_discovery()),
     }
 }
 
@@ -281,6 +282,8 @@ async fn run_control_stream(
         .control(ReceiverStream::new(messages))
         .await;
     let mut stream = call?.into_inner();
+    let agent = components.state.membership.name.clone();
+    let scans = crate::discovery::start(Arc::clone(&settings.borrow()), agent, &outbox);
     let mut queues = archives.changes();
     let mut standbys = jobs.standbys.changes();
     let mut follower_reports = followers.changes();
@@ -321,7 +324,7 @@ async fn run_control_stream(
             message = stream.message() => message?,
         };
         match message {
-            Some(message) => handle_message(message, components, &outbox),
+            Some(message) => handle_message(message, components, &outbox, &scans),
             None => return Ok(()),
         }
     }
@@ -355,6 +358,7 @@ fn handle_message(
     message: ControllerMessage,
     components: Components<'_>,
     outbox: &mpsc::Sender<AgentMessage>,
+    scans: &watch::Sender<AskDiscovery>,
 ) {
     use controller_message::Body;
     let Components {
@@ -375,6 +379,7 @@ fn handle_message(
         }
         Some(Body::Addresses(update)) => state.learn_addresses(&update.addresses),
         Some(Body::AskQueues(request)) => send_queue_report(components, request.question, outbox),
+        Some(Body::AskDiscovery(request)) => drop(scans.send_replace(request)),
         Some(Body::Watch(sources)) => jobs.watches.configure(sources, &jobs.settings()),
         Some(Body::Follow(list)) => followers.configure(list),
         Some(Body::Keys(grant)) => {

@@ -21,6 +21,7 @@ mod compat;
 pub mod config;
 pub mod daemon;
 pub mod detect;
+mod discovery;
 pub mod engine;
 mod error;
 pub mod follow;

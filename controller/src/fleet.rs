@@ -2,6 +2,11 @@
 //!
 //! A *queue report* is an agent's report on its WAL spools, stream followers and standbys.
 
+mod scanner;
+
+pub use scanner::Scanner;
+pub(crate) use scanner::{NotScanned, Scanned};
+
 use futures::future::BoxFuture;
 use holdfast_core::{JobId, Name, SourceRef, UnixMillis};
 use holdfast_proto::v1::{AddressProbe, JobProgress, Limits, Queue, QueueReport};
@@ -29,6 +34,10 @@ pub trait Fleet: Send + Sync {
     /// The controller addresses that each connected agent has tested; empty for one that has not reported any.
     fn address_probes(&self) -> Vec<(Name, Arc<[AddressProbe]>)> {
         Vec::new()
+    }
+    /// The discovery scans of a connected agent.
+    fn scanner(&self, _agent: &Name) -> Option<Arc<Scanner>> {
+        None
     }
     /// When the agent was last heard from; 0 if not since this controller started.
     fn last_seen(&self, agent: &Name) -> UnixMillis;

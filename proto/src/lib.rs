@@ -16,6 +16,14 @@ pub mod v1 {
     tonic::include_proto!("holdfast.v1");
 }
 
+impl v1::DiscoveredItem {
+    /// `KIND:LOCATION`, which identifies the item on its host.
+    #[must_use]
+    pub fn key(&self) -> String {
+        format!("{}:{}", self.kind, self.location)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     /// The listing of the released protocol. A release may add lines but never change one, because programs of earlier

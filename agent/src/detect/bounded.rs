@@ -62,7 +62,7 @@ pub(super) fn bytes(path: impl AsRef<Path>, limit: u64) -> Vec<u8> {
 }
 
 /// The text of a small file; empty if it cannot be read.
-pub(super) fn text(path: impl AsRef<Path>) -> String {
+pub(crate) fn text(path: impl AsRef<Path>) -> String {
     String::from_utf8(bytes(path, FILE_MAX))
         .unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned())
 }

@@ -41,8 +41,13 @@ const SYSTEM_DIRS: [&str; 21] = [
 ];
 /// These mounts are not data file systems, but those below them can be.
 const SYSTEM_MOUNTS: [&str; 3] = ["/", "/tmp", "/var/tmp"];
-/// The files that identify a store, a controller's state and a scratch directory.
-const OWN_MARKERS: [&str; 3] = ["holdfast-store.toml", "issuing-ca.pem", SCRATCH_MARKER];
+/// The entries that identify a store, a controller's data and identity directories, and a scratch directory.
+const OWN_MARKERS: [&[&str]; 4] = [
+    &["holdfast-store.toml"],
+    &["raft", "catalog", "snapshots"],
+    &["issuing-ca.pem", "controller.pem"],
+    &[SCRATCH_MARKER],
+];
 /// Maximum number of directory entries that one search for files reads.
 const ENTRIES_MAX: usize = 4096;
 
@@ -101,9 +106,8 @@ fn is_data(point: &Path, mount: &Mount, mounts: &Mounts) -> bool {
 }
 
 fn has_own_marker(dir: &Path) -> bool {
-    OWN_MARKERS
-        .iter()
-        .any(|marker| dir.join(marker).symlink_metadata().is_ok())
+    let exists = |name: &&str| dir.join(name).symlink_metadata().is_ok();
+    OWN_MARKERS.iter().any(|names| names.iter().all(exists))
 }
 
 /// Whether there is a regular file below `dir`, apart from other mounts, Holdfast's own directories and the paths for

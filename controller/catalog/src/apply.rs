@@ -6,6 +6,7 @@
 mod access;
 pub(crate) mod clock;
 mod deleted_agents;
+mod discovery;
 mod groups;
 mod identity;
 mod jobs;
@@ -226,6 +227,7 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
         Command::Roster(change) => roster::change(cx, change),
         Command::Recovery(change) => recovery::change(cx, change),
         Command::Drill(change) => drills::change(cx, change),
+        Command::Discovery(change) => discovery::change(cx, change),
         Command::Split(change) => split::change(cx, change),
         Command::Replica(change) => replicas::change(cx, change),
         Command::Settings(change) => settings::change(cx, change),

@@ -485,6 +485,8 @@ pub enum Command {
     Recovery(crate::recovery::RecoveryChange),
     /// Starts, cleans up or closes a recovery drill.
     Drill(crate::drills::DrillChange),
+    /// Ignores a discovered server or file system, or lists it again.
+    Discovery(crate::discovery::DiscoveryChange),
     /// Forces a failover to a surviving site, or resolves the cluster members that such a failover removed.
     Split(crate::split::SplitChange),
     /// Changes a group or its runs.

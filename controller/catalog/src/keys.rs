@@ -48,6 +48,7 @@ pub const RETIREMENT: Table = 0x34;
 pub const PROTECT_PERMISSION: Table = 0x35;
 pub const PROTECT_TOKEN: Table = 0x36;
 pub const REGISTRATION: Table = 0x37;
+pub const DISCOVERY_IGNORED: Table = 0xd0;
 pub const USER: Table = 0x38;
 pub const APPROVAL: Table = 0x39;
 pub const APPROVAL_RULE: Table = 0x3a;

@@ -113,6 +113,7 @@ impl Command {
             Self::CommitSnapshot { snapshot, .. } => snapshot.position.is_some(),
             Self::TakeBackSnapshot { snapshot, .. } => snapshot.position.is_some(),
             Self::TakeOverSource { source, .. } => has_stream_fields(source),
+            Self::Discovery(_) => return FIRST_DAY,
             _ => false,
         };
         if uses_streams { STREAMS } else { FIRST }

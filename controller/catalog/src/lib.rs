@@ -23,6 +23,7 @@ pub mod blocking;
 pub mod command;
 mod compat;
 mod database;
+pub mod discovery;
 pub mod drills;
 pub mod dump;
 pub mod durable;

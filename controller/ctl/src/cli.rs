@@ -4,6 +4,7 @@ pub(crate) mod access;
 mod audit;
 mod backup;
 mod disaster;
+mod discover;
 mod drill;
 mod dump;
 mod examples;
@@ -28,6 +29,7 @@ pub(crate) use access::{ApproveArgs, CreateUserArgs, UserCommand};
 pub(crate) use audit::{AuditArgs, AuditCommand};
 pub(crate) use backup::{BackupCommand, JobCommand, JournalCommand};
 pub(crate) use disaster::{DoctorArgs, TakeoverArgs};
+pub(crate) use discover::{DiscoverArgs, DiscoverCommand};
 pub(crate) use drill::{DrillCommand, ReportFormat};
 pub(crate) use dump::DumpArgs;
 pub(crate) use fleet::{AddressCommand, AgentCommand, DeleteKind};
@@ -241,6 +243,12 @@ pub(crate) enum Command {
     /// Show a summary of the cluster's health.
     #[command(after_help = examples::STATUS)]
     Status(StatusArgs),
+    /// List servers and file systems that no source covers.
+    ///
+    /// Scans the hosts of the connected agents for PostgreSQL, Redis and Git servers and data file systems, and prints
+    /// the command that protects each.
+    #[command(after_help = examples::DISCOVER)]
+    Discover(DiscoverArgs),
     /// Serve the web console on this machine.
     ///
     /// Prints a link that signs one browser in. The console acts with your identity and keys, and runs until you stop

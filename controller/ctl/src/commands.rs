@@ -5,6 +5,7 @@ pub(crate) mod apply;
 pub(crate) mod backup;
 pub(crate) mod browse;
 pub(crate) mod cluster;
+pub(crate) mod discover;
 pub(crate) mod doctor;
 pub(crate) mod get;
 pub(crate) mod init;

@@ -13,7 +13,8 @@ use crate::{
         backup::{self, check, group, job, journal, retention, snapshot},
         browse::{self, compare, find},
         cluster::{address, members, site},
-        connect, doctor, get, init, logs, manual, notify, plan, policy, recover, restore, setup, status,
+        connect, discover, doctor, get, init, logs, manual, notify, plan, policy, recover, restore, setup,
+        status,
         stores::{self, gc, takeover, verify},
     },
     context,
@@ -220,6 +221,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
         }) => journal::give_up(&connect(config_dir).await?, &source, &agent, output.output).await,
 
         // Monitoring, disaster recovery and maintenance.
+        Command::Discover(args) => discover::run(&connect(config_dir).await?, args).await,
         Command::Status(args) => {
             status::run(&connect(config_dir).await?, args.check, args.output.output).await
         }

@@ -233,6 +233,7 @@ impl Agents {
         let hooks = hello.hooks.iter().take(HOOKS_MAX);
         let hooks = hooks.map(|name| name.chars().take(TEXT_MAX).collect()).collect();
         let has_automatic_tests = hello.has_automatic_tests;
+        let has_discovery = hello.has_discovery;
         self.record_hello(&identity, hello)
             .await
             .map_err(|error| to_status(&error))?;
@@ -242,6 +243,7 @@ impl Agents {
         self.hub.set_automatic_tests(agent, has_automatic_tests);
         tracing::info!(%agent, "connected");
         self.send_welcome(&messages)?;
+        self.hub.set_discovery(agent, has_discovery);
         // Send keys before any job is offered, so that an agent that missed a rotation starts with the new key.
         let mut keys = keys::KeyDelivery::new(&self.catalog, &self.hub, &identity);
         keys.send().map_err(|error| to_status(&error))?;
@@ -285,6 +287,7 @@ impl Agents {
             jobs: _,
             hooks: _,
             has_automatic_tests: _,
+            has_discovery: _,
         } = hello;
         let version: String = version.chars().take(TEXT_MAX).collect();
         let allow: Vec<String> = allow
@@ -386,6 +389,11 @@ impl Agents {
                 Some(agent_message::Body::Keys(report)) => {
                     if let Err(error) = keys.record_report(report).await {
                         tracing::warn!(%agent, %error, "cannot record the agent's key epoch");
+                    }
+                }
+                Some(agent_message::Body::Discovery(report)) => {
+                    if let Some(scanner) = self.hub.scanner(agent) {
+                        scanner.record(report, self.catalog.now());
                     }
                 }
                 Some(agent_message::Body::Reach(report)) => self.hub.set_probes(agent, report.probes),

@@ -3,6 +3,7 @@
 mod addresses;
 mod approvals;
 mod channels;
+mod discovery;
 mod drills;
 mod groups;
 mod jobs;
@@ -396,6 +397,8 @@ macro_rules! control_service {
 
 control_service! {
     status: StatusRequest -> StatusResponse;
+    discover: DiscoverRequest -> DiscoverResponse;
+    ignore_discovered: IgnoreDiscoveredRequest -> IgnoreDiscoveredResponse;
     put_vault: PutVaultRequest -> PutVaultResponse;
     list_vaults: ListVaultsRequest -> ListVaultsResponse;
     rotate_key: RotateKeyRequest -> RotateKeyResponse;

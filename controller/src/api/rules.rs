@@ -45,6 +45,7 @@ type Rule = (&'static str, Callers, VaultAccess);
 
 const CONTROL: &[Rule] = &[
     ("Status", Viewers, OwnVaults),
+    ("Discover", Viewers, OwnVaults),
     ("ListAgents", Viewers, OwnVaults),
     ("ListApprovals", Viewers, OwnVaults),
     ("GetDrillReport", Viewers, AllVaults),
@@ -99,6 +100,7 @@ const CONTROL: &[Rule] = &[
     ("Gc", Admins, AllVaults),
     ("GiveUpTail", Admins, OwnVaults),
     ("HoldSnapshot", Admins, OwnVaults),
+    ("IgnoreDiscovered", Admins, OwnVaults),
     ("InstallMemberCa", Admins, AllVaults),
     ("ProtectSnapshot", Admins, AllVaults),
     ("PruneStore", Admins, AllVaults),

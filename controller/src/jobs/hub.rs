@@ -5,7 +5,7 @@
 //! WAL spools and PostgreSQL servers. A *clone*, or *double*, is a second machine with an agent's identity.
 
 use super::followed::FollowedLists;
-use crate::fleet::Fleet;
+use crate::fleet::{Fleet, Scanner};
 use futures::future::BoxFuture;
 use holdfast_core::{Clock, JobId, Name, UnixMillis};
 use holdfast_net::client::ADDRESSES_MAX;
@@ -45,11 +45,20 @@ struct Stream {
     /// The names of the agent's hook sections.
     hooks: Vec<String>,
     has_automatic_tests: bool,
+    scanner: Option<Arc<Scanner>>,
     /// The agent's latest test of the controller addresses.
     probes: Arc<[AddressProbe]>,
     /// Cancelled when a newer stream of the same agent replaces this one.
     replaced: CancellationToken,
     messages: mpsc::Sender<ControllerMessage>,
+}
+
+impl Drop for Stream {
+    fn drop(&mut self) {
+        if let Some(scanner) = &self.scanner {
+            scanner.close();
+        }
+    }
 }
 
 struct Progress {
@@ -128,6 +137,7 @@ impl Hub {
             queues: None,
             hooks: Vec::new(),
             has_automatic_tests: false,
+            scanner: None,
             probes: Arc::default(),
             replaced: replaced.clone(),
             messages,
@@ -179,6 +189,13 @@ impl Hub {
     pub fn set_automatic_tests(&self, agent: &Name, is_enabled: bool) {
         if let Some(stream) = self.state.lock().streams.get_mut(agent) {
             stream.has_automatic_tests = is_enabled;
+        }
+    }
+
+    /// Records whether a connected agent allows discovery; `None` if it does not support it.
+    pub(crate) fn set_discovery(&self, agent: &Name, is_enabled: Option<bool>) {
+        if let Some(stream) = self.state.lock().streams.get_mut(agent) {
+            stream.scanner = Some(Arc::new(Scanner::new(is_enabled, &stream.messages)));
         }
     }
 
@@ -331,6 +348,10 @@ impl Fleet for Hub {
         streams
             .map(|(agent, stream)| (agent.clone(), Arc::clone(&stream.probes)))
             .collect()
+    }
+
+    fn scanner(&self, agent: &Name) -> Option<Arc<Scanner>> {
+        self.state.lock().streams.get(agent)?.scanner.clone()
     }
 
     fn is_connected(&self, agent: &Name) -> bool {

@@ -41,6 +41,8 @@ pub struct Options {
     /// Keeps the automatic test restores that `join` configures. Off by default, because most tests count jobs or move
     /// the clock.
     pub automatic_tests: bool,
+    /// Keeps discovery on. Off by default, because agents would find the servers of other tests.
+    pub discovery: bool,
     /// The first controller's address. Defaults to a free loopback port.
     pub address: Option<String>,
     /// A directory of programs to run instead of those under test, such as an earlier release.
@@ -387,6 +389,10 @@ impl Cluster {
         table.extend(telemetry);
         if !self.options.automatic_tests {
             table.remove("test_restores");
+        }
+        // An earlier release may not know the setting.
+        if !self.options.discovery && self.options.programs.is_none() {
+            table.insert("discovery".into(), false.into());
         }
         let target = self
             .dir

@@ -13,6 +13,7 @@
 )]
 
 mod agent_socket;
+mod discovery;
 mod full_disk;
 mod left_out;
 mod odd_targets;

@@ -121,6 +121,12 @@ impl Server {
         })
     }
 
+    /// The host name or socket directory, and the port.
+    #[must_use]
+    pub fn host_and_port(&self) -> (String, u16) {
+        (self.host.clone(), self.port)
+    }
+
     /// A scratch server that trusts every client of its socket.
     #[must_use]
     pub fn scratch(socket_dir: &Path, port: u16, user: &str, options: &str) -> Self {

@@ -42,6 +42,15 @@ pub struct InstanceConfig {
 }
 
 impl InstanceConfig {
+    /// The addresses of `url` and `fallback_urls`, in that order.
+    ///
+    /// # Errors
+    /// `Invalid` for a malformed URL.
+    pub fn addresses(&self) -> Result<Vec<Address>> {
+        let urls = std::iter::once(&self.url).chain(&self.fallback_urls);
+        urls.map(|url| Ok(Url::parse(url)?.address)).collect()
+    }
+
     /// Validates the section without reading any file.
     ///
     /// # Errors

@@ -60,6 +60,7 @@ pub(super) fn delete<R: Read>(
             );
         }
     }
+    super::discovery::remove_agent(cx, name)?;
     identity::end_sessions_of(cx, name, "its host was deleted")?;
     cx.txn.delete(keys::agent(name));
     cx.txn.put(keys::agent_deleted(name), &agent)?;

@@ -142,6 +142,9 @@ examples! {
     JOURNAL_GIVE_UP: ["holdfastctl journal give-up db1/main --agent db1"]
     JOB_CANCEL: ["holdfastctl job cancel JOB"]
     JOB_WATCH: ["holdfastctl job watch JOB"]
+    DISCOVER: ["holdfastctl discover", "holdfastctl discover --agent db1 --all"]
+    DISCOVER_IGNORE: ["holdfastctl discover ignore web1:redis:6379"]
+    DISCOVER_UNIGNORE: ["holdfastctl discover unignore web1:redis:6379"]
     STATUS: [
         "holdfastctl status -o wide",
         "holdfastctl status --check",

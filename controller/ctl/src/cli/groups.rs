@@ -16,7 +16,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     (
         "Monitoring commands",
         &[
-            "status", "console", "get", "describe", "doctor", "verify", "audit", "notify",
+            "status", "discover", "console", "get", "describe", "doctor", "verify", "audit", "notify",
         ],
     ),
     (

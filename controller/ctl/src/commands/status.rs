@@ -1,6 +1,7 @@
 //! `status`: prints an overview of the cluster: whether each source is protected, and the state of the controllers,
 //! stores and agents. `doctor` and the console use the same [`Status`].
 
+mod discovery;
 pub(super) mod next_steps;
 mod proof;
 mod standbys;
@@ -12,6 +13,7 @@ use crate::{
     output::{self, Format, bytes, time},
     rows::{MemberRow, Rule, SiteRow, StoreRow, StreamRow, ToleranceRow, id, optional_id},
 };
+pub(crate) use discovery::Discovery;
 use holdfast_core::{Clock as _, ClusterId, ErrorKind, StoreId, SystemClock};
 use holdfast_net::Fault;
 use holdfast_policy::format_duration;
@@ -66,6 +68,8 @@ pub(crate) struct Status {
     sources_tested: u64,
     sources_untested: u64,
     sources_on_one_disk: u64,
+    /// The servers and file systems without a source; `None` if the controller is too old to report them.
+    pub(crate) discovery: Option<Discovery>,
     /// The controller addresses that are advertised to agents.
     pub(super) addresses: Vec<String>,
     pub(super) certificates: Vec<Certificate>,
@@ -237,6 +241,7 @@ impl TryFrom<v1::StatusResponse> for Status {
             recoverable,
             streams,
             broken,
+            discovery,
         } = wire;
         Ok(Self {
             cluster: id(&cluster)?,
@@ -281,6 +286,7 @@ impl TryFrom<v1::StatusResponse> for Status {
             tested_at: time(tested_at),
             scrubbed_at: time(scrubbed_at),
             scrubbed_millis: scrubbed_at,
+            discovery: discovery.map(Discovery::from),
             broken,
             recoverable: recoverable.into_iter().map(Recoverable::from).collect(),
             streams: streams.into_iter().map(StreamRow::from).collect(),
@@ -323,10 +329,14 @@ impl TryFrom<v1::StoreStatus> for Store {
 }
 
 impl Status {
-    /// Whether there is no critical warning and every source that is not retired is protected.
+    /// Whether there is no critical warning, every source that is not retired is protected, and discovery has found
+    /// nothing that lacks a source.
     pub(crate) fn is_all_protected(&self) -> bool {
         let count = |state| self.sources_by_state.get(state).copied().unwrap_or_default();
-        self.broken == 0 && count("protected") > 0 && count("protected") + count("retired") == self.sources
+        self.broken == 0
+            && count("protected") > 0
+            && count("protected") + count("retired") == self.sources
+            && self.discovery.as_ref().and_then(Discovery::caveat).is_none()
     }
 }
 
@@ -422,6 +432,7 @@ fn text(status: &Status, is_wide: bool) -> String {
         status.jobs_running,
         status.jobs_failed_last_day,
     ));
+    text.extend(status.discovery.iter().map(Discovery::line));
     if is_wide {
         text.push_str(&source_lines(status));
         text.push_str(&format!(
@@ -546,59 +557,21 @@ fn headline(status: &Status) -> String {
         .sources_by_state
         .iter()
         .filter(|(state, count)| *state != "protected" && **count > 0);
-    let others: Vec<String> = others.map(|(state, count)| format!("{count} {state}")).collect();
+    let others: String = others
+        .map(|(state, count)| format!(", {count} {state}"))
+        .collect();
+    let details = if count("protected") + count("retired") == status.sources {
+        "discover"
+    } else {
+        "status -o wide"
+    };
     format!(
-        "{} of {} protected, {}{}; details: holdfastctl status -o wide",
+        "{} of {} protected{others}{}; details: holdfastctl {details}",
         count("protected"),
         output::count_of(status.sources, "source"),
-        others.join(", "),
         status.qualification()
     )
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_text_names_stores_and_warnings() {
-        let wire = v1::StatusResponse {
-            cluster: vec![1; 16].into(),
-            name: "prod".into(),
-            stores: vec![v1::StoreStatus {
-                site: "primary".into(),
-                state: "ok".into(),
-                ..Default::default()
-            }],
-            warnings: vec!["clock".into()],
-            ..v1::StatusResponse::default()
-        };
-        let status = Status::try_from(wire).unwrap();
-        let text = text(&status, true);
-        assert!(
-            text.contains("prod") && text.contains("primary") && text.contains("clock"),
-            "{text}"
-        );
-        let json = output::value(&status, Format::Json).unwrap();
-        assert!(json.contains("\"sources_unprotected\": 0"), "{json}");
-    }
-
-    #[test]
-    fn the_headline_claims_protection_only_for_protected_sources() {
-        for (other, expected) in [
-            ("retired", "everything is protected"),
-            ("pending", "1 of 2 sources protected, 1 pending"),
-            ("manual", "1 of 2 sources protected, 1 manual"),
-        ] {
-            let wire = v1::StatusResponse {
-                cluster: vec![1; 16].into(),
-                sources: 2,
-                sources_in_time: 2,
-                sources_by_state: [("protected".into(), 1), (other.into(), 1)].into(),
-                ..v1::StatusResponse::default()
-            };
-            let headline = headline(&wire.try_into().unwrap());
-            assert!(headline.starts_with(expected), "{headline}");
-        }
-    }
-}
+mod tests;

@@ -71,6 +71,7 @@ impl Control {
         } else {
             (view.hash(), self.members(), self.fleet.connected())
         };
+        let discovery = Some(self.discovery_summary(&view, &scope).await?);
         let mut jobs_running = 0;
         for job in view.active_jobs(None)? {
             jobs_running += u64::from(job.state == JobState::Running && scope.has_source(&job.source)?);
@@ -88,6 +89,7 @@ impl Control {
             now: self.catalog.now(),
             applied_index,
             catalog_hash,
+            discovery,
             leader: self.catalog.leader().map_or(0, |(node, _)| node),
             node: self.node.0,
             members,

@@ -113,6 +113,7 @@ pub(crate) fn operation(view: &impl Queries, command: &Command) -> Result<Option
         // These commands destroy nothing. Revocation must not wait for a second person.
         Command::Access(_)
         | Command::Drill(_)
+        | Command::Discovery(_)
         | Command::AddAdminKey { .. }
         | Command::CancelJob { .. }
         | Command::CreateToken { .. }

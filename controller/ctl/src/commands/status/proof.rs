@@ -36,11 +36,11 @@ impl Alert {
 }
 
 impl Status {
-    /// Returns the clause that qualifies "protected" in the headline: whether sources are tested, and whether their
-    /// only copy is on one disk.
+    /// Returns the clause that qualifies "protected" in the headline: what lacks a source, whether sources are tested,
+    /// and whether their only copy is on one disk.
     pub(crate) fn qualification(&self) -> String {
         let (tested, untested) = (self.sources_tested, self.sources_untested);
-        let mut caveats = Vec::new();
+        let mut caveats = Vec::from_iter(self.discovery.as_ref().and_then(super::Discovery::caveat));
         if untested > 0 {
             let verb = if untested == 1 { "is" } else { "are" };
             caveats.push(format!(

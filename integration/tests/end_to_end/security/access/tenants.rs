@@ -91,7 +91,7 @@ async fn check_lists(connection: &Connection) -> Vec<String> {
         )+};
     }
     whole!(
-        status: StatusRequest, list_approvals: ListApprovalsRequest, list_members: ListRequest,
+        status: StatusRequest, discover: DiscoverRequest, list_approvals: ListApprovalsRequest, list_members: ListRequest,
         list_policies: ListPoliciesRequest, list_schedule: ListScheduleRequest, list_vaults: ListVaultsRequest
     );
     macro_rules! paged {
@@ -170,6 +170,8 @@ async fn refusals(connection: &Connection, target: &Target, own: SnapshotId) -> 
         control.list_snapshots(ListSnapshotsRequest { source: source() });
         control.list_snapshots(ListSnapshotsRequest { id: snapshot() });
         control.plan_retention(PlanRetentionRequest { source: source() });
+        control.discover(DiscoverRequest { agent: agent() });
+        control.ignore_discovered(IgnoreDiscoveredRequest { agent: agent() });
         control.watch_job(WatchJobRequest { job: job() });
         control.cancel_job(CancelJobRequest { job: job() });
         control.run_backup(RunBackupRequest { source: source() });
