@@ -106,7 +106,9 @@ if grep "$SECRET_KEY" "$dir/output"; then fail "a secret was displayed"; fi
 retry backup1 'grep POST alerts'
 retry backup1 'holdfastctl status --check -o json | grep "\"protected\": 2"'
 retry backup1 'ls /var/tmp/minio/example-backups/prod/packs'
+as_root backup1 holdfastctl discover --all | tee "$dir/discovered"
 for source in postgres redis; do
+    grep -q "covered by db1/$source" "$dir/discovered" || fail "discovery does not see that $source is covered"
     as_root backup1 holdfastctl verify "db1/$source" --test-restore --wait || fail "the test restore of $source failed"
 done
 echo "first-day.sh: the tutorial works with $commands Holdfast commands"
