@@ -2,12 +2,13 @@
 
 use crate::{
     check::check as check_startup,
-    config::{Config, DEFAULT_SOCKET},
+    config::{Config, DEFAULT_SOCKET, drop_in},
     daemon,
     error::{AgentError, Result},
     install_unit::{STATE_DIR, Units},
     jobs,
     join::{Join, join, remove_token},
+    protect::{self, ProtectArgs},
     restore::service::RestoreService,
     sources::postgres::wal,
 };
@@ -36,9 +37,12 @@ enum Command {
         /// File with the token from `holdfastctl token create`, or - for standard input.
         #[arg(long, value_name = "FILE")]
         token_file: PathBuf,
-        /// Directory that may be backed up. May be repeated.
+        /// Directory that may be backed up. May be repeated. Not needed for `protect`.
         #[arg(long, value_name = "DIR")]
         allow: Vec<PathBuf>,
+        /// Directory that restores may write to; created if necessary. May be repeated.
+        #[arg(long, value_name = "DIR")]
+        restore_to: Vec<PathBuf>,
         /// Configuration file; written unless it exists.
         #[arg(long, default_value = "/etc/holdfast/agent.toml")]
         config: PathBuf,
@@ -49,6 +53,11 @@ enum Command {
         #[arg(long)]
         install_unit: bool,
     },
+    /// Set up backups of a service on this host.
+    ///
+    /// Shows what it will change and asks. It then configures the service and the agent, registers the source, checks
+    /// it and takes the first backup. It can be repeated and undone.
+    Protect(ProtectArgs),
     /// Run the agent.
     ///
     /// Connects to the controllers and runs the jobs that the configuration allows.
@@ -121,6 +130,7 @@ enum WalCommand {
 }
 
 const JOIN_EXAMPLES: &str = "Examples:
+  holdfast-agent join --token-file db1.token --install-unit
   holdfast-agent join --token-file web1.token --allow /srv --install-unit";
 
 const RUN_EXAMPLES: &str = "Examples:
@@ -256,6 +266,7 @@ async fn run(command: Command) -> Result<()> {
         Command::Join {
             token_file,
             allow,
+            restore_to,
             config,
             state_dir,
             install_unit,
@@ -275,8 +286,10 @@ async fn run(command: Command) -> Result<()> {
                 config: absolute(config)?,
                 state_dir: absolute(state_dir)?,
             };
-            run_join(&request, install_unit).await
+            let restore_to = restore_to.into_iter().map(absolute).collect::<Result<Vec<_>>>()?;
+            run_join(&request, &restore_to, install_unit).await
         }
+        Command::Protect(args) => protect::run(args).await,
         Command::Run {
             config, check: true, ..
         } => {
@@ -301,12 +314,17 @@ async fn run(command: Command) -> Result<()> {
 }
 
 /// Joins the cluster, installs the systemd units if requested, and prints what was done.
-async fn run_join(request: &Join, install_unit: bool) -> Result<()> {
+async fn run_join(request: &Join, restore_to: &[PathBuf], install_unit: bool) -> Result<()> {
     let units = if install_unit {
         Some(Units::prepare(&request.config, &request.state_dir)?)
     } else {
         None
     };
+    // An unusable directory must fail before the token is used.
+    let restore_targets = drop_in::path_list("restore_targets", restore_to)?;
+    for dir in restore_to {
+        drop_in::create_dir(dir, drop_in::RESTORE_DIR_MODE)?;
+    }
     let (membership, is_config_new) = join(request).await?;
     let disallowed = if is_config_new {
         Vec::new()
@@ -322,6 +340,13 @@ async fn run_join(request: &Join, install_unit: bool) -> Result<()> {
     );
     if let Some(line) = remove_token(&request.token_file) {
         output.push_str(&format!("{line}\n"));
+    }
+    let file = drop_in::restores_file(&request.config);
+    if !restore_to.is_empty()
+        && let Some(update) = drop_in::Update::prepare(&request.config, &file, restore_targets)?
+    {
+        update.write()?;
+        output.push_str(&format!("wrote {}\n", file.display()));
     }
     if !disallowed.is_empty() {
         output.push_str(&format!(
@@ -341,6 +366,9 @@ async fn run_join(request: &Join, install_unit: bool) -> Result<()> {
             "next: holdfast-agent run --config {}\n",
             request.config.display()
         )),
+    }
+    if is_config_new && request.allow.is_empty() {
+        output.push_str("to back up a service: holdfast-agent protect postgres|redis|files|git\n");
     }
     report(&output);
     Ok(())

@@ -3,6 +3,7 @@
 
 pub mod actions;
 pub mod commands;
+pub(crate) mod drop_in;
 pub mod git;
 pub mod journald;
 pub mod postgres;
@@ -165,18 +166,19 @@ impl Pipeline {
 }
 
 impl Config {
-    /// Reads and validates a configuration file.
+    /// Reads and validates a configuration file and its drop-in files.
     ///
     /// # Errors
     /// `Invalid`, with the file, the line and the problem.
     pub fn load(path: &Path) -> Result<Self> {
         let mut config: Self = settings::load(path)?;
-        if config.test_restores.is_some() && config.scratch.is_none() {
-            config.scratch = Some(default_scratch(&config.state_dir));
-        }
         config
             .check()
             .map_err(|reason| AgentError::Invalid(format!("{}: {reason}", path.display())))?;
+        drop_in::load_into(&mut config, path)?;
+        if config.test_restores.is_some() && config.scratch.is_none() {
+            config.scratch = Some(default_scratch(&config.state_dir));
+        }
         Ok(config)
     }
 

@@ -10,6 +10,7 @@ use crate::{
     jobs::{Jobs, OUTBOX_LEN},
     on_change,
     restore::service::RestoreService,
+    running::RunningAgent,
     sources::postgres::{
         Staging,
         wal::{self, Archives},
@@ -122,6 +123,7 @@ async fn serve(
     );
     let mut socket = wal::Socket::new(Arc::clone(&state), tls.clone(), archives.clone(), stop.clone());
     socket.move_to(config.socket.as_deref()).await?;
+    RunningAgent::announce(path, &config);
     let reloader = Reloader {
         path: path.to_owned(),
         state: Arc::clone(&state),

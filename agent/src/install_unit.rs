@@ -9,10 +9,10 @@ use std::{
 };
 
 /// The directory for the administrator's units. Packaged units are in another one.
-const UNIT_DIR: &str = "/etc/systemd/system";
+pub(crate) const UNIT_DIR: &str = "/etc/systemd/system";
 /// The directory for the units that the packages and the tarball install.
 const PACKAGED_UNIT_DIR: &str = "/usr/lib/systemd/system";
-const SERVICE: &str = "holdfast-agent.service";
+pub(crate) const SERVICE: &str = "holdfast-agent.service";
 const UNITS: [(&str, &str); 3] = [
     (
         SERVICE,

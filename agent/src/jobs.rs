@@ -544,7 +544,9 @@ async fn dispatch(
         Some(Kind::Restore(spec) | Kind::RestoreWithOptions(spec)) => {
             job::run(context, &source_of(offer)?, spec).await
         }
-        Some(Kind::ClusterRestore(spec)) => cluster::run(context, &source_of(offer)?, spec).await,
+        Some(Kind::ClusterRestore(spec)) => {
+            cluster::run(context, &source_of(offer)?, spec, offer.may_start_privately).await
+        }
         Some(Kind::SourceRestore(spec)) => by_kind::run(context, &source_of(offer)?, spec).await,
         Some(Kind::DrillRestore(work)) => test_restore::drill::run(context, &source_of(offer)?, work).await,
         Some(Kind::DrillCleanup(plan)) => test_restore::drill::clean_up(context, plan).await,

@@ -180,8 +180,8 @@ fn write_config(request: &Join) -> Result<bool> {
     let quoted = |path: &Path| toml::Value::String(path.display().to_string()).to_string();
     let allow: Vec<_> = request.allow.iter().map(|path| quoted(path)).collect();
     let text = format!(
-        "# Written by `holdfast-agent join`. The agent does only what this file allows, regardless of controller \
-         requests.\n\
+        "# Written by `holdfast-agent join`. The agent does only what this file and its drop-in files allow,\n\
+         # regardless of controller requests.\n\
          state_dir = {}\n\
          # Directories that may be backed up.\n\
          allow = [{}]\n\

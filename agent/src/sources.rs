@@ -4,7 +4,7 @@
 pub(crate) mod ancestors;
 mod command;
 mod files;
-mod git;
+pub(crate) mod git;
 pub(crate) mod hooks;
 mod interface;
 mod kubernetes;

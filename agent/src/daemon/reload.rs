@@ -3,6 +3,7 @@
 use crate::{
     config::Config,
     jobs::Jobs,
+    running::RunningAgent,
     sources::postgres::wal::{Archives, Socket},
     state::State,
 };
@@ -68,7 +69,8 @@ impl Reloader {
         }
         let settings = Arc::new(settings);
         self.archives.configure(Arc::clone(&settings));
-        self.jobs.configure(settings);
+        self.jobs.configure(Arc::clone(&settings));
+        RunningAgent::announce(&self.path, &settings);
         if needs_restart.is_empty() {
             tracing::info!("configuration reloaded; it applies to new jobs, streams and WAL archiving");
         } else {

@@ -26,7 +26,10 @@ use holdfast_restore::{
     restorer::Restorer,
 };
 use mirror::Mirrors;
-use std::{path::Path, sync::Arc};
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 pub(super) struct Git(pub Settings);
 
@@ -94,6 +97,27 @@ impl SourceKind for Git {
         findings.truncate(LISTED_PROBLEMS_MAX);
         Ok(findings)
     }
+}
+
+/// Searches `roots` as a backup would, and returns the paths that it could not save, each with the reason. Blocks.
+pub(crate) fn find_problems(
+    roots: &[String],
+    allow: &[PathBuf],
+    state_dir: &Path,
+) -> Result<Vec<(String, String)>> {
+    let settings = Settings {
+        roots: roots.to_vec(),
+        ..Settings::default()
+    };
+    settings.check().map_err(AgentError::Invalid)?;
+    let inventory = Inventory::of_roots(&settings, allow, state_dir, &false.into())?;
+    if inventory.manifest.repositories.is_empty() {
+        return Err(AgentError::Invalid(format!(
+            "there is no Git repository in {}",
+            roots.join(", ")
+        )));
+    }
+    Ok(inventory.all_problems().take(LISTED_PROBLEMS_MAX).collect())
 }
 
 impl GitCapture {

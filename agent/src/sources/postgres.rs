@@ -27,5 +27,6 @@ pub use backup::{
 pub use check::{CheckRequest, check};
 pub use holdfast_net::job_records::CheckFinding as Finding;
 pub(crate) use probe::Probe;
-pub(crate) use session::{Session, column};
-pub(crate) use stream::{WalFollower, will_confirm};
+pub(crate) use server::backup_functions;
+pub(crate) use session::{DEFAULT_PORT, Session, column, server_error};
+pub(crate) use stream::{WalFollower, slot_name, test_login, will_confirm};

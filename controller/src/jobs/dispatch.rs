@@ -175,6 +175,7 @@ fn build_offer(view: &CatalogView, job: &Job) -> Result<Option<JobOffer>> {
         source: Some(wire_ref(&job.source)),
         trace_parent: job.trace.clone(),
         work: Some(work),
+        may_start_privately: !job.requested_by.starts_with("plan/"),
         limits: view
             .source(&job.source)?
             .map(|source| host_limits::to_wire(&source.limits)),

@@ -5,4 +5,5 @@ mod contract;
 mod git;
 pub(super) mod kubernetes;
 mod logs;
+mod protect;
 pub(super) mod redis;

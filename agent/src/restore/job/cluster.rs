@@ -12,6 +12,7 @@ use super::{
 use crate::{
     error::{AgentError, Result, error_with_hint},
     job_context::{JobContext, Phase},
+    sources::postgres::DEFAULT_PORT,
 };
 use holdfast_core::{ErrorKind, HasKind as _, SourceRef, count_of, limits::LISTED_PROBLEMS_MAX};
 use holdfast_net::Fault;
@@ -22,15 +23,22 @@ use holdfast_restore::{
     shown,
 };
 use std::{
-    path::PathBuf,
+    os::unix::net::UnixStream,
+    path::{Path, PathBuf},
     sync::{Arc, atomic::Ordering},
 };
 
-/// Runs a cluster restore job.
+/// Runs a cluster restore job. With `may_start_privately`, a copy can start beside its original. Recovery plans do not
+/// allow that, because their later steps would reach the wrong server.
 ///
 /// # Errors
 /// `NotAllowed` if the target is outside the allowed directories; otherwise the restore's error.
-pub async fn run(context: &JobContext, source: &SourceRef, spec: &ClusterRestoreSpec) -> Result<JobResult> {
+pub async fn run(
+    context: &JobContext,
+    source: &SourceRef,
+    spec: &ClusterRestoreSpec,
+    may_start_privately: bool,
+) -> Result<JobResult> {
     context.set_phase(Phase::Restore);
     let target = PathBuf::from(&spec.target);
     check_target(&target, &allowed_targets(context))?;
@@ -45,9 +53,26 @@ pub async fn run(context: &JobContext, source: &SourceRef, spec: &ClusterRestore
     let restored = restore(context, &opened, &backup, request).await?;
     let mut report = truncate_lists(restored.told(&backup));
     let mut result = completed_result(describe_incomplete(&restored, &backup));
+    let mut socket_note = None;
     if restored.complete && spec.start {
-        match start(context, restored.plan.dir.clone(), backup.manifest.version, until).await {
-            Ok(started) => report.server = Some(started.into()),
+        let dir = &restored.plan.dir;
+        // An in-place restore replaces a server, so it must get that server's address.
+        let occupied = if may_start_privately && !spec.in_place {
+            postgres::address_in_use(&opened.snapshot)
+                .await
+                .unwrap_or_default()
+        } else {
+            None
+        };
+        // A crashed server leaves its socket behind.
+        let occupied =
+            occupied.filter(|address| !address.starts_with('/') || UnixStream::connect(address).is_ok());
+        let (options, note) = occupied.and_then(|address| private_socket(dir, &address)).unzip();
+        match start(context, dir.clone(), backup.manifest.version, until, options).await {
+            Ok(started) => {
+                report.server = Some(started.into());
+                socket_note = note.filter(|_| until != Until::Stopped);
+            }
             // The start failed, but the restored files are kept and still reported.
             Err(error) => {
                 let error = match error {
@@ -77,6 +102,7 @@ pub async fn run(context: &JobContext, source: &SourceRef, spec: &ClusterRestore
         findings: privileges_finding(&restored.report)
             .into_iter()
             .chain(notes)
+            .chain(socket_note)
             .collect(),
         ..result
     })
@@ -152,18 +178,35 @@ pub(crate) async fn restore(
     }
 }
 
+/// Returns the options for a server that listens only on a socket in its data directory, and a note for the operator.
+/// The options pass through a shell and the path comes from a controller, so a path that needs quoting yields `None`.
+fn private_socket(dir: &Path, occupied: &str) -> Option<(String, CheckFinding)> {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/._-+:".contains(&byte);
+    let dir = dir.to_str().filter(|dir| dir.bytes().all(is_plain))?;
+    let options = format!("-c listen_addresses= -c port={DEFAULT_PORT} -c unix_socket_directories={dir}");
+    let note = CheckFinding {
+        what: "cluster".into(),
+        why: format!(
+            "another server uses {occupied}, so the restored server listens only on a socket in its data directory"
+        ),
+        fix: format!("connect as its owner on that host: psql -h {dir} -p {DEFAULT_PORT}"),
+    };
+    Some((options, note))
+}
+
 /// Starts the restored server of PostgreSQL version `major`, and waits until it reaches the state `until`.
 async fn start(
     context: &JobContext,
     dir: PathBuf,
     major: u32,
     until: Until,
+    options: Option<String>,
 ) -> Result<Started, RestoreError> {
     context.set_phase(Phase::Recover);
     let start = Start {
         dir,
         major,
-        options: None,
+        options,
         until,
         network: Network::Shared,
         for_others: true,

@@ -195,7 +195,7 @@ pub(super) fn resolve_data_dir(dir: &Path) -> Result<PathBuf> {
 }
 
 /// Returns the signatures of the SQL functions that start and stop a backup in this version.
-fn backup_functions(version: PgVersion) -> [&'static str; 2] {
+pub(crate) fn backup_functions(version: PgVersion) -> [&'static str; 2] {
     if version >= PgVersion::V15 {
         ["pg_backup_start(text, boolean)", "pg_backup_stop(boolean)"]
     } else {

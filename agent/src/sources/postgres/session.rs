@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 /// Timeout for sending a cancel request to the server.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
-pub(super) const DEFAULT_PORT: u16 = 5432;
+pub(crate) const DEFAULT_PORT: u16 = 5432;
 /// Disables any timeouts that are set for the role or the database, as far as this server version has them. The search
 /// path is set first, because a database's owner could otherwise make the session run the owner's functions.
 const SESSION_SETUP: &str = "SET search_path = pg_catalog; SELECT set_config(name, '0', false) FROM pg_settings WHERE name IN \
@@ -193,7 +193,7 @@ fn describe_endpoints(settings: &tokio_postgres::Config) -> String {
     endpoints.join("; ")
 }
 
-fn server_error(action: &'static str, error: &tokio_postgres::Error) -> AgentError {
+pub(crate) fn server_error(action: &'static str, error: &tokio_postgres::Error) -> AgentError {
     let Some(db_error) = error.as_db_error() else {
         let cause = error
             .source()

@@ -12,6 +12,8 @@ mod segment_file;
 mod slot;
 mod transfer;
 
+pub(crate) use slot::{slot_name, test_login};
+
 use super::{Finding, server::resolve_data_dir, session::Session};
 use crate::{
     config::postgres::cluster_of,
@@ -32,7 +34,7 @@ use holdfast_net::durable;
 use holdfast_postgres::{Lsn, ServerIdentity, StandbyNames};
 use holdfast_proto::v1::PostgresSpec;
 use parking_lot::Mutex;
-use slot::{AUXILIARY_NAME, ServerView, SlotState, drop_slot, slot_name};
+use slot::{AUXILIARY_NAME, ServerView, SlotState, drop_slot};
 use std::{convert::Infallible, path::Path, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 use tokio_postgres::Config;

@@ -38,7 +38,7 @@ const ACTION: &str = "query the PostgreSQL server's replication state";
 
 /// The name of the source's slot, and the `application_name` of its connection. It is the same on every agent that
 /// serves the source, and safe to use in SQL.
-pub(super) fn slot_name(source: &SourceRef) -> String {
+pub(crate) fn slot_name(source: &SourceRef) -> String {
     let text = format!("holdfast/{source}");
     let mut name = text.replace(|char: char| !char.is_ascii_alphanumeric(), "_");
     // Append a hash if the name is too long, or if another source could map to the same name.
@@ -245,6 +245,18 @@ pub(super) async fn drop_slot(settings: &Config, slot: &str) -> Result<()> {
         };
     if was_dropped {
         tracing::info!(slot, "dropped the replication slot");
+    }
+    Ok(())
+}
+
+/// Logs in as a backup does and, if `is_streamed`, as a stream does.
+pub(crate) async fn test_login(settings: &Config, is_streamed: bool) -> Result<()> {
+    query_once(settings, "test the login", "SELECT 1", TIMEOUT).await?;
+    if is_streamed {
+        ReplicationConnection::connect(settings, AUXILIARY_NAME)
+            .await?
+            .close()
+            .await;
     }
     Ok(())
 }

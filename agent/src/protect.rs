@@ -1,0 +1,47 @@
+//! Implements `protect`, which sets up the backups of one service on this host, and undoes that.
+//!
+//! The command inspects the host and builds a plan of the steps that are still missing. Every step can be repeated, and
+//! the first one records what the others will create. An interrupted run can therefore be completed or undone.
+
+mod account;
+mod args;
+mod host;
+mod paths;
+mod plan;
+mod postgres;
+mod record;
+mod redis;
+mod selector;
+mod server_file;
+mod source;
+
+pub(crate) use args::ProtectArgs;
+
+use crate::error::{AgentError, Result};
+use args::Service;
+use holdfast_core::ErrorKind;
+use holdfast_net::Fault;
+use host::Host;
+
+/// Shows the plan, and runs it once it is confirmed.
+pub(crate) async fn run(ProtectArgs { service, options }: ProtectArgs) -> Result<()> {
+    let host = Host::open(options).await?;
+    let plan = match (&service, host.options.undo) {
+        (Service::Postgres(args), false) => postgres::plan(&host, args).await?,
+        (Service::Postgres(args), true) => postgres::undo::plan(&host, args).await?,
+        (Service::Redis(args), false) => redis::plan(&host, args).await?,
+        (Service::Redis(args), true) => redis::undo::plan(&host, args).await?,
+        (Service::Files { paths, exclude }, false) => {
+            paths::plan(&host, paths::FILES, paths, exclude).await?
+        }
+        (Service::Files { paths, .. }, true) => paths::undo(&host, paths::FILES, paths).await?,
+        (Service::Git { paths }, false) => paths::plan(&host, paths::GIT, paths, &[]).await?,
+        (Service::Git { paths }, true) => paths::undo(&host, paths::GIT, paths).await?,
+    };
+    plan.confirm_and_run(&host.options).await
+}
+
+/// An error with the action that resolves it.
+fn refusal(kind: ErrorKind, text: impl Into<String>, next: impl Into<String>) -> AgentError {
+    Fault::new(kind, text.into()).with_hint(next.into()).into()
+}

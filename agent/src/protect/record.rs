@@ -1,0 +1,100 @@
+//! The record of what `protect` creates for a source. It is written before the first change, and removed after the
+//! last step of `--undo`.
+
+use crate::{
+    config::drop_in,
+    error::{AgentError, Result},
+};
+use holdfast_core::Name;
+use holdfast_net::durable;
+use serde::{Deserialize, Serialize};
+use std::path::{Path, PathBuf};
+use zeroize::Zeroizing;
+
+const FILE_MAX: usize = 1 << 20;
+/// Maximum size of a password file.
+const PASSWORD_MAX: usize = 4096;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Record {
+    pub name: Name,
+    /// The subcommand, such as `postgres`.
+    pub kind: String,
+    /// A comment with a random ID. It marks the role and the lines that `protect` has created.
+    pub marker: String,
+    /// The data directory of PostgreSQL, the socket of Redis, or the roots.
+    pub paths: Vec<PathBuf>,
+    pub port: Option<u16>,
+    pub is_streamed: bool,
+    /// Whether `--no-restore` was given. It also applies when the command is repeated.
+    pub declines_restores: bool,
+    /// The server setting that was changed: `max_slot_wal_keep_size` or `repl-backlog-size`.
+    pub setting: Option<ChangedSetting>,
+    /// The files of a Redis server for which an ACL user was created.
+    pub redis_files: Option<RedisFiles>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ChangedSetting {
+    pub value: String,
+    /// The value to restore. If there is none, the setting is reset.
+    pub previous: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct RedisFiles {
+    /// The user ID of the server.
+    pub owner: u32,
+    /// The file that defines the ACL users.
+    pub users: PathBuf,
+    pub config: Option<PathBuf>,
+}
+
+impl Record {
+    pub fn new(kind: &str, name: Name) -> Result<Self> {
+        Ok(Self {
+            name,
+            kind: kind.into(),
+            marker: format!("Added by holdfast-agent protect ({})", *random_hex::<8>()?),
+            paths: Vec::new(),
+            port: None,
+            is_streamed: false,
+            declines_restores: false,
+            setting: None,
+            redis_files: None,
+        })
+    }
+
+    /// Reads all records that belong to a configuration file.
+    pub fn read_all(config: &Path) -> Result<Vec<Self>> {
+        let read = |file: &PathBuf| -> Result<Self> {
+            serde_json::from_slice(&durable::read(file, FILE_MAX)?)
+                .map_err(|error| AgentError::Invalid(format!("{}: {error}", file.display())))
+        };
+        drop_in::files(config, "record")?.iter().map(read).collect()
+    }
+}
+
+/// Reads a password file, without its line ending.
+pub(super) fn read_password(file: &Path) -> Result<Zeroizing<String>> {
+    Ok(durable::read_text(file, PASSWORD_MAX)?
+        .trim_end_matches(['\r', '\n'])
+        .to_owned()
+        .into())
+}
+
+/// The password that an earlier run has saved in `file`, or else a new one.
+pub(super) fn saved_or_new_password(file: &Path) -> Result<Zeroizing<String>> {
+    if file.exists() {
+        read_password(file)
+    } else {
+        random_hex::<32>()
+    }
+}
+
+fn random_hex<const BYTES: usize>() -> Result<Zeroizing<String>> {
+    let mut bytes = Zeroizing::new([0; BYTES]);
+    aws_lc_rs::rand::fill(&mut bytes[..])
+        .map_err(|_| AgentError::Internal("cannot generate random bytes".into()))?;
+    Ok(hex::encode(&bytes[..]).into())
+}

@@ -1,0 +1,65 @@
+//! Reads a directive from a Redis configuration file and the files that it includes.
+
+use crate::{
+    detect::RedisServer,
+    protect::{account::run_as, server_file::FILE_MAX},
+};
+use holdfast_net::durable;
+use std::path::Path;
+use zeroize::Zeroizing;
+
+/// Maximum number of files that are read.
+const FILES_MAX: usize = 16;
+
+/// The last value of a directive. Files are read as the server's account, so that a server cannot obtain the password
+/// of another one by naming its file.
+pub(super) fn directive(server: &RedisServer, file: &Path, name: &str) -> Option<Zeroizing<String>> {
+    let mut budget = FILES_MAX;
+    run_as(&server.owner, || Ok(search(file, name, &mut budget))).ok()?
+}
+
+fn search(file: &Path, name: &str, budget: &mut usize) -> Option<Zeroizing<String>> {
+    *budget = budget
+        .checked_sub(1)
+        .filter(|_| file.is_absolute() && file.is_file())?;
+    let content = Zeroizing::new(durable::read(file, FILE_MAX).ok()?);
+    let mut found = None;
+    for line in String::from_utf8_lossy(&content).lines() {
+        match line.trim().split_once([' ', '\t']) {
+            Some((key, value)) if key.eq_ignore_ascii_case(name) => found = unquoted(value.trim()),
+            Some((key, value)) if key.eq_ignore_ascii_case("include") => {
+                found = unquoted(value.trim())
+                    .and_then(|path| search(Path::new(path.as_str()), name, budget))
+                    .or(found);
+            }
+            _ => {}
+        }
+    }
+    found
+}
+
+/// Decodes an argument, which may be in single quotes, or in double quotes with C-style escapes.
+fn unquoted(text: &str) -> Option<Zeroizing<String>> {
+    if let Some(inner) = text.strip_prefix('\'') {
+        return Some(inner.strip_suffix('\'')?.replace(r"\'", "'").into());
+    }
+    let Some(inner) = text.strip_prefix('"') else {
+        return Some(text.to_owned().into());
+    };
+    let (mut bytes, mut value) = (inner.strip_suffix('"')?.bytes(), Vec::new());
+    while let Some(byte) = bytes.next() {
+        value.push(match byte {
+            b'\\' => match bytes.next()? {
+                b'x' => hex::decode([bytes.next()?, bytes.next()?]).ok()?.pop()?,
+                b'n' => b'\n',
+                b'r' => b'\r',
+                b't' => b'\t',
+                b'a' => 0x07,
+                b'b' => 0x08,
+                other => other,
+            },
+            other => other,
+        });
+    }
+    String::from_utf8(value).ok().map(Zeroizing::new)
+}

@@ -1,0 +1,138 @@
+//! The steps that involve the controllers: registration, the check, the first backup, and withdrawal.
+
+use super::{
+    host::Host,
+    plan::{Plan, print},
+    record::Record,
+    refusal,
+};
+use crate::{
+    config::drop_in,
+    error::Result,
+    registration::{Registered, SourceData},
+};
+use holdfast_core::{ErrorKind, Name};
+use holdfast_proto::job_state;
+
+const PROTECTED: &str = "protected";
+/// The state of a source that has no schedule.
+const MANUAL: &str = "manual";
+
+/// Adds the last steps of a set-up. Fails if the controllers would refuse the source.
+pub(super) async fn register<'a>(
+    host: &'a Host,
+    plan: &mut Plan<'a>,
+    record: &Record,
+    data: SourceData,
+) -> Result<()> {
+    let (registrar, policy) = (&host.registrar, host.options.policy.as_ref());
+    let source = registrar.source(&record.name);
+    let effect = registrar.register(&record.name, &data, policy, true).await?;
+    if effect != Registered::Created && (host.is_new(record) || policy.is_some()) {
+        plan.note(format!("{source} already exists, and keeps its backups, settings and policy. For a separate source, use --name."));
+    }
+    let has_check = !matches!(data, SourceData::Files { .. });
+    let is_standby = data == SourceData::Postgres { is_streamed: false };
+    let text = match effect {
+        Registered::Created => Some(format!(
+            "Register {source} with the policy {}",
+            policy.map_or("standard", Name::as_str)
+        )),
+        Registered::Resumed => Some(format!("Resume {source}")),
+        Registered::Unchanged => None,
+    };
+    if let Some(text) = text {
+        let name = record.name.clone();
+        plan.step(text, async move {
+            registrar.register(&name, &data, policy, false).await.map(drop)
+        });
+    }
+    if has_check {
+        let name = record.name.clone();
+        plan.step(format!("Check {source}"), async move {
+            // The plan has already stated that a standby's WAL is not archived.
+            for finding in registrar
+                .check(&name)
+                .await?
+                .iter()
+                .filter(|finding| !(is_standby && finding.what == "socket"))
+            {
+                print(&format!(
+                    "  warning: {}: {}\n    fix: {}",
+                    finding.what,
+                    finding.why,
+                    finding.fix.replace('\n', "\n         ")
+                ));
+            }
+            Ok(())
+        });
+    }
+    plan.step(
+        "Take the first backup, unless one exists",
+        back_up(host, record.name.clone()),
+    );
+    Ok(())
+}
+
+/// Takes the first backup, and reports the source's state as the controllers see it.
+async fn back_up(host: &Host, name: Name) -> Result<()> {
+    let (registrar, source) = (&host.registrar, host.registrar.source(&name));
+    // Point-in-time recovery needs a backup that starts after the stream.
+    registrar
+        .wait_for_state(&name, |state| {
+            matches!(state.stream_state.as_str(), "" | "streaming" | "standby")
+        })
+        .await?;
+    let next = format!("for details, run on a controller: holdfastctl describe source {source}");
+    if let Some(job) = registrar
+        .first_backup(&name)
+        .await?
+        .filter(|job| job.state == job_state::PARTIAL)
+    {
+        let text = format!(
+            "{source} is set up, but its first backup is partial: {}",
+            job.error
+        );
+        return Err(refusal(ErrorKind::Partial, text, next));
+    }
+    let state = registrar
+        .wait_for_state(&name, |state| [PROTECTED, MANUAL].contains(&state.state.as_str()))
+        .await?;
+    if state.state == MANUAL {
+        print(&format!(
+            "\n{source} has a backup, but no further backups are scheduled."
+        ));
+    } else if state.state == PROTECTED {
+        print(&format!(
+            "\n{source} is protected, with the policy {}.",
+            state.policy
+        ));
+    } else {
+        let text = format!("{source} is set up, but not protected: {}", state.reason);
+        return Err(refusal(ErrorKind::Findings, text, next));
+    }
+    Ok(())
+}
+
+/// Starts the plan of `--undo`. After these steps, the agent no longer uses the source's server.
+pub(super) async fn withdraw<'a>(host: &'a Host, record: &'a Record) -> Result<Plan<'a>> {
+    let (registrar, name) = (&host.registrar, &record.name);
+    let source = registrar.source(name);
+    let mut plan = Plan::new(format!("Stop protecting {source}:"));
+    if registrar.withdraw(name, true).await? {
+        plan.note(format!("Existing backups remain restorable. The source is reported as at risk until an administrator runs: holdfastctl policy set none --source {source}"));
+    }
+    let restores = drop_in::restores_file(&host.options.config);
+    if restores.exists() {
+        plan.note(format!(
+            "{} is kept, so that restores to this host remain possible.",
+            restores.display()
+        ));
+    }
+    plan.step(format!("Withdraw {source}"), async move {
+        registrar.withdraw(name, false).await.map(drop)
+    });
+    host.remove(&mut plan, name, &["toml"]);
+    host.reload(&mut plan);
+    Ok(plan)
+}

@@ -1,0 +1,181 @@
+//! `holdfast-agent protect`. Every command selects its server, because other tests run servers on the same machine.
+
+mod postgres;
+mod redis;
+
+use holdfast_integration::{
+    harness::{Cluster, Options, Output, Process, Server, git, restored_root},
+    seed,
+};
+use std::{collections::BTreeSet, fs, os::unix::fs::PermissionsExt as _, path::PathBuf};
+
+/// The exit code of a process that SIGKILL has ended.
+const KILLED: i32 = 137;
+
+/// The host `db1`, with the configuration exactly as `join` writes it.
+struct Host {
+    agent: Process,
+    cluster: Cluster,
+    base: tempfile::TempDir,
+}
+
+impl Host {
+    fn join(options: &str) -> Self {
+        let base = Server::base();
+        let cluster = Cluster::start_with(Options::default());
+        // The database's account must be able to reach the restore and scratch directories.
+        fs::set_permissions(cluster.dir(), fs::Permissions::from_mode(0o711)).unwrap();
+        let _ = cluster
+            .ctl("token create db1 --allow-protect --out token".split(' '))
+            .ok();
+        let agent = |line: &str| {
+            let mut command = cluster.command(&cluster.binaries().agent());
+            command
+                .args(line.split_whitespace())
+                .args(["--config", "agent.toml"]);
+            command
+        };
+        let _ = Output::of(agent(&format!(
+            "join --token-file token --state-dir state {options}"
+        )))
+        .ok();
+        let agent = Process::start("db1", agent("run"), None);
+        holdfast_integration::wait::until("the agent to connect", || {
+            cluster.is_connected("db1").then_some(())
+        });
+        Self { agent, cluster, base }
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.cluster.dir().join(name)
+    }
+
+    fn ctl(&self, line: &str) -> Output {
+        self.cluster.ctl(line.split_whitespace())
+    }
+
+    fn run(&self, line: &str, kill_after: usize) -> Output {
+        let mut command = self.cluster.command(&self.cluster.binaries().agent());
+        command
+            .arg("protect")
+            .args(line.split_whitespace())
+            .args(["--config", "agent.toml"]);
+        command.env("HOLDFAST_TEST_KILL_AFTER_STEP", kill_after.to_string());
+        let output = Output::of(command);
+        println!("$ protect {line}\n{}{}", output.text(), output.stderr);
+        output
+    }
+
+    fn protect(&self, line: &str) -> Output {
+        self.run(&format!("{line} --yes"), 0)
+    }
+
+    /// Asserts that a command fails with this code and message, and writes no file.
+    #[track_caller]
+    fn assert_refused(&self, line: &str, code: i32, message: &str) {
+        let before = self.source_files();
+        let output = self.protect(line).expect_code(code);
+        assert!(output.stderr.contains(message), "{}", output.stderr);
+        assert_eq!(self.source_files(), before);
+    }
+
+    /// Repeats a command, and kills it after each of its steps in turn, until it completes.
+    fn kill_at_each_step(&self, line: &str) -> Output {
+        let (mut killed_after, mut step) = (BTreeSet::new(), 1);
+        loop {
+            let output = self.run(&format!("{line} --yes"), step);
+            if output.code != KILLED {
+                assert!(killed_after.len() > 2, "{output:?}");
+                return output.ok();
+            }
+            // Most steps disappear from the plan once they are done. Skip those that are repeated.
+            let text = output.text();
+            let last = text.lines().rfind(|line| line.starts_with('[')).unwrap();
+            step += usize::from(!killed_after.insert(last.split_once("] ").unwrap().1.to_owned()));
+        }
+    }
+
+    /// Undoes set-ups that were killed at various steps, and calls `assert_clean` after each.
+    fn undo_killed_runs(&self, line: &str, assert_clean: impl Fn()) {
+        let plan = self.run(&format!("{line} --no-restore --dry-run"), 0).ok().text();
+        let steps: Vec<usize> = plan
+            .lines()
+            .filter_map(|line| line.split_once('.')?.0.trim().parse().ok())
+            .collect();
+        for step in seed::Rng::new(seed::of_run("protect")).subset(&steps, 3) {
+            let _ = self
+                .run(&format!("{line} --name killed{step} --no-restore --yes"), step)
+                .expect_code(KILLED);
+            let _ = self.protect(&format!("{line} --undo")).ok();
+            assert_clean();
+        }
+    }
+
+    fn source_files(&self) -> BTreeSet<String> {
+        let entries = fs::read_dir(self.path("agent.d")).into_iter().flatten();
+        let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
+        names.filter(|name| name != "restores.toml").collect()
+    }
+}
+
+#[test]
+fn files_and_repositories_are_protected_and_undone() {
+    let host = Host::join("--restore-to back");
+    let (work, joined) = (host.path("srv/work"), fs::read(host.path("agent.toml")).unwrap());
+    git::commit(&work, "file", "content");
+    fs::create_dir(host.path("empty")).unwrap();
+    host.assert_refused("files missing", 10, "missing");
+    host.assert_refused("files srv srv/work", 2, "is inside");
+    host.assert_refused("files srv --policy unknown", 10, "unknown");
+    host.assert_refused("git empty", 2, "no Git repository");
+    let _ = host.ctl("agent deny-protect db1").ok();
+    host.assert_refused("files srv", 12, "allow-protect");
+    let _ = host.ctl("agent allow-protect db1").ok();
+
+    let preview = host.run("files srv", 0).expect_code(2).text();
+    assert!(
+        host.run("files srv --dry-run", 0)
+            .ok()
+            .text()
+            .starts_with(&preview)
+    );
+    assert!(host.source_files().is_empty());
+    let done = host.protect("files srv").ok().text();
+    assert!(done.starts_with(&preview) && done.contains("db1/files is protected"));
+    assert!(
+        host.kill_at_each_step("git srv")
+            .text()
+            .contains("db1/git is protected")
+    );
+    assert_eq!(host.cluster.snapshots("db1/git").len(), 1);
+    host.assert_refused("files srv/work --name files", 11, "--name");
+    assert!(
+        host.protect("files srv/work --policy none")
+            .ok()
+            .text()
+            .contains("db1/files-work has a backup")
+    );
+    host.assert_refused("files --undo", 2, "--undo --name files-work");
+
+    // A drop-in file cannot override the main file.
+    fs::write(host.path("agent.d/bad.toml"), "state_dir = '/'").unwrap();
+    host.assert_refused("files srv", 2, "bad.toml");
+    fs::remove_file(host.path("agent.d/bad.toml")).unwrap();
+
+    for selector in ["files srv", "files --name files-work", "git", "git"] {
+        let _ = host.protect(&format!("{selector} --undo")).ok();
+    }
+    assert!(host.source_files().is_empty() && !host.path("state-restore").exists());
+    assert_ne!(host.cluster.backup("db1/files").code, 0);
+    let to = host.path("back/files");
+    let _ = host
+        .ctl(&format!("restore db1/files --agent db1 --to {}", to.display()))
+        .ok();
+    assert_eq!(
+        fs::read(restored_root(&to, &work).join("file")).unwrap(),
+        b"content"
+    );
+    assert_eq!(fs::read(host.path("agent.toml")).unwrap(), joined);
+    host.agent.kill();
+    host.assert_refused("files srv", 1, "not running");
+}
