@@ -28,7 +28,10 @@ pub(crate) fn confirm(question: &str) -> bool {
 pub(crate) fn secret(label: &str, option: &str, file: Option<&Path>) -> Result<Zeroizing<String>> {
     let bytes = match file {
         Some(path) if path != Path::new("-") => File::open(path).and_then(read_all),
-        _ if stdin().is_terminal() => ask_hidden(&format!("Enter the {label}: ")),
+        _ if stdin().is_terminal() => {
+            let (initial, rest) = label.split_at_checked(1).unwrap_or_default();
+            ask_hidden(&format!("{}{rest}: ", initial.to_uppercase()))
+        }
         Some(_) => read_all(stdin()),
         None => {
             return Err(invalid(format!("the {label} is required"))

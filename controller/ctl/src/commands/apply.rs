@@ -62,21 +62,28 @@ pub(crate) async fn apply(cluster: &Cluster, args: &FileArgs) -> Result<()> {
         change_kind: args.change_kind,
         ..ChangeSet::new(document::load(&args.file)?)
     };
-    apply_and_report(cluster, &set, args.output.output).await
+    apply_and_report(cluster, &set, true, args.output.output).await
 }
 
 /// Tests all documents, then applies them or, in a dry run, prints their differences.
 pub(super) async fn submit(cluster: &Cluster, set: &ChangeSet, args: ChangeArgs) -> Result<()> {
     let (changes, format) = (set.preview(cluster).await?, args.output.output);
     if !args.dry_run {
-        return apply_and_report(cluster, set, format).await;
+        // The policies that accompany a store only gain its site.
+        let only_adds_copies = matches!(set.documents.first(), Some(Document::Store(_)));
+        return apply_and_report(cluster, set, !only_adds_copies, format).await;
     }
     report_changes(&changes, format)?;
     message!("Dry run: nothing was changed, and the need for approval was not checked.");
     Ok(())
 }
 
-async fn apply_and_report(cluster: &Cluster, set: &ChangeSet, format: Format) -> Result<()> {
+async fn apply_and_report(
+    cluster: &Cluster,
+    set: &ChangeSet,
+    may_change_retention: bool,
+    format: Format,
+) -> Result<()> {
     let Outcome { applied, error } = set.apply(cluster, warn).await?;
     // Print the results even if a later document was refused, because the earlier ones took effect.
     let list = List {
@@ -91,7 +98,7 @@ async fn apply_and_report(cluster: &Cluster, set: &ChangeSet, format: Format) ->
     let may_delete_snapshots = applied.iter().zip(&set.documents).any(|(result, document)| {
         result.outcome != "unchanged" && matches!(document, Document::Policy(policy) if policy.keep.is_some())
     });
-    if may_delete_snapshots {
+    if may_delete_snapshots && may_change_retention {
         message!(
             "The policy deletes nothing for an hour. To preview its deletions: holdfastctl retention plan SOURCE"
         );

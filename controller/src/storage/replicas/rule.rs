@@ -22,15 +22,15 @@ const PARTS: [(&str, &str); 5] = [
     ),
     (
         "2 media",
-        "copy SOURCE to another type of medium, such as a removable disk or a bucket",
+        "copy SOURCE to another type of medium, such as a removable disk or a bucket: holdfastctl store add NAME LOCATION",
     ),
     (
         "1 offline",
-        "copy SOURCE to a bucket with `lock_for`, or to a store with `removable: true` and unplug it",
+        "copy SOURCE to a locked bucket (`store add --object-lock --lock-for 30d`), or to a disk that you unplug (`store add --removable`)",
     ),
     (
         "1 offsite",
-        "copy SOURCE to another location, using a store with `offsite: true`",
+        "copy SOURCE to another location: holdfastctl store add NAME LOCATION --offsite",
     ),
 ];
 

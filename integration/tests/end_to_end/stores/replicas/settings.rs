@@ -436,3 +436,21 @@ fn secrets_work_on_later_members_after_renewal_and_failovers() {
     assert!(search_files(dir) > 30);
     search_files(bucket.dir());
 }
+
+#[test]
+fn a_member_that_was_offline_receives_the_key_from_any_other() {
+    let (mut cluster, receiver) = (Cluster::start(), Receiver::start());
+    write_inputs(&cluster, &receiver);
+    let mut members = Members::three(&mut cluster);
+    let leader = cluster.wait_in_sync();
+    let late = members.except(&leader).pop().unwrap();
+    members.process(&late).kill();
+    let _ = ctl(&cluster, ADD_CHANNEL).ok();
+    members.process(&leader).kill();
+    members.start(&cluster, &late);
+    for line in [&format!("cluster transfer-leader {late}"), "notify test ops"] {
+        wait::until(line, || (ctl(&cluster, line).code == 0).then_some(()));
+    }
+    assert!(cluster.dir().join(late).join("identity/settings.key").exists());
+    assert!(search_files(cluster.dir()) > 30);
+}
