@@ -5,6 +5,7 @@ pub mod dump;
 pub mod git;
 pub mod kubernetes;
 pub mod logs;
+pub mod origin;
 pub(crate) mod owned_dir;
 pub mod postgres;
 pub mod redis;

@@ -376,6 +376,7 @@ fn stage(
         damaged,
         damaged_count,
         unreadable_count,
+        data_directory: backup.server.data_directory.display().to_string(),
     };
     let manifest =
         serde_json::to_vec_pretty(&manifest).map_err(|error| AgentError::Internal(error.to_string()))?;

@@ -5,6 +5,7 @@ mod ordered;
 mod page;
 mod resolve;
 mod search;
+mod tar;
 
 pub use compare::{Change, Difference, compare};
 pub(crate) use ordered::entries;

@@ -47,6 +47,8 @@ pub struct Manifest {
     /// The number of files and directories that are missing from the backup: unreadable paths, and links to parts of
     /// the cluster that were moved elsewhere. Older backups lack this field.
     pub unreadable_count: u64,
+    /// The server's data directory. Older backups lack this field.
+    pub data_directory: String,
 }
 
 /// A tablespace, whose content is the tree `/postgresql/tablespaces/OID`.
