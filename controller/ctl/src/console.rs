@@ -7,26 +7,31 @@
 mod approvals;
 mod audit;
 mod chart;
+mod command;
+mod discovery;
 mod failure;
 mod files;
 mod format;
 mod guard;
 mod history;
+mod hosts;
 mod infrastructure;
 mod jobs;
 mod overview;
 mod page;
 mod paging;
 mod plans;
+mod preferences;
 mod query;
 mod reports;
 mod restore;
 mod server;
 mod session;
+mod settings;
 mod source;
 mod templates;
-mod theme;
 mod timeline;
+mod zone;
 
 use crate::{
     cluster::Cluster,
@@ -77,8 +82,12 @@ fn routes(restores: Arc<restore::Runs>) -> Router {
         .route("/cluster", get(infrastructure::show))
         .route("/approvals", get(approvals::show))
         .route("/approvals/decide", post(approvals::decide))
+        .route("/discovery", get(discovery::show).post(discovery::decide))
         .route("/audit", get(audit::show))
-        .route("/theme", post(theme::switch))
+        .route("/theme", post(preferences::set_theme))
+        .route("/zone", get(preferences::show_zones).post(preferences::set_zone))
+        .route("/hosts/add", get(hosts::show_form).post(hosts::create_token))
         .merge(files::routes())
+        .merge(settings::routes())
         .merge(restore::routes(restores))
 }

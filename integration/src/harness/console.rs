@@ -2,6 +2,7 @@
 
 use super::{Cluster, Process};
 use std::{
+    collections::BTreeMap,
     io::{Read as _, Write as _},
     net::TcpStream,
     path::Path,
@@ -62,7 +63,10 @@ impl Console {
     #[must_use]
     pub fn start_as(cluster: &Cluster, config_dir: &Path) -> Self {
         let mut command = cluster.command(&cluster.binaries().ctl());
-        command.env("HOLDFAST_CONFIG_DIR", config_dir).arg("console");
+        command
+            .env("HOLDFAST_CONFIG_DIR", config_dir)
+            .env("TZ", "UTC")
+            .arg("console");
         let process = Process::start("console", command, None);
         let link = process.wait_for_line(0, TIMEOUT, |line| line.starts_with("http://"));
         let link = link.unwrap_or_else(|| panic!("the console printed no link:\n{}", process.tail(20)));
@@ -134,6 +138,26 @@ impl Console {
             ("Origin", &origin),
         ];
         self.send("POST", &self.target(path), &headers, &form)
+    }
+
+    /// Submits the first form in the main part of a page, with these changes to its fields.
+    #[must_use]
+    #[track_caller]
+    pub fn submit(&self, page: &Response, changes: &[(&str, &str)]) -> Response {
+        let (action, mut fields) = page.form();
+        for &(name, value) in changes {
+            assert!(
+                fields.insert(name.into(), value.into()).is_some(),
+                "no field {name} in: {}",
+                page.text()
+            );
+        }
+        fields.remove("csrf");
+        let fields: Vec<_> = fields
+            .iter()
+            .map(|(name, value)| (name.as_str(), value.as_str()))
+            .collect();
+        self.post(&action, &fields)
     }
 
     /// Requests the page that a response redirects to.
@@ -245,6 +269,46 @@ impl Response {
             panic!("no field {name} in: {html}");
         };
         unescape(rest.split('"').next().unwrap())
+    }
+
+    /// The action of the first `post` form in the main part, and its fields. An unchecked box has an empty value.
+    fn form(&self) -> (String, BTreeMap<String, String>) {
+        let html = self.html();
+        let form = html
+            .split_once("<main")
+            .and_then(|(_, main)| main.split_once("<form method=\"post\""));
+        let form = form.unwrap_or_else(|| panic!("no form in: {}", self.text())).1;
+        let attribute = |tag: &str, name: &str| {
+            let rest = tag.split_once(&format!(" {name}=\"")).unwrap_or_default().1;
+            unescape(rest.split('"').next().unwrap())
+        };
+        let (mut fields, mut select) = (BTreeMap::new(), String::new());
+        let tags = form.split("</form>").next().unwrap().split('<');
+        for (tag, text) in tags.filter_map(|part| part.split_once('>')) {
+            let (name, value) = (attribute(tag, "name"), attribute(tag, "value"));
+            let is_choice = ["radio", "checkbox"].contains(&attribute(tag, "type").as_str());
+            match tag.split(' ').next().unwrap() {
+                "input" if is_choice && !tag.ends_with(" checked") => _ = fields.entry(name).or_default(),
+                "input" => _ = fields.insert(name, value),
+                "textarea" => _ = fields.insert(name, unescape(text).replace('\n', "\r\n")),
+                "select" => select = name,
+                "option" if tag.ends_with(" selected") || !fields.contains_key(&select) => {
+                    _ = fields.insert(select.clone(), value)
+                }
+                _ => {}
+            }
+        }
+        (attribute(form, "action"), fields)
+    }
+
+    /// The commands on the page.
+    #[must_use]
+    pub fn commands(&self) -> Vec<String> {
+        let html = self.html();
+        let blocks = html.split("<pre class=\"command\"").skip(1);
+        blocks
+            .map(|rest| unescape(rest.split(['>', '<']).nth(1).unwrap()))
+            .collect()
     }
 
     /// The addresses of all links.

@@ -6,7 +6,10 @@
 mod print;
 mod read;
 
-use super::{apply, get, recover as offline, restore::request};
+use super::{
+    apply, get, recover as offline,
+    restore::{description::Description, request},
+};
 use crate::{
     address::{Address, At, lacks_zone, parse_time},
     cli::{FilesArgs, LogFormat, LogsArgs, RecoverArgs, RestoreArgs, TargetArgs},
@@ -14,7 +17,9 @@ use crate::{
     error::{Result, fault, invalid, lift, lift_display},
     output::{self, Format, bytes, count_of},
 };
-use holdfast_core::{ErrorKind, SourceRef, UnixMillis, message, now, unix_millis};
+use holdfast_core::{
+    ErrorKind, SourceRef, UnixMillis, limits::LISTED_PROBLEMS_MAX, message, now, unix_millis,
+};
 use holdfast_logs::journald;
 use holdfast_net::kit::RecoveryKit;
 use holdfast_restore::{
@@ -25,7 +30,16 @@ use holdfast_restore::{
 use print::Printer;
 use read::{Query, Sink};
 use serde::Serialize;
-use std::{collections::BTreeSet, ffi::OsString, os::unix::ffi::OsStrExt as _, path::Path};
+use std::{
+    collections::BTreeSet,
+    ffi::OsString,
+    os::unix::ffi::OsStrExt as _,
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
 
 /// The file to which journald entries are restored.
 const JOURNALD_FILE: &[u8] = b"journald.export";
@@ -80,6 +94,40 @@ pub(crate) async fn is_log_source(cluster: &Cluster, source: &SourceRef) -> bool
 }
 
 pub(crate) async fn restore(cluster: &Cluster, address: &Address, args: &RestoreArgs) -> Result<()> {
+    let LogRestore { stored, query, to } = plan_restore(cluster, address, args).await?;
+    write_files(stored, &query, &to, args.files.dry_run, args.output.output).await
+}
+
+/// A validated restore of a log source to this machine.
+pub(crate) struct LogRestore {
+    stored: StoredLogs,
+    query: Query,
+    to: PathBuf,
+}
+
+impl LogRestore {
+    /// Restores the logs without printing anything. It writes files on the calling thread.
+    pub(crate) async fn run(&self, dry_run: bool, cancel: Arc<AtomicBool>) -> Result<Description> {
+        let mut writer = Writer {
+            cancel,
+            messages: Some(Vec::new()),
+            ..Writer::new(&self.to, dry_run)?
+        };
+        let written = writer.write(&self.stored, &self.query).await?;
+        Ok(Description {
+            summary: None,
+            statement: Some(written.text(&self.to, dry_run)),
+            messages: writer.messages.unwrap_or_default(),
+            outcome: check_complete(&self.stored, written.gaps),
+        })
+    }
+}
+
+pub(crate) async fn plan_restore(
+    cluster: &Cluster,
+    address: &Address,
+    args: &RestoreArgs,
+) -> Result<LogRestore> {
     let mut query = restore_query(&args.files, &args.target)?;
     match address.at {
         At::Latest => {}
@@ -92,14 +140,11 @@ pub(crate) async fn restore(cluster: &Cluster, address: &Address, args: &Restore
                 .with_hint("use --to without --agent"),
         );
     };
-    write_files(
-        open_in_cluster(cluster, &address.source).await?,
-        &query,
-        to,
-        args.files.dry_run,
-        args.output.output,
-    )
-    .await
+    Ok(LogRestore {
+        stored: open_in_cluster(cluster, &address.source).await?,
+        query,
+        to: to.clone(),
+    })
 }
 
 pub(crate) async fn recover(args: &RecoverArgs) -> Result<()> {
@@ -208,6 +253,14 @@ struct LogRestoreReport<'a> {
     gaps: u64,
 }
 
+impl LogRestoreReport<'_> {
+    fn text(&self, to: &Path, dry_run: bool) -> String {
+        let (files, size) = (count_of(self.files, "file"), bytes(self.bytes));
+        let verb = if dry_run { "would restore" } else { "restored" };
+        format!("{verb} {files} ({size}) of {} to {}", self.source, to.display())
+    }
+}
+
 /// Writes each log to its own file, or only counts the data in a dry run.
 struct Writer {
     /// `None` in a dry run.
@@ -215,10 +268,50 @@ struct Writer {
     /// The names of the logs seen in a dry run.
     logs: BTreeSet<Vec<u8>>,
     total_bytes: u64,
+    cancel: Arc<AtomicBool>,
+    /// If set, the first messages are collected here instead of being printed.
+    messages: Option<Vec<String>>,
+}
+
+impl Writer {
+    fn new(to: &Path, dry_run: bool) -> Result<Self> {
+        let dir = if dry_run {
+            LogDirectory::check(to).map(|()| None)
+        } else {
+            LogDirectory::create(to).map(Some)
+        };
+        Ok(Self {
+            dir: dir.map_err(lift)?,
+            logs: BTreeSet::new(),
+            total_bytes: 0,
+            cancel: Arc::default(),
+            messages: None,
+        })
+    }
+
+    async fn write<'s>(&mut self, stored: &'s StoredLogs, query: &Query) -> Result<LogRestoreReport<'s>> {
+        let gaps = read::run(&stored.journals, query, self).await?;
+        Ok(LogRestoreReport {
+            source: &stored.source,
+            source_kind: holdfast_logs::KIND,
+            files: match self.dir.take() {
+                Some(dir) => dir.finish().map_err(lift)?,
+                None => self.logs.len() as u64,
+            },
+            bytes: self.total_bytes,
+            gaps,
+        })
+    }
 }
 
 impl Sink for Writer {
     fn data(&mut self, log: &[u8], _: UnixMillis, data: &[u8]) -> Result<()> {
+        if self.cancel.load(Ordering::Relaxed) {
+            return Err(fault(
+                ErrorKind::Interrupted,
+                "the restore was interrupted, so the files are incomplete",
+            ));
+        }
         self.total_bytes += data.len() as u64;
         if let Some(dir) = &mut self.dir {
             return dir.append(log, data).map_err(lift);
@@ -232,6 +325,14 @@ impl Sink for Writer {
     fn journal_entry(&mut self, time: UnixMillis, entry: &[u8]) -> Result<()> {
         self.data(JOURNALD_FILE, time, entry)
     }
+
+    fn message(&mut self, text: std::fmt::Arguments<'_>) {
+        match &mut self.messages {
+            Some(messages) if messages.len() < LISTED_PROBLEMS_MAX => messages.push(text.to_string()),
+            Some(_) => {}
+            None => message(text),
+        }
+    }
 }
 
 /// Writes the selected lines to files in the directory `to`, and prints a report.
@@ -242,37 +343,9 @@ async fn write_files(
     dry_run: bool,
     format: Format,
 ) -> Result<()> {
-    let dir = if dry_run {
-        LogDirectory::check(to).map(|()| None)
-    } else {
-        LogDirectory::create(to).map(Some)
-    };
-    let mut writer = Writer {
-        dir: dir.map_err(lift)?,
-        logs: BTreeSet::new(),
-        total_bytes: 0,
-    };
-    let gaps = read::run(&stored.journals, query, &mut writer).await?;
-    let written = LogRestoreReport {
-        source: &stored.source,
-        source_kind: holdfast_logs::KIND,
-        files: match writer.dir {
-            Some(dir) => dir.finish().map_err(lift)?,
-            None => writer.logs.len() as u64,
-        },
-        bytes: writer.total_bytes,
-        gaps,
-    };
-    output::report_as(&written, format, || {
-        let (files, size) = (count_of(written.files, "file"), bytes(written.bytes));
-        let verb = if dry_run { "would restore" } else { "restored" };
-        format!(
-            "{verb} {files} ({size}) of {} to {}\n",
-            written.source,
-            to.display()
-        )
-    })?;
-    check_complete(&stored, gaps)
+    let written = Writer::new(to, dry_run)?.write(&stored, query).await?;
+    output::report_as(&written, format, || written.text(to, dry_run) + "\n")?;
+    check_complete(&stored, written.gaps)
 }
 
 /// Fails with `Partial` if lines may be missing.

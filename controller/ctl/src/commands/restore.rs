@@ -1,6 +1,6 @@
 //! `restore`: restores a snapshot to this machine with the administrator's keys, or to another host through its agent.
 
-pub(super) mod by_kind;
+pub(crate) mod by_kind;
 mod command;
 mod confirm;
 pub(crate) mod description;
@@ -28,34 +28,70 @@ use crate::{
     progress::Ticker,
     rows::ClusterReportRow,
 };
+use by_kind::KindRestore;
 use confirm::Origin;
 use holdfast_client::restore::{
-    LocalRestore, Work, prepare, prepare_without_keys, refuse_rollback, select, select_replay,
+    LocalRestore, Prepared, Work, prepare, prepare_without_keys, refuse_rollback, select, select_replay,
     with_spool_hint,
 };
 use holdfast_core::message;
-use holdfast_restore::RestoreOptions;
+use holdfast_restore::{RestoreOptions, Snapshot, postgres::RecoverTo};
 use report::{Removals, finish};
 use std::sync::{Arc, atomic::Ordering};
 
+/// A validated restore of one snapshot.
+pub(crate) struct Planned {
+    pub(crate) snapshot: Snapshot,
+    /// The WAL to replay after a PostgreSQL backup.
+    pub(crate) recover_to: Option<RecoverTo>,
+    pub(crate) method: Method,
+}
+
+pub(crate) enum Method {
+    /// Files, or a physical PostgreSQL backup.
+    Files(Box<Prepared>),
+    Kind(Box<KindRestore>),
+}
+
 pub(crate) async fn run(cluster: &Cluster, address: Address, args: &mut RestoreArgs) -> Result<()> {
-    let mut request = request::from_args(address, args);
+    let request = request::from_args(address, args);
     // A user without the vault's keys cannot open the snapshot, but can have an agent restore its files.
     if let Some((plan, restore)) = prepare_without_keys(cluster, &request).await? {
         git::check_kind(&args.git, None)?;
         redis::reject_options(&args.server)?;
         return on_agent::run(cluster, &restore, &plan, args).await;
     }
+    let Planned { snapshot, method, .. } = plan(cluster, request.address, args).await?;
+    let format = args.output.output;
+    let prepared = match (method, &args.agent) {
+        (Method::Kind(restore), Some(agent)) => return restore.run_on_agent(cluster, agent).await,
+        (Method::Kind(restore), None) => return restore.run_locally().await,
+        (Method::Files(prepared), _) => prepared,
+    };
+    let restored = match &prepared.work {
+        Work::Local(restore) => restore_locally(restore, &args.files, format).await,
+        Work::Agent(restore) => {
+            Origin::of(&snapshot, restore.agent.to_string()).print(format);
+            on_agent::run(cluster, restore, &prepared.plan, args).await
+        }
+    };
+    restored.map_err(|fault| with_spool_hint(fault, prepared.open_tail))
+}
+
+/// Chooses the snapshot and checks the options against it. Prints nothing and does not change the target.
+pub(crate) async fn plan(cluster: &Cluster, address: Address, args: &mut RestoreArgs) -> Result<Planned> {
+    let mut request = request::from_args(address, args);
     // A Redis restore that replays recorded commands on top of a snapshot.
     if let Some((base, replay)) = select_replay(cluster, &request).await?
         && let Some(restore) = by_kind::Request::from(&*args)
             .replaying(Some(replay))
             .prepare(&base)?
     {
-        return match &args.agent {
-            Some(agent) => restore.run_on_agent(cluster, agent).await,
-            None => restore.run_locally().await,
-        };
+        return Ok(Planned {
+            snapshot: base,
+            recover_to: None,
+            method: Method::Kind(Box::new(restore)),
+        });
     }
     let chosen = select(cluster, &mut request).await?;
     // Refuse to overwrite data with an older snapshot that was chosen only because the newest one looks suspicious. WAL
@@ -65,29 +101,26 @@ pub(crate) async fn run(cluster: &Cluster, address: Address, args: &mut RestoreA
     }
     // `select` clears the time if it only served to choose the snapshot. It must then not be used as a recovery target.
     args.target.at.clone_from(&request.recovery.at);
-    let (args, format) = (&*args, args.output.output);
+    let (snapshot, recover_to) = (chosen.snapshot.clone(), chosen.recover_to.clone());
     if args.agent.is_some() && !request.files.is_whole() {
         redis::reject_options(&args.server)?;
-    } else if let Some(restore) = by_kind::Request::from(args)
+    } else if let Some(restore) = by_kind::Request::from(&*args)
         .prepare_with_recovery(&chosen.snapshot, chosen.recover_to.as_ref())
         .await?
     {
-        return match &args.agent {
-            Some(agent) => restore.run_on_agent(cluster, agent).await,
-            None => restore.run_locally().await,
-        };
+        return Ok(Planned {
+            snapshot,
+            recover_to,
+            method: Method::Kind(Box::new(restore)),
+        });
     }
     // The remaining cases are files and physical PostgreSQL backups.
-    let snapshot = chosen.snapshot.clone();
     let prepared = prepare(cluster, &request, chosen).await?;
-    let restored = match &prepared.work {
-        Work::Local(restore) => restore_locally(restore, &args.files, format).await,
-        Work::Agent(restore) => {
-            Origin::of(&snapshot, restore.agent.to_string()).print(format);
-            on_agent::run(cluster, restore, &prepared.plan, args).await
-        }
-    };
-    restored.map_err(|fault| with_spool_hint(fault, prepared.open_tail))
+    Ok(Planned {
+        snapshot,
+        recover_to,
+        method: Method::Files(Box::new(prepared)),
+    })
 }
 
 /// Restores to this machine, with a progress display and a confirmation prompt.

@@ -1,6 +1,10 @@
 //! The geometry of the charts. Positions are percentages, so that the SVG stretches and its text does not.
 
-use super::{format::date, history::DAY};
+use super::{
+    format::date,
+    history::DAY,
+    zone::{from_local, to_local},
+};
 use holdfast_core::UnixMillis;
 use serde::Serialize;
 
@@ -51,9 +55,9 @@ impl Axis {
             0..=30 => "%b %-d",
             _ => "%Y-%m-%d",
         };
-        let ticks = (self.from.div_ceil(step)..=self.to / step).map(|index| Tick {
-            x: self.x(index * step),
-            label: date(index * step, pattern(index * step)),
+        let ticks = (to_local(self.from).div_ceil(step)..=to_local(self.to) / step).map(|index| Tick {
+            x: self.x(from_local(index * step)),
+            label: date(from_local(index * step), pattern(index * step)),
         });
         // Labels at the very ends would be cut off.
         ticks.filter(|tick| (2.0..=98.0).contains(&tick.x)).collect()

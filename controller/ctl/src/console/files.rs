@@ -22,6 +22,7 @@ pub(super) fn routes() -> Router {
         .route("/files/search", get(search::names))
         .route("/files/versions", get(search::versions))
         .route("/files/download", get(download::file))
+        .route("/files/archive", get(download::directory))
 }
 
 async fn browse(page: Page, Query(location): Query<Location>) -> Reply {

@@ -1,9 +1,12 @@
 //! Template filters for sizes, times and counts. A time is Unix milliseconds or RFC 3339 text; a missing value is a dash.
 
+use super::zone;
 use holdfast_core::{count_of, escape_lines, format_size};
 use jiff::Timestamp;
 use minijinja::{Environment, Value};
 
+/// The `strftime` pattern of a time.
+pub(super) const TIME: &str = "%Y-%m-%d %H:%M:%S %Z";
 const YEAR: u64 = 365 * 24 * 3600 * 1000;
 const MISSING: &str = "–";
 
@@ -20,8 +23,18 @@ pub(super) fn add_filters(environment: &mut Environment<'static>) {
     add("duration_up", |value| {
         number(value).map(crate::recovery::duration)
     });
-    add("time", |value| {
-        instant(value).map(|at| date(at, "%Y-%m-%d %H:%M:%S UTC"))
+    add("time", |value| instant(value).map(|at| date(at, TIME)));
+    // A recovery target is shown with all its digits.
+    add("exact_time", |value| {
+        let text = value.as_str()?;
+        let Some(time) = crate::address::parse_time(text) else {
+            return Some(escape_lines(text));
+        };
+        Some(
+            time.to_zoned(zone::current())
+                .strftime("%Y-%m-%d %H:%M:%S%.f %Z (UTC%:z)")
+                .to_string(),
+        )
     });
     add("date", |value| instant(value).map(|at| date(at, "%Y-%m-%d")));
     add("ago", |value| instant(value).map(|at| relative(at, now())));
@@ -37,11 +50,9 @@ pub(super) fn now() -> u64 {
     holdfast_core::unix_millis(holdfast_core::now())
 }
 
-/// Formats Unix milliseconds in UTC with a `strftime` pattern.
+/// Formats Unix milliseconds in the request's time zone with a `strftime` pattern.
 pub(super) fn date(millis: u64, pattern: &str) -> String {
-    let time = i64::try_from(millis)
-        .ok()
-        .and_then(|millis| Timestamp::from_millisecond(millis).ok());
+    let time = zone::timestamp(millis).map(|time| time.to_zoned(zone::current()));
     time.map_or_else(|| MISSING.to_owned(), |time| time.strftime(pattern).to_string())
 }
 

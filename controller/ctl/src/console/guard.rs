@@ -4,6 +4,7 @@ use super::{
     failure::Failure,
     page::{Console, Page, Theme},
     session::COOKIE,
+    zone,
 };
 use crate::error::{fault, invalid};
 use axum::{
@@ -40,7 +41,12 @@ const SECURITY_HEADERS: &[(&str, &str)] = &[
 pub(super) async fn handle(console: Arc<Console>, routes: Router, request: Request) -> Response {
     let theme = cookies(request.headers(), Theme::COOKIE).find_map(Theme::parse);
     let theme = theme.unwrap_or_default();
-    let mut response = match admit(&console, theme, routes, request).await {
+    let chosen_zone = cookies(request.headers(), zone::COOKIE).find_map(zone::parse);
+    let admitted = admit(&console, theme, routes, request);
+    let mut response = match zone::CURRENT
+        .scope(chosen_zone.unwrap_or_else(zone::system), admitted)
+        .await
+    {
         Ok(response) => response,
         Err(failure) => console.refusal(theme, &failure),
     };

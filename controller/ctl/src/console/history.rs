@@ -1,6 +1,10 @@
-//! The outcomes of each source's backup jobs by UTC day. They do not show whether the source is protected.
+//! The outcomes of each source's backup jobs by local day. They do not show whether the source is protected.
 
-use super::{format::date, query::RecentJobs};
+use super::{
+    format::date,
+    query::RecentJobs,
+    zone::{from_local, to_local},
+};
 use holdfast_core::{SourceRef, UnixMillis};
 use holdfast_proto::job_state;
 use serde::Serialize;
@@ -13,7 +17,8 @@ pub(super) const DAY: UnixMillis = 24 * 3600 * 1000;
 pub(super) const PAGES_MAX: usize = 40;
 
 pub(super) struct History {
-    start: UnixMillis,
+    /// The start of the first day, on the local clock.
+    start: u64,
     /// Index of the first day whose jobs were all read.
     first_known: usize,
     runs: BTreeMap<SourceRef, [JobCounts; DAYS]>,
@@ -38,14 +43,16 @@ struct JobCounts {
 
 /// Returns the start of the first of the `DAYS` days that end today.
 pub(super) fn start(now: UnixMillis) -> UnixMillis {
-    (now / DAY).saturating_sub(DAYS as u64 - 1) * DAY
+    from_local((to_local(now) / DAY).saturating_sub(DAYS as u64 - 1) * DAY)
 }
 
 impl History {
     /// Counts the backup jobs of each source and day. If `recent` is `None`, every day is unknown.
     pub(super) fn new(start: UnixMillis, recent: Option<&RecentJobs>) -> Self {
+        let start = to_local(start) / DAY * DAY;
         // Later times count as today, because the controller's clock may be slightly ahead of this machine's.
-        let day_of = |at: UnixMillis| Some((at.checked_sub(start)? / DAY).min(DAYS as u64 - 1) as usize);
+        let day_of =
+            |at: UnixMillis| Some((to_local(at).checked_sub(start)? / DAY).min(DAYS as u64 - 1) as usize);
         let mut runs: BTreeMap<SourceRef, [JobCounts; DAYS]> = BTreeMap::new();
         let jobs = recent.iter().flat_map(|recent| &recent.jobs);
         for job in jobs.filter(|job| job.kind == "backup") {
@@ -72,7 +79,10 @@ impl History {
             } else {
                 (runs.kind(), runs.text())
             };
-            let text = format!("{}: {text}", date(self.start + index as u64 * DAY, "%Y-%m-%d"));
+            let text = format!(
+                "{}: {text}",
+                date(from_local(self.start + index as u64 * DAY), "%Y-%m-%d")
+            );
             Day { kind, text }
         });
         days.collect()

@@ -94,8 +94,8 @@ pub(super) async fn show(page: Page, Query(filter): Query<Filter>) -> Reply {
         qualification => status.as_ref().map(status::Status::qualification).unwrap_or_default(),
         status => section(status),
         history_cut => section(recent.map(|recent| recent.cut_at)),
-        // An error counts as zero, because some roles may not list approval requests.
-        open_requests => approvals.map_or(0, |(_, requests)| requests.len()),
+        // An error counts as no requests, because some roles may not list approval requests.
+        open_requests => Value::from(Serde(approvals.map(|(_, requests)| requests).unwrap_or_default())),
         has_sources,
         counts => Value::from(Serde(counts)),
         rows => Value::from(Serde(rows)),

@@ -4,6 +4,7 @@ use super::{
     failure::{Failure, Reply},
     session::Session,
     templates::Templates,
+    zone,
 };
 use crate::{
     cluster::Cluster,
@@ -15,6 +16,7 @@ use axum::{
     response::{Html, IntoResponse as _, Redirect, Response},
 };
 use holdfast_core::ErrorKind;
+use holdfast_net::Fault;
 use minijinja::{Value, context};
 use std::{net::SocketAddr, sync::Arc};
 
@@ -92,6 +94,13 @@ impl Page {
         Ok(Html(self.html(template, values)?).into_response())
     }
 
+    /// Renders a form again, with the reason why its input was refused as `failure`.
+    pub(super) fn refuse(&self, template: &str, fault: Fault, values: Value) -> Reply {
+        let failure = Failure::from(fault);
+        let html = self.html(template, context! { failure => failure.view(), ..values })?;
+        Ok((failure.status(), Html(html)).into_response())
+    }
+
     /// Redirects to a path below the base path, such as `/jobs`. The path must already be URL-encoded.
     pub(super) fn redirect(&self, path: &str) -> Reply {
         Ok(Redirect::to(&format!("{}{path}", self.console.session.base)).into_response())
@@ -116,6 +125,8 @@ impl Page {
             here => self.here.clone(),
             now => super::format::now(),
             theme => self.theme.name(),
+            zone => zone::name(&zone::current()),
+            program => super::command::program(cluster),
             cluster_name => cluster.context.cluster_name.to_string(),
             identity => cluster.context.tls.identity().name.to_string(),
             ..values

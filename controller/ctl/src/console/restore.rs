@@ -2,25 +2,23 @@
 //!
 //! A preview stores the prepared restore. Starting it sends only the preview's number, so nothing can differ from what was shown.
 
-mod command;
 mod execute;
+mod fields;
 mod form;
 mod preview;
 mod runs;
+mod task;
 
 pub(super) use execute::stop;
 pub(super) use runs::Runs;
 
-use super::{
-    failure::{Failure, Reply},
-    page::Page,
-};
+use super::{failure::Reply, page::Page};
 use axum::{
     Form, Router,
     extract::{Path, Query, State},
     routing::{get, post},
 };
-use form::Fields;
+use fields::Fields;
 use minijinja::context;
 use std::sync::Arc;
 
@@ -43,18 +41,12 @@ async fn show_form(page: Page, State(runs): State<Arc<Runs>>, Query(fields): Que
 }
 
 async fn create_preview(page: Page, State(runs): State<Arc<Runs>>, Form(fields): Form<Fields>) -> Reply {
-    match preview::create(&page.cluster().for_request(), &fields).await {
+    match Box::pin(preview::create(&page.cluster().for_request(), &fields)).await {
         Ok(preview) => page.redirect(&format!("/restore/{}", runs.add(preview))),
         // The form is shown again with the user's input.
         Err(fault) => {
-            let failure = Failure::from(fault);
             let values = form::view(&page.cluster().for_request(), fields).await?;
-            let mut response = page.render(
-                "restore_form.html",
-                context! { failure => failure.view(), ..values },
-            )?;
-            *response.status_mut() = failure.status();
-            Ok(response)
+            page.refuse("restore_form.html", fault, values)
         }
     }
 }

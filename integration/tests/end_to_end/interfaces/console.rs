@@ -3,8 +3,10 @@
 mod browser;
 mod files;
 mod guards;
+mod kinds;
 mod pages;
 mod plans;
 mod restore;
 mod roles;
+mod settings;
 mod speed;

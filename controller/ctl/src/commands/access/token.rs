@@ -48,6 +48,13 @@ pub(crate) async fn for_agent(cluster: &Cluster, name: &Name) -> Result<Zeroizin
     Ok(issue(cluster, &args).await?.0.to_text())
 }
 
+/// Creates a token without printing anything. Also returns the notes on its use.
+pub(crate) async fn with_notes(cluster: &Cluster, args: &TokenArgs) -> Result<(JoinToken, String)> {
+    let (token, vault) = issue(cluster, args).await?;
+    let notes = notes(&token, vault.as_ref());
+    Ok((token, notes))
+}
+
 async fn issue(cluster: &Cluster, args: &TokenArgs) -> Result<(JoinToken, Option<AgentVault>)> {
     if args.allow_protect && args.role != Role::Agent {
         return Err(crate::error::invalid("--allow-protect applies only to agents"));
@@ -109,6 +116,20 @@ struct CreatedToken<'a> {
     token: Option<&'a str>,
 }
 
+/// Describes what the token grants and where it works, in complete lines.
+fn notes(token: &JoinToken, vault: Option<&AgentVault>) -> String {
+    let mut notes = vault
+        .map(|vault| vault.describe_sharing() + "\n")
+        .unwrap_or_default();
+    if are_loopback(&token.addresses) {
+        notes.push_str(&format!(
+            "The token works only on the controller's host, because it has only a loopback address. For another host, run `holdfastctl setup --address HOST`, or without systemd {}; then create a new token.\n",
+            crate::commands::cluster::address::REMOTE_ACCESS_HINT
+        ));
+    }
+    notes
+}
+
 /// Writes the token to the `--out` file or to standard output, with instructions for its use.
 fn output_token(args: &TokenArgs, token: &JoinToken, vault: Option<&AgentVault>) -> Result<()> {
     let text = token.to_text();
@@ -129,15 +150,7 @@ fn output_token(args: &TokenArgs, token: &JoinToken, vault: Option<&AgentVault>)
         _ => ("holdfast-agent", "--allow DIR"),
     };
     let until = output::short_time(token.expires_at);
-    let mut notes = vault
-        .map(|vault| vault.describe_sharing() + "\n")
-        .unwrap_or_default();
-    if are_loopback(&token.addresses) {
-        notes.push_str(&format!(
-            "The token works only on the controller's host, because it has only a loopback address. For another host, run `holdfastctl setup --address HOST`, or without systemd {}; then create a new token.\n",
-            crate::commands::cluster::address::REMOTE_ACCESS_HINT
-        ));
-    }
+    let notes = notes(token, vault);
     match &args.out {
         Some(out) => {
             let line = Zeroizing::new(format!("{}\n", *text));

@@ -31,6 +31,10 @@ impl Query {
 pub(super) trait Sink {
     fn data(&mut self, log: &[u8], time: UnixMillis, data: &[u8]) -> Result<()>;
     fn journal_entry(&mut self, time: UnixMillis, entry: &[u8]) -> Result<()>;
+    /// Reports a gap, warning or note.
+    fn message(&mut self, text: std::fmt::Arguments<'_>) {
+        message(text);
+    }
 }
 
 /// Passes the selected data to `sink`. Returns the number of gaps.
@@ -51,15 +55,21 @@ pub(super) async fn run(journals: &[StreamReader], query: &Query, sink: &mut dyn
     if end.is_none_or(|end| end < query.until)
         && let Some(warning) = journals.last().and_then(StreamReader::tail_warning)
     {
-        message!("warning: {warning}");
+        reader.sink.message(format_args!("warning: {warning}"));
     }
     match end {
-        None => message!("note: nothing has been stored yet"),
+        None => reader
+            .sink
+            .message(format_args!("note: nothing has been stored yet")),
         Some(end) if end < query.until && end + STALE_MS < unix_millis(now()) => {
-            message!("note: the stored data ends at {}", short_time(end));
+            reader
+                .sink
+                .message(format_args!("note: the stored data ends at {}", short_time(end)));
         }
         Some(_) if !reader.has_matched && !query.files.is_empty() => {
-            message!("note: no log that matches the pattern has lines in this range");
+            reader.sink.message(format_args!(
+                "note: no log that matches the pattern has lines in this range"
+            ));
         }
         Some(_) => {}
     }
@@ -143,16 +153,16 @@ impl RangeReader<'_> {
                     if reason.is_loss() {
                         self.report_gap(&text);
                     } else {
-                        message!("note: {text}");
+                        self.sink.message(format_args!("note: {text}"));
                     }
                 }
                 // Report a pause only if it spans the start or the end of the range, where it moves lines into or out
                 // of the range.
                 Event::Resumed { since } if since <= query.until && (!is_in_range || since < query.since) => {
                     let (from, to) = (short_time(since), short_time(time));
-                    message!(
+                    self.sink.message(format_args!(
                         "note: the agent was not reading from {from} to {to}; lines written meanwhile have times from {to} on"
-                    );
+                    ));
                 }
                 _ => {}
             }
@@ -163,7 +173,7 @@ impl RangeReader<'_> {
     /// Reports missing lines at the start of a stream. They count as a gap only if the query has a start time.
     fn report_missing_start(&mut self, text: &str) {
         if self.query.since == 0 {
-            message!("note: {text}");
+            self.sink.message(format_args!("note: {text}"));
         } else {
             self.report_gap(text);
         }
@@ -171,6 +181,6 @@ impl RangeReader<'_> {
 
     fn report_gap(&mut self, text: &str) {
         self.gaps += 1;
-        message!("gap: {text}");
+        self.sink.message(format_args!("gap: {text}"));
     }
 }

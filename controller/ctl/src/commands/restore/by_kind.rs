@@ -17,17 +17,19 @@ use crate::{
     progress::Ticker,
 };
 use holdfast_client::restore::RedisReplay;
-use holdfast_core::{ErrorKind, Name, message};
+use holdfast_core::{ErrorKind, JobId, Name, message};
 use holdfast_proto::v1;
 use holdfast_restore::{
-    RestoreOptions, Snapshot,
+    RestoreError, RestoreOptions, Snapshot,
     dump::PhysicalTableRestorer,
     postgres::{Backup, RecoverTo},
-    restorer::{self, Report, Restorer},
+    redis::ReplayOptions,
+    restorer::{self, Report, RestoreJob, Restorer},
 };
+use parking_lot::Mutex;
 use serde::Serialize;
 use std::{
-    path::Path,
+    path::{Path, PathBuf},
     sync::{Arc, atomic::Ordering},
 };
 use tokio::signal::unix::{SignalKind, signal};
@@ -87,7 +89,7 @@ impl<'a> From<&'a RecoverArgs> for Request<'a> {
     }
 }
 
-impl<'a> Request<'a> {
+impl Request<'_> {
     /// Adds the commands to replay after a Redis snapshot.
     pub(in super::super) fn replaying(self, replay: Option<RedisReplay>) -> Self {
         Self { replay, ..self }
@@ -95,7 +97,7 @@ impl<'a> Request<'a> {
 
     /// Checks the options against the snapshot's source kind and builds its restorer. Returns `None` if the snapshot is
     /// restored as files or as a PostgreSQL cluster.
-    pub(in super::super) fn prepare(self, snapshot: &'a Snapshot) -> Result<Option<KindRestore<'a>>> {
+    pub(in super::super) fn prepare(self, snapshot: &Snapshot) -> Result<Option<KindRestore>> {
         git::check_kind(self.git, snapshot.root().sealed.source_kind())?;
         let files = self.files;
         let is_whole_snapshot = files.paths.is_empty() && files.layout == RestoreLayout::Auto;
@@ -141,17 +143,38 @@ impl<'a> Request<'a> {
             }
         };
         self.reject_inapplicable_options(kind.as_str())?;
-        Ok(Some(KindRestore {
-            request: self,
+        Ok(Some(self.with_restorer(
             snapshot,
-            kind: kind.as_str(),
+            kind.as_str(),
             restorer,
             agent_options,
-        }))
+        )))
+    }
+
+    fn with_restorer(
+        &self,
+        snapshot: &Snapshot,
+        kind: &str,
+        restorer: Box<dyn Restorer>,
+        agent_options: Result<String>,
+    ) -> KindRestore {
+        KindRestore {
+            snapshot: snapshot.clone(),
+            kind: kind.to_owned(),
+            replay: self.replay.as_ref().map(|replay| replay.options),
+            restorer: SharedRestorer(Arc::new(Mutex::new(restorer))),
+            agent_options,
+            to: self.to.map(Path::to_path_buf),
+            into: self.server.into.clone(),
+            in_place: self.files.in_place,
+            dry_run: self.files.dry_run,
+            no_space_check: self.target.no_space_check,
+            format: self.format,
+        }
     }
 
     /// The result of `prepare` for a snapshot that needs no restorer. Fails if options for a target server are given.
-    fn without_restorer(&self) -> Result<Option<KindRestore<'a>>> {
+    fn without_restorer(&self) -> Result<Option<KindRestore>> {
         redis::reject_options(self.server)?;
         Ok(None)
     }
@@ -195,9 +218,9 @@ impl<'a> Request<'a> {
     /// `recover_to`.
     pub(in super::super) async fn prepare_with_recovery(
         self,
-        snapshot: &'a Snapshot,
+        snapshot: &Snapshot,
         recover_to: Option<&RecoverTo>,
-    ) -> Result<Option<KindRestore<'a>>> {
+    ) -> Result<Option<KindRestore>> {
         let backup = match self.dump.table {
             Some(_) if self.files.layout == RestoreLayout::Auto => {
                 Backup::find(snapshot).await.map_err(lift)?
@@ -217,33 +240,59 @@ impl<'a> Request<'a> {
                 "--standby, --action, --tablespace and --strip-prefix cannot be used with --table",
             ));
         }
-        Ok(Some(KindRestore {
-            restorer: Box::new(PhysicalTableRestorer {
-                restore: dump::restorer(self.dump, self.server, target, self.is_on_agent)?,
-                backup,
-                recover_to: recover_to.cloned(),
-                accept_loss: target.accept_loss,
-            }),
-            agent_options: Err(fault(
-                ErrorKind::Unsupported,
-                "an agent cannot restore a table from a physical backup",
-            )
-            .with_hint("run holdfastctl without --agent on a host that has the PostgreSQL server programs")),
-            request: self,
+        let restorer = Box::new(PhysicalTableRestorer {
+            restore: dump::restorer(self.dump, self.server, target, self.is_on_agent)?,
+            backup,
+            recover_to: recover_to.cloned(),
+            accept_loss: target.accept_loss,
+        });
+        let agent_options = Err(fault(
+            ErrorKind::Unsupported,
+            "an agent cannot restore a table from a physical backup",
+        )
+        .with_hint("run holdfastctl without --agent on a host that has the PostgreSQL server programs"));
+        Ok(Some(self.with_restorer(
             snapshot,
-            kind: "postgres",
-        }))
+            "postgres",
+            restorer,
+            agent_options,
+        )))
     }
 }
 
 /// A restore whose options are valid for the snapshot's kind.
-pub(in super::super) struct KindRestore<'a> {
-    request: Request<'a>,
-    snapshot: &'a Snapshot,
-    kind: &'a str,
-    restorer: Box<dyn Restorer>,
+pub(crate) struct KindRestore {
+    snapshot: Snapshot,
+    pub(crate) kind: String,
+    /// Set if a Redis stream is replayed.
+    pub(crate) replay: Option<ReplayOptions>,
+    restorer: SharedRestorer,
     /// The kind's options as JSON, or the reason why an agent cannot run this restore.
     agent_options: Result<String>,
+    to: Option<PathBuf>,
+    into: Option<String>,
+    in_place: bool,
+    dry_run: bool,
+    no_space_check: bool,
+    format: Format,
+}
+
+/// Lets a preview and the restore after it use the same restorer.
+#[derive(Clone)]
+struct SharedRestorer(Arc<Mutex<Box<dyn Restorer>>>);
+
+impl Restorer for SharedRestorer {
+    fn plan(&self, job: &mut RestoreJob<'_>) -> Result<Report, RestoreError> {
+        self.0.lock().plan(job)
+    }
+
+    fn execute(&self, job: &mut RestoreJob<'_>) -> Result<Report, RestoreError> {
+        self.0.lock().execute(job)
+    }
+
+    fn test(&self, job: &mut RestoreJob<'_>) -> Result<Report, RestoreError> {
+        self.0.lock().test(job)
+    }
 }
 
 #[derive(Serialize)]
@@ -256,19 +305,21 @@ struct KindRestoreReport<'a> {
     report: &'a Report,
 }
 
-impl KindRestore<'_> {
-    pub(in super::super) async fn run_locally(self) -> Result<()> {
-        let Request {
-            to,
-            files,
-            target,
-            format,
-            ..
-        } = self.request;
-        let origin = Origin::of(self.snapshot, confirm::this_host());
-        origin.print(format);
+impl KindRestore {
+    /// The options for [`Self::run`], with new progress counters and a new cancellation flag.
+    pub(crate) fn options(&self) -> RestoreOptions {
+        RestoreOptions {
+            in_place: self.in_place,
+            dry_run: self.dry_run,
+            no_space_check: self.no_space_check,
+            ..RestoreOptions::default()
+        }
+    }
+
+    /// Restores on this machine without printing anything.
+    pub(crate) async fn run(&self, options: RestoreOptions) -> Result<Report> {
         let temporary;
-        let dir = match to {
+        let dir = match self.to.as_deref() {
             Some(to) => to,
             None => {
                 let parent = std::env::var_os("TMPDIR").unwrap_or_else(|| TEMPORARY_DIR.into());
@@ -278,17 +329,20 @@ impl KindRestore<'_> {
             }
         };
         let dir = std::path::absolute(dir).map_err(io(format!("resolve {}", dir.display())))?;
-        let options = RestoreOptions {
-            in_place: files.in_place,
-            dry_run: files.dry_run,
-            no_space_check: target.no_space_check,
-            ..RestoreOptions::default()
-        };
+        restorer::restore(Box::new(self.restorer.clone()), &self.snapshot, dir, options)
+            .await
+            .map_err(lift)
+    }
+
+    pub(in super::super) async fn run_locally(&self) -> Result<()> {
+        let (options, format) = (self.options(), self.format);
+        let origin = Origin::of(&self.snapshot, confirm::this_host());
+        origin.print(format);
         let cancel = Arc::clone(&options.cancel);
         let mut terminate = signal(SignalKind::terminate()).map_err(io("handle SIGTERM"))?;
         let mut hangup = signal(SignalKind::hangup()).map_err(io("handle SIGHUP"))?;
         let ticker = Ticker::start("restore", Arc::clone(&options.progress));
-        let mut restoring = std::pin::pin!(restorer::restore(self.restorer, self.snapshot, dir, options));
+        let mut restoring = std::pin::pin!(self.run(options));
         // After a signal, the restorer still has to stop its temporary server.
         let outcome = loop {
             tokio::select! {
@@ -299,11 +353,11 @@ impl KindRestore<'_> {
             }
         };
         ticker.stop().await;
-        let report = &outcome.map_err(lift)?;
+        let report = &outcome?;
         let restored = KindRestoreReport {
             origin,
-            source_kind: self.kind,
-            dry_run: files.dry_run,
+            source_kind: &self.kind,
+            dry_run: self.dry_run,
             report,
         };
         output::report_as(&restored, format, || format!("{}\n", report.summary))?;
@@ -313,17 +367,10 @@ impl KindRestore<'_> {
         Ok(())
     }
 
-    pub(super) async fn run_on_agent(self, cluster: &Cluster, agent: &Name) -> Result<()> {
-        let Request {
-            to,
-            files,
-            target,
-            server,
-            format,
-            ..
-        } = self.request;
-        let options = self.agent_options?;
-        let destination = match (to, server.into.as_deref()) {
+    /// The job's parameters. Fails if an agent cannot run this restore.
+    pub(crate) fn agent_spec(&self) -> Result<v1::SourceRestoreSpec> {
+        let options = self.agent_options.clone()?;
+        let destination = match (&self.to, self.into.as_deref()) {
             (Some(to), _) => to
                 .to_str()
                 .ok_or_else(|| invalid("with --agent, --to must be valid UTF-8"))?,
@@ -334,21 +381,31 @@ impl KindRestore<'_> {
                 ));
             }
         };
-        let request = v1::RunRestoreRequest {
-            request_id: request_id(),
-            agent: agent.to_string(),
-            source_restore: Some(v1::SourceRestoreSpec {
-                snapshot: bytes_of(self.snapshot.root().clear.snapshot.as_bytes()),
-                target: destination.into(),
-                options,
-                in_place: files.in_place,
-                dry_run: files.dry_run,
-                no_space_check: target.no_space_check,
-            }),
-            ..v1::RunRestoreRequest::default()
-        };
-        Origin::of(self.snapshot, agent.to_string()).print(format);
-        let response = cluster.call(Control::run_restore, &request).await?;
-        job::finish(job::follow(cluster, job_id(&response.job)?).await?, format)
+        Ok(v1::SourceRestoreSpec {
+            snapshot: bytes_of(self.snapshot.root().clear.snapshot.as_bytes()),
+            target: destination.into(),
+            options,
+            in_place: self.in_place,
+            dry_run: self.dry_run,
+            no_space_check: self.no_space_check,
+        })
     }
+
+    pub(super) async fn run_on_agent(&self, cluster: &Cluster, agent: &Name) -> Result<()> {
+        let spec = self.agent_spec()?;
+        Origin::of(&self.snapshot, agent.to_string()).print(self.format);
+        let job = submit(cluster, agent, spec).await?;
+        job::finish(job::follow(cluster, job).await?, self.format)
+    }
+}
+
+/// Creates a restore job. Each call is a new request.
+pub(crate) async fn submit(cluster: &Cluster, agent: &Name, spec: v1::SourceRestoreSpec) -> Result<JobId> {
+    let request = v1::RunRestoreRequest {
+        request_id: request_id(),
+        agent: agent.to_string(),
+        source_restore: Some(spec),
+        ..v1::RunRestoreRequest::default()
+    };
+    job_id(&cluster.call(Control::run_restore, &request).await?.job)
 }

@@ -9,11 +9,13 @@ use crate::{
 use holdfast_client::restore::LocalOutcome;
 use holdfast_net::Fault;
 use holdfast_proto::job_state;
-use holdfast_restore::shown;
+use holdfast_restore::{restorer::Report, shown};
 
 pub(crate) struct Description {
     /// The numbers of files and bytes, if anything was restored.
     pub(crate) summary: Option<String>,
+    /// The result as a sentence, instead of `summary`, for kinds that have their own restore.
+    pub(crate) statement: Option<String>,
     /// Failed paths, warnings and notes.
     pub(crate) messages: Vec<String>,
     pub(crate) outcome: Result<()>,
@@ -23,8 +25,18 @@ impl Description {
     pub(crate) fn of_failure(fault: Fault) -> Self {
         Self {
             summary: None,
+            statement: None,
             messages: Vec::new(),
             outcome: Err(fault),
+        }
+    }
+
+    pub(crate) fn of_report(report: Report) -> Self {
+        Self {
+            summary: None,
+            statement: Some(report.summary),
+            messages: report.notes.iter().map(|note| format!("note: {note}")).collect(),
+            outcome: Ok(()),
         }
     }
 
@@ -55,6 +67,7 @@ impl Description {
         );
         Self {
             summary: Some(summary),
+            statement: None,
             messages,
             outcome,
         }
@@ -80,8 +93,13 @@ impl Description {
             }
         };
         let summary = report::summary(stats.files, stats.bytes, stats.dirs, stats.symlinks, stats.others);
+        let statement = job.findings.iter().find(|finding| finding.what == "result");
+        if let Some(statement) = statement {
+            messages.retain(|message| message.strip_prefix("note: ") != Some(&statement.why));
+        }
         Self {
-            summary: has_result.then_some(summary),
+            summary: (has_result && statement.is_none()).then_some(summary),
+            statement: statement.map(|statement| statement.why.clone()),
             messages,
             outcome,
         }

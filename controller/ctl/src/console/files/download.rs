@@ -1,7 +1,8 @@
-//! Streams one file of a snapshot as an attachment.
+//! Streams a file of a snapshot, or a directory as a compressed tar archive, as an attachment.
 //!
-//! The response declares the file's length, and its last bytes are sent only after the whole file has been verified. A failure
-//! therefore ends the connection early, and the browser reports an incomplete download.
+//! The last bytes are sent only after all content has been verified. A failure therefore ends the connection before a
+//! file's declared length or an archive's final chunk, and the browser reports an incomplete download. An archive then
+//! also lacks its gzip trailer, so `tar` refuses it even if it ends between two entries.
 
 use super::{
     super::{failure::Reply, page::Page},
@@ -10,15 +11,19 @@ use super::{
 use crate::error::{fault, invalid, lift};
 use axum::{body::Body, extract::Query, http::header, response::IntoResponse as _};
 use bytes::Bytes;
+use flate2::{Compression, write::GzEncoder};
 use futures::{StreamExt as _, stream};
 use holdfast_client::data::Opener;
 use holdfast_core::{ErrorKind, message};
 use holdfast_net::Fault;
 use holdfast_repo::EntryKind;
-use holdfast_restore::{names, shown};
+use holdfast_restore::{Snapshot, names, shown};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use std::io::{self, Write};
-use tokio::sync::{Semaphore, mpsc};
+use std::{
+    io::{self, Write},
+    time::Duration,
+};
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 
 /// Number of bytes passed to the connection at once.
 const PIECE_LEN: usize = 256 * 1024;
@@ -28,7 +33,51 @@ const PIECES_QUEUED: usize = 4;
 const DOWNLOADS_MAX: usize = 8;
 static DOWNLOADS: Semaphore = Semaphore::const_new(DOWNLOADS_MAX);
 
+/// How long a response waits for its first piece, so that an early failure becomes an error page.
+const FIRST_PIECE_TIMEOUT: Duration = Duration::from_secs(10);
+
 pub(super) async fn file(page: Page, Query(location): Query<Location>) -> Reply {
+    let (snapshot, permit) = open(&page, &location).await?;
+    let path = location.path();
+    let EntryKind::File { size, .. } = snapshot.lookup(&path).await.map_err(lift)?.entry.kind else {
+        let refusal = invalid(format!("{} is not a regular file.", shown(&path)));
+        return Err(refusal.with_hint("Restore it instead.").into());
+    };
+    let name = names(&path).pop().unwrap_or_default();
+    let write = |writer| async move {
+        let _permit = permit;
+        snapshot.read_file(&path, writer).await.map(drop).map_err(lift)
+    };
+    respond(name, Some(size), write).await
+}
+
+pub(super) async fn directory(page: Page, Query(location): Query<Location>) -> Reply {
+    let (snapshot, permit) = open(&page, &location).await?;
+    let (path, root) = (location.path(), &snapshot.root().clear);
+    let mut name = names(&path)
+        .pop()
+        .unwrap_or_else(|| root.source.source.as_str().into());
+    if root.partial {
+        name.extend(b"-partial");
+    }
+    name.extend(b".tar.gz");
+    let write = |writer: PieceWriter| async move {
+        let _permit = permit;
+        let archive = Archive {
+            encoder: GzEncoder::new(Vec::new(), Compression::fast()),
+            writer,
+        };
+        let archive = snapshot.write_tar(&path, archive).await.map_err(lift)?;
+        let finished = tokio::task::spawn_blocking(|| archive.finish()).await;
+        finished
+            .map_err(io::Error::from)
+            .flatten()
+            .map_err(crate::error::io("finish the archive"))
+    };
+    respond(name, None, write).await
+}
+
+async fn open(page: &Page, location: &Location) -> Result<(Snapshot, SemaphorePermit<'static>), Fault> {
     let permit = DOWNLOADS.try_acquire().map_err(|_| {
         fault(
             ErrorKind::Conflict,
@@ -40,43 +89,45 @@ pub(super) async fn file(page: Page, Query(location): Query<Location>) -> Reply 
     let row = location.resolve(&cluster).await?;
     // Open separate connections, so that a stalled download does not delay other pages.
     let snapshot = location::open(&cluster, &Opener::new(&cluster).await?, &row).await?;
-    let path = location.path();
-    let EntryKind::File { size, .. } = snapshot.lookup(&path).await.map_err(lift)?.entry.kind else {
-        let refusal = invalid(format!("{} is not a regular file.", shown(&path)));
-        return Err(refusal.with_hint("Restore it instead.").into());
-    };
-    let disposition = disposition(&names(&path).pop().unwrap_or_default());
+    Ok((snapshot, permit))
+}
+
+/// Responds with the data that `write` produces in another task.
+async fn respond<F>(name: Vec<u8>, len: Option<u64>, write: impl FnOnce(PieceWriter) -> F) -> Reply
+where
+    F: Future<Output = Result<(), Fault>> + Send + 'static,
+{
+    let disposition = disposition(&name);
     let (sender, mut receiver) = mpsc::channel(PIECES_QUEUED);
-    let writer = PieceWriter {
+    let writing = write(PieceWriter {
         sender: sender.clone(),
         pending: Vec::new(),
-        remaining: size,
-    };
+        remaining: len,
+    });
     tokio::spawn(async move {
-        let _permit = permit;
-        if let Err(fault) = snapshot.read_file(&path, writer).await.map_err(lift)
+        if let Err(fault) = writing.await
             && !sender.is_closed()
         {
             // The browser cannot show the reason once the transfer has begun.
             message!(
                 "error: the download of {} failed: {}",
-                shown(&path),
+                shown(&name),
                 fault.message
             );
             let _ = sender.send(Err(fault)).await;
         }
     });
-    // Wait for the first piece before responding, so that an early failure becomes an error page.
-    let first = receiver.recv().await.transpose()?;
+    let first = tokio::time::timeout(FIRST_PIECE_TIMEOUT, receiver.recv()).await;
+    let first = first.unwrap_or_default().transpose()?;
     let rest = stream::poll_fn(move |context| receiver.poll_recv(context));
     let pieces = stream::iter(first.map(Ok)).chain(rest);
     let body = Body::from_stream(pieces.map(|piece| piece.map_err(|fault| io::Error::other(fault.message))));
     let headers = [
         (header::CONTENT_TYPE, "application/octet-stream".to_owned()),
         (header::CONTENT_DISPOSITION, disposition),
-        (header::CONTENT_LENGTH, size.to_string()),
     ];
-    Ok((headers, body).into_response())
+    let length = len.map(|len| [(header::CONTENT_LENGTH, len.to_string())]);
+    Ok((headers, length, body).into_response())
 }
 
 /// Builds the `Content-Disposition` header (RFC 6266). Control characters and direction overrides in the name are
@@ -88,12 +139,39 @@ fn disposition(name: &[u8]) -> String {
     format!("attachment; filename=\"{ascii}\"; filename*=UTF-8''{encoded}")
 }
 
+/// Compresses an archive. The encoder writes to a buffer, because it adds its trailer even when it is dropped after a
+/// failure.
+struct Archive {
+    encoder: GzEncoder<Vec<u8>>,
+    writer: PieceWriter,
+}
+
+impl Archive {
+    fn finish(mut self) -> io::Result<()> {
+        self.writer.write_all(&self.encoder.finish()?)?;
+        self.writer.flush()
+    }
+}
+
+impl Write for Archive {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let len = self.encoder.write(bytes)?;
+        self.writer.write_all(self.encoder.get_ref())?;
+        self.encoder.get_mut().clear();
+        Ok(len)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 /// Passes a file to the response in pieces. It keeps the last piece until `flush`, which the reader calls only after success.
 struct PieceWriter {
     sender: mpsc::Sender<Result<Bytes, Fault>>,
     pending: Vec<u8>,
-    /// Bytes that the declared length still allows.
-    remaining: u64,
+    /// Bytes that the declared length still allows, if there is one.
+    remaining: Option<u64>,
 }
 
 impl PieceWriter {
@@ -108,19 +186,22 @@ impl PieceWriter {
 impl Write for PieceWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         // Fail before buffering anything that exceeds the declared length.
-        let left = self.remaining.checked_sub(bytes.len() as u64);
-        left.ok_or_else(|| io::Error::other("the content is longer than the file's recorded size"))?;
+        if self.remaining.is_some_and(|left| left < bytes.len() as u64) {
+            return Err(io::Error::other(
+                "the content is longer than the file's recorded size",
+            ));
+        }
         if self.pending.len() == PIECE_LEN && !bytes.is_empty() {
             self.send()?;
         }
         let len = bytes.len().min(PIECE_LEN - self.pending.len());
         self.pending.extend_from_slice(&bytes[..len]);
-        self.remaining -= len as u64;
+        self.remaining = self.remaining.map(|left| left - len as u64);
         Ok(len)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        if self.remaining > 0 {
+        if self.remaining.is_some_and(|left| left > 0) {
             return Err(io::Error::other(
                 "the content is shorter than the file's recorded size",
             ));

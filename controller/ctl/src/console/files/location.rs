@@ -1,6 +1,7 @@
 //! The query parameters that identify a path in a snapshot, and the template values shared by the pages that read
 //! snapshots.
 
+use super::super::{format, zone};
 use crate::{
     address::{Address, At, snapshot_id},
     cluster::Cluster,
@@ -107,7 +108,7 @@ pub(super) fn scope(row: &SnapshotRow) -> String {
     format!("source={}&snapshot={}", row.source, row.id)
 }
 
-pub(super) fn is_directory(entry: &Entry) -> bool {
+pub(in super::super) fn is_directory(entry: &Entry) -> bool {
     matches!(entry.kind, EntryKind::Dir { .. })
 }
 
@@ -124,7 +125,7 @@ pub(super) fn entry_view(path: &[u8], entry: &Entry) -> Value {
         kind,
         size,
         target,
-        modified => modified.map(|time| time.strftime("%Y-%m-%d %H:%M:%S UTC").to_string()),
+        modified => modified.map(|time| time.to_zoned(zone::current()).strftime(format::TIME).to_string()),
         mode => format!("{:04o}", entry.mode),
         owner => format!("{}:{}", entry.uid, entry.gid),
         changed_while_read => entry.changed_while_read,

@@ -3,10 +3,11 @@
 use super::{
     super::failure::Failure,
     runs::{Controls, Pending, Runs, State},
+    task::{Task, restore_logs},
 };
 use crate::{
     cluster::{Cluster, Control, bytes_of, request_id, retry},
-    commands::restore::{description::Description, start_server},
+    commands::restore::{by_kind, description::Description, start_server},
     error::{Result, fault},
     rows::{ClusterReportRow, JobRow},
 };
@@ -32,6 +33,8 @@ const REFRESH_SECONDS: u32 = 2;
 /// How long the console waits for an interrupted restore before it exits. Exiting earlier is safe, because a killed
 /// restore can be resumed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
+/// The same for the other restores, which have to stop temporary servers and remove temporary files.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(60);
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Runs the restore in a task, so that it does not depend on the browser's connection.
@@ -46,26 +49,42 @@ pub(super) fn start(cluster: Cluster, runs: &Arc<Runs>, id: u64) -> Result<()> {
 }
 
 async fn run(cluster: &Cluster, pending: Pending, controls: Controls) -> State {
-    let (prepared, changes) = &*pending;
-    match &prepared.work {
-        Work::Local(restore) => {
-            let outcome = restore_locally(restore, changes.clone(), &controls).await;
-            let failed = |fault| Description::of_failure(with_spool_hint(fault, prepared.open_tail.clone()));
-            State::Finished(result_view(outcome.unwrap_or_else(failed)))
-        }
-        Work::Agent(restore) => match restore.submit(cluster).await {
-            Ok(job) => State::Submitted(job),
-            Err(fault) if fault.kind == ErrorKind::ApprovalNeeded => {
-                State::NeedsApproval(pending.clone(), fault)
-            }
-            Err(fault) if fault.kind.is_transient() => {
-                let fault =
-                    fault.with_hint("The job may have been created. Check the jobs before you try again.");
-                State::Finished(result_view(Description::of_failure(fault)))
-            }
-            Err(fault) => State::Finished(result_view(Description::of_failure(fault))),
+    let description = match &pending.task {
+        Task::Files(prepared, changes) => match &prepared.work {
+            Work::Local(restore) => restore_locally(restore, changes.as_deref().cloned(), &controls)
+                .await
+                .map_err(|fault| with_spool_hint(fault, prepared.open_tail.clone())),
+            Work::Agent(restore) => return submitted(restore.submit(cluster).await, &pending),
         },
-    }
+        Task::KindOnAgent(agent, spec) => {
+            return submitted(by_kind::submit(cluster, agent, spec.clone()).await, &pending);
+        }
+        Task::Kind(restore) => {
+            let options = RestoreOptions {
+                progress: controls.progress,
+                cancel: controls.cancel,
+                ..restore.options()
+            };
+            restore.run(options).await.map(Description::of_report)
+        }
+        Task::Logs { restore, dry_run } => restore_logs(Arc::clone(restore), *dry_run, controls.cancel).await,
+    };
+    State::Finished(result_view(description.unwrap_or_else(Description::of_failure)))
+}
+
+/// The state after the controller has answered the request for a job.
+fn submitted(answer: Result<JobId>, pending: &Pending) -> State {
+    let fault = match answer {
+        Ok(job) => return State::Submitted(job),
+        Err(fault) if fault.kind == ErrorKind::ApprovalNeeded => {
+            return State::NeedsApproval(Arc::clone(pending), fault);
+        }
+        Err(fault) if fault.kind.is_transient() => {
+            fault.with_hint("The job may have been created. Check the jobs before you try again.")
+        }
+        Err(fault) => fault,
+    };
+    State::Finished(result_view(Description::of_failure(fault)))
 }
 
 /// Interrupts the restore that runs in this process, and gives it time to finish the files that it is writing.
@@ -77,13 +96,23 @@ pub(in super::super) async fn stop(runs: &Runs) {
             "warning: the server in {} is still recovering, and continues to run",
             controls.target
         );
+    } else if !controls.is_resumable {
+        message!(
+            "warning: the restore to {} was interrupted and may be incomplete; waiting for it to stop",
+            controls.target
+        );
     } else {
         message!(
             "warning: the restore to {} was interrupted; repeat it with --in-place to resume",
             controls.target
         );
     }
-    let deadline = Instant::now() + STOP_TIMEOUT;
+    let timeout = if controls.is_resumable {
+        STOP_TIMEOUT
+    } else {
+        CLEANUP_TIMEOUT
+    };
+    let deadline = Instant::now() + timeout;
     while runs.running().is_some() && Instant::now() < deadline {
         tokio::time::sleep(STOP_POLL_INTERVAL).await;
     }
@@ -246,6 +275,7 @@ fn result_view(description: Description) -> Value {
         state => "finished",
         result,
         summary => description.summary,
+        statement => description.statement,
         messages => Serde(description.messages),
         failure => description.outcome.err().map(|fault: Fault| Failure::from(fault).view()),
     }

@@ -1,157 +1,24 @@
-//! The console's restore form: its fields, their conversion to a restore request, and the values for its template.
+//! The template values of the restore form. The source kind and the chosen destination determine its fields.
 
 use super::{
-    super::files::location::{self, address, decode_path},
-    command::{Point, for_kind},
+    super::files::location::{self, address},
+    fields::Fields,
 };
 use crate::{
-    address::{At, parse_at},
     cluster::Cluster,
-    commands::{get::agents, restore::this_host},
-    error::{Result, invalid, lift, lift_display},
+    commands::{get::agents, logs::is_log_source, restore::this_host},
+    error::{Result, lift},
+    rows::SourceRow,
 };
-use holdfast_client::{
-    data::Opener,
-    restore::{FileOptions, RecoveryOptions, RestoreRequest},
+use holdfast_client::data::Opener;
+use holdfast_core::{ErrorKind, SourceRef};
+use holdfast_restore::{
+    Snapshot, command, git, names, origin::Origin, postgres::Backup, redis::position_of, shown,
 };
-use holdfast_core::ErrorKind;
-use holdfast_restore::{Snapshot, postgres::Backup, redis::position_of, shown};
 use minijinja::{Value, context, value::Serde};
-use serde::{Deserialize, Serialize};
-use std::{ffi::OsString, num::NonZeroU16, os::unix::ffi::OsStringExt as _, path::PathBuf};
 
-/// The form's fields, which are also the query that fills it in. A checkbox is set if it is not empty.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub(super) struct Fields {
-    source: String,
-    /// Empty to choose the snapshot automatically.
-    snapshot: String,
-    /// As [`location::encode_path`] writes it; empty for the whole snapshot.
-    path: String,
-    /// Empty for this machine.
-    agent: String,
-    /// The target directory.
-    to: String,
-    /// `direct` restores the selected path directly into the target, without its parent directories.
-    layout: String,
-    /// What happens to existing files: `refuse`, `only-missing`, `keep-newer` or `replace`.
-    existing: String,
-    as_files: String,
-    dry_run: String,
-    /// The PostgreSQL recovery target: `latest`, `time` (given in `at`) or `backup` (the end of the backup).
-    until: String,
-    at: String,
-    tablespaces: String,
-    accept_loss: String,
-    start: String,
-    port: String,
-}
-
-impl Fields {
-    /// The selected path, unless the whole snapshot is selected.
-    pub(super) fn path(&self) -> Option<Vec<u8>> {
-        Some(decode_path(&self.path)).filter(|path| path != b"/")
-    }
-
-    /// Whether PostgreSQL is restored to the end of a backup. The request then has to name that backup.
-    pub(super) fn ends_with_backup(&self) -> bool {
-        self.until == "backup"
-    }
-
-    pub(super) fn request(&self) -> Result<RestoreRequest> {
-        let to = PathBuf::from(&self.to);
-        if !to.is_absolute() || self.to.contains(char::is_control) {
-            return Err(invalid(
-                "The target directory must be an absolute path without control characters.",
-            ));
-        }
-        let address = address(&self.source, &self.snapshot)?;
-        let path = self.path().map(OsString::from_vec);
-        let (in_place, only_missing, keep_newer) = match self.existing.as_str() {
-            "" | "refuse" => (false, false, false),
-            "only-missing" => (true, true, false),
-            "keep-newer" => (true, false, true),
-            "replace" => (true, false, false),
-            _ => return Err(invalid("The choice for existing files is not valid.")),
-        };
-        let tablespaces = self
-            .tablespaces
-            .lines()
-            .map(str::trim)
-            .filter(|line| !line.is_empty());
-        let strip_prefix = if self.layout == "direct" {
-            path.clone().map(PathBuf::from)
-        } else {
-            None
-        };
-        let files = FileOptions {
-            strip_prefix,
-            paths: path.into_iter().collect(),
-            tablespaces: tablespaces.map(OsString::from).collect(),
-            as_files: !self.as_files.is_empty(),
-            in_place,
-            only_missing,
-            keep_newer,
-            dry_run: !self.dry_run.is_empty(),
-            ..FileOptions::default()
-        };
-        let agent = Some(&self.agent).filter(|agent| !agent.is_empty());
-        Ok(RestoreRequest {
-            recovery: self.recovery(address.at)?,
-            address,
-            agent: agent
-                .map(|agent| agent.parse())
-                .transpose()
-                .map_err(lift_display)?,
-            to,
-            delete: false,
-            files,
-        })
-    }
-
-    /// Converts the PostgreSQL fields. `snapshot` is the selected snapshot, or `At::Latest` if none is named.
-    fn recovery(&self, snapshot: At) -> Result<RecoveryOptions> {
-        let (time, start) = (self.at.trim(), !self.start.is_empty());
-        let at = match (self.until.as_str(), time) {
-            ("time", "") => return Err(invalid("Enter the time to recover to.")),
-            ("time" | "", time) => Some(time.to_owned()).filter(|time| !time.is_empty()),
-            ("latest" | "backup", "") => None,
-            // Refuse rather than ignore the time: replay could otherwise repeat the mistake that the user wants to
-            // undo.
-            ("latest" | "backup", _) => {
-                return Err(
-                    invalid("A time is entered, but another recovery target is selected.")
-                        .with_hint("Select \"A point in time\", or clear the time."),
-                );
-            }
-            _ => return Err(invalid("The recovery target is not valid.")),
-        };
-        let port = match self.port.trim() {
-            "" => None,
-            _ if !start || !self.agent.is_empty() => {
-                return Err(
-                    invalid("A port applies only when the server is started on this machine.")
-                        .with_hint("Clear the port. An agent starts the server with the backed-up settings."),
-                );
-            }
-            port => Some(
-                port.parse::<NonZeroU16>()
-                    .map_err(|_| invalid("The port must be between 1 and 65535."))?,
-            ),
-        };
-        Ok(RecoveryOptions {
-            at,
-            // Set `latest` only if a snapshot is named. Otherwise replay to the end is the default, and the default
-            // also accepts a source that has no archived WAL.
-            latest: self.until == "latest" && snapshot != At::Latest,
-            accept_loss: !self.accept_loss.is_empty(),
-            start,
-            server_options: port.map(|port| format!("-c port={port}")),
-            ..RecoveryOptions::default()
-        })
-    }
-}
+const FILES: &str = "files";
+const POSTGRES: &str = "postgres";
 
 /// Whether the snapshot belongs to a continuous Redis source, whose later writes are not in the snapshot's files.
 /// Returns `false` for an unreadable manifest, which must not prevent a restore of those files.
@@ -161,64 +28,128 @@ pub(super) async fn has_stream(snapshot: &Snapshot) -> bool {
         .is_ok_and(|position| position.is_some())
 }
 
-/// The template values of the form. The snapshot determines which fields it has.
 pub(super) async fn view(cluster: &Cluster, mut fields: Fields) -> Result<Value> {
-    let mut address = address(&fields.source, &fields.snapshot)?;
-    let mut row = cluster.resolve(&address).await?;
+    let address = address(&fields.source, &fields.snapshot)?;
+    let source = &address.source;
+    let common = context! { source => source.to_string(), this_host => this_host() };
+    if is_log_source(cluster, source).await {
+        return Ok(context! { kind => holdfast_logs::KIND, fields => Serde(&fields), ..common });
+    }
+    let row = cluster.resolve(&address).await?;
     let snapshot = location::open(cluster, &Opener::shared(cluster), &row).await?;
     let path = fields.path();
-    // Whether the user named a snapshot.
-    let is_named = address.at != At::Latest;
-    let backup = match path {
-        None if fields.as_files.is_empty() => Backup::find(&snapshot).await.map_err(lift)?,
-        _ => None,
+    let as_files = path.is_some() || fields.mode == FILES || !fields.as_files.is_empty();
+    let backup = Backup::find(&snapshot).await;
+    let stored_kind = match (snapshot.root().sealed.source_kind(), &backup) {
+        (Some(kind), _) => kind.as_str(),
+        (None, Ok(None)) => FILES,
+        (None, _) => POSTGRES,
     };
-    // For files, pin the snapshot's ID now. For PostgreSQL, derive the default recovery target from the query.
-    if backup.is_none() {
-        if address.at == At::Latest && !fields.at.is_empty() {
-            address.at = parse_at(&fields.at)?;
-            row = cluster.resolve(&address).await?;
-        }
-        fields.snapshot = row.id.to_string();
-    } else if fields.until.is_empty() {
-        let until = if !fields.at.is_empty() {
-            "time"
-        } else if !fields.snapshot.is_empty() {
-            "backup"
+    // The files of a damaged PostgreSQL backup can still be restored.
+    let backup = if as_files { None } else { backup.map_err(lift)? };
+    let modes: &[&str] = match stored_kind {
+        FILES => &["directory", "original"],
+        _ if path.is_some() => &[FILES],
+        POSTGRES | holdfast_redis::KIND => &["directory", "original", "server", FILES],
+        git::KIND => &["directory", "original", FILES],
+        holdfast_dump::KIND | holdfast_kubernetes::KIND | command::KIND => &["server", "original", FILES],
+        _ => &[FILES],
+    };
+    if as_files && stored_kind != FILES {
+        fields.mode = FILES.into();
+    } else if !modes.contains(&fields.mode.as_str()) {
+        fields.mode = modes[0].into();
+    }
+    let kind = if fields.mode == FILES { FILES } else { stored_kind };
+    let is_original = fields.mode == "original";
+    let is_into = fields.mode == "server" || (is_original && modes[0] == "server");
+    let origin = match kind {
+        FILES => Origin::default(),
+        _ if is_original || kind == git::KIND => Origin::of(&snapshot).await.map_err(lift)?,
+        _ => Origin::default(),
+    };
+    // Propose the original location, unless the form is shown again with the user's input.
+    if is_original && fields.to.is_empty() && fields.into.is_empty() {
+        fields.agent = source.agent.to_string();
+        if is_into {
+            fields.into = section_of(cluster, source, kind).await?;
+        } else if kind == FILES {
+            fields.to = enclosing_dir(&snapshot, path.as_deref()).await?;
         } else {
-            "latest"
-        };
-        fields.until = until.into();
+            fields.to = origin.dir.clone().unwrap_or_default();
+        }
+    }
+    if fields.until.is_empty() {
+        fields.until = match (fields.at.as_str(), fields.snapshot.as_str()) {
+            ("", "") => "latest",
+            ("", _) => "backup",
+            _ => "time",
+        }
+        .into();
     }
     // A user who may not list agents is offered only the source's own agent.
     let agents = match agents(cluster).await {
         Ok(agents) => agents.into_iter().map(|agent| agent.name).collect::<Vec<_>>(),
-        Err(fault) if fault.kind == ErrorKind::Denied => vec![row.source.agent.to_string()],
+        Err(fault) if fault.kind == ErrorKind::Denied => vec![source.agent.to_string()],
         Err(fault) => return Err(fault),
-    };
-    let kind = snapshot.root().sealed.source_kind().map(ToString::to_string);
-    // `holdfastctl restore` replays a Redis stream only if no snapshot is named. Every unnamed Redis snapshot is
-    // treated as continuous here, because an older base snapshot may have a stream even if this one has none.
-    let point = match fields.at.as_str() {
-        _ if is_named || kind.as_deref() != Some(holdfast_redis::KIND) => Point::Snapshot,
-        "" => Point::Latest,
-        time => Point::Time(time),
     };
     let tablespaces = backup.iter().flat_map(|backup| &backup.manifest.tablespaces);
     let tablespaces: Value = tablespaces.map(|tablespace| tablespace.name.clone()).collect();
     Ok(context! {
-        source => row.source.to_string(),
         snapshots => location::choices(cluster, &row).await?,
         path => path.as_deref().map(shown),
-        is_postgres => backup.is_some(),
-        tablespaces,
-        special_commands => kind.as_deref().map(|kind| for_kind(cluster, kind, &row, point)),
-        has_stream => has_stream(&snapshot).await,
-        is_named,
         kind,
+        modes => Serde(modes),
+        is_into,
+        original_dir => origin.dir,
+        repositories => origin.repositories.into_iter().collect::<Value>(),
+        tablespaces,
+        has_stream => has_stream(&snapshot).await,
         agents => agents.into_iter().collect::<Value>(),
-        this_host => this_host(),
         notices => location::notices(cluster),
         fields => Serde(&fields),
+        ..common
     })
+}
+
+/// The section of `agent.toml` from which a source is backed up. Empty if the source no longer exists as that kind.
+async fn section_of(cluster: &Cluster, source: &SourceRef, kind: &str) -> Result<String> {
+    let row = cluster
+        .source(source)
+        .await?
+        .map(SourceRow::try_from)
+        .transpose()?;
+    let document = row.and_then(|row| serde_json::from_str::<serde_json::Value>(&row.document_text).ok());
+    let settings = document.as_ref().and_then(|document| document.get(kind));
+    Ok(settings
+        .map_or("", |settings| {
+            settings["instance"].as_str().unwrap_or(source.source.as_str())
+        })
+        .to_owned())
+}
+
+/// The deepest directory that contains the selected files and that a form can hold. An agent must allow it as a target.
+async fn enclosing_dir(snapshot: &Snapshot, path: Option<&[u8]>) -> Result<String> {
+    let tree_count = snapshot.root().sealed.trees.len();
+    let listing = snapshot
+        .list_page(path.unwrap_or(b"/"), 0, tree_count)
+        .await
+        .map_err(lift)?;
+    let selected = listing.found.map_or(listing.entries, |found| vec![found]);
+    let dirs = selected.iter().map(|found| {
+        let mut components = names(&found.path);
+        if !location::is_directory(&found.entry) {
+            components.pop();
+        }
+        components
+    });
+    let common = dirs.chain(path.map(names)).reduce(|mut common, other| {
+        common.truncate(common.iter().zip(&other).take_while(|(a, b)| a == b).count());
+        common
+    });
+    let printable = common
+        .iter()
+        .flatten()
+        .map_while(|name| Some(shown(name)).filter(|text| text.as_bytes() == name));
+    Ok(format!("/{}", printable.collect::<Vec<_>>().join("/")))
 }

@@ -1,18 +1,29 @@
 //! Builds the preview of a restore: its restore plan, warnings and equivalent command. Nothing is written.
 
 use super::{
-    command,
-    form::{Fields, has_stream},
+    super::files::location::address,
+    fields::{Fields, Target},
+    form::has_stream,
+    task::{Task, restore_logs},
 };
 use crate::{
-    address::At,
+    address::{Address, At},
+    cli::RestoreArgs,
     cluster::Cluster,
-    commands::restore::{description::preview_messages, this_host},
-    error::{Result, invalid, lift},
+    commands::{
+        logs,
+        restore::{
+            self, Method, Planned,
+            by_kind::KindRestore,
+            description::{Description, preview_messages},
+            this_host,
+        },
+    },
+    error::{Result, lift},
 };
 use holdfast_client::{
-    Notice,
-    restore::{LocalRestore, Prepared, RestoreRequest, Work, prepare, select, with_spool_hint},
+    Notices,
+    restore::{LocalRestore, Prepared, Work, recovery_spec, refuse_rollback, with_spool_hint},
 };
 use holdfast_proto::v1;
 use holdfast_repo::EntryKind;
@@ -23,97 +34,206 @@ use holdfast_restore::{
     shown,
 };
 use minijinja::{Value, context, value::Serde};
+use std::sync::Arc;
 
 /// Maximum number of paths that the preview lists for each kind of change.
 const LISTED_PATHS_MAX: usize = 20;
 
 /// A restore that is ready to start.
 pub(super) struct Preview {
-    pub(super) prepared: Prepared,
-    /// The changes to the target that the dry run of a local file restore found.
-    pub(super) changes: Option<Plan>,
+    pub(super) task: Task,
+    /// The directory or server that receives the data.
+    pub(super) destination: String,
     /// The template values.
     pub(super) view: Value,
 }
 
 pub(super) async fn create(cluster: &Cluster, fields: &Fields) -> Result<Preview> {
-    let mut request = fields.request()?;
-    if fields.ends_with_backup() {
-        request.address.at = At::Snapshot(cluster.resolve(&request.address).await?.id);
+    let (mut address, mut target) = (address(&fields.source, &fields.snapshot)?, fields.target()?);
+    let mut args: RestoreArgs = fields.command(&address, &target)?.parse()?;
+    let (task, values) = if logs::is_log_source(cluster, &address.source).await {
+        check_logs(cluster, &address, &args).await?
+    } else {
+        // Only a named snapshot is restored without a replay. The user has not named it, so it needs this check.
+        if fields.until == "backup" {
+            let id = cluster.resolve(&address).await?.id;
+            if args.files.in_place || args.server.replace {
+                refuse_rollback(cluster, &address, id).await?;
+            }
+            address.at = At::Snapshot(id);
+        }
+        let planned = restore::plan(cluster, address.clone(), &mut args).await?;
+        // The command that is shown names the chosen snapshot, so that it restores the same state later.
+        address.at = At::Snapshot(planned.snapshot.root().clear.snapshot);
+        target = match target {
+            _ if !replays(&planned) => Target::Implied,
+            Target::Implied => Target::Latest,
+            given => given,
+        };
+        check_snapshot(planned, fields.path(), &args, &cluster.notices).await?
+    };
+    let destination = args
+        .server
+        .into
+        .clone()
+        .unwrap_or_else(|| args.dir().display().to_string());
+    let view = context! {
+        source => address.source.to_string(),
+        agent => args.agent.as_ref().map(ToString::to_string),
+        destination => destination.clone(),
+        command => fields.command(&address, &target)?.text(cluster),
+        is_latest => matches!(target, Target::Latest),
+        time => if let Target::Time(time) = &target { Some(time.clone()) } else { None },
+        path => fields.path().as_deref().map(shown),
+        this_host => this_host(),
+        notices => Serde(cluster.notices.recorded()),
+        fields => Serde(fields),
+        ..values
+    };
+    Ok(Preview {
+        task,
+        destination,
+        view,
+    })
+}
+
+/// Whether changes after the snapshot are replayed.
+fn replays(planned: &Planned) -> bool {
+    matches!(&planned.method, Method::Kind(restore) if restore.replay.is_some())
+        || planned
+            .recover_to
+            .as_ref()
+            .is_some_and(|to| recovery_spec(&to.recovery).target != "immediate")
+}
+
+async fn check_logs(cluster: &Cluster, address: &Address, args: &RestoreArgs) -> Result<(Task, Value)> {
+    let restore = Arc::new(logs::plan_restore(cluster, address, args).await?);
+    let description = restore_logs(Arc::clone(&restore), true, Arc::default()).await?;
+    let dry_run = args.files.dry_run;
+    Ok((
+        Task::Logs { restore, dry_run },
+        context! { kind => holdfast_logs::KIND, ..dry_run_view(description) },
+    ))
+}
+
+async fn check_snapshot(
+    planned: Planned,
+    path: Option<Vec<u8>>,
+    args: &RestoreArgs,
+    notices: &Notices,
+) -> Result<(Task, Value)> {
+    // Look the path up first, so that a missing path fails here and is not interpreted as a pattern.
+    let contents = contents(&planned.snapshot, path).await?;
+    if !replays(&planned) && has_stream(&planned.snapshot).await {
+        notices.warn(
+            "the stream is not replayed, so the restored data will lack the writes after the snapshot".into(),
+        );
     }
-    let chosen = select(cluster, &mut request).await?;
-    let (snapshot, recover_to) = (chosen.snapshot.clone(), chosen.recover_to.clone());
-    if request.files.is_whole() && snapshot.root().sealed.source_kind().is_some() {
-        return Err(invalid(
-            "The console restores this source kind only as plain files.",
+    if args.target.accept_loss {
+        notices
+            .warn("changes that cannot be replayed will be skipped, so committed writes may be lost".into());
+    }
+    let Planned {
+        snapshot,
+        recover_to,
+        method,
+    } = planned;
+    let root = snapshot.root();
+    if root.clear.partial && !matches!(&method, Method::Files(prepared) if prepared.plan.is_postgres) {
+        notices.warn("this snapshot is partial: some data could not be read during the backup".into());
+    }
+    let (task, values) = match method {
+        Method::Files(prepared) => {
+            check_files(prepared, &snapshot, recover_to.as_ref(), args, notices).await?
+        }
+        Method::Kind(restore) => check_kind(restore, args, notices).await?,
+    };
+    let values = context! {
+        snapshot => root.clear.snapshot.to_string(),
+        finished_at => root.clear.finished_at,
+        snapshot_host => shown(&root.sealed.hostname),
+        contents,
+        ..values
+    };
+    Ok((task, values))
+}
+
+async fn check_kind(
+    restore: Box<KindRestore>,
+    args: &RestoreArgs,
+    notices: &Notices,
+) -> Result<(Task, Value)> {
+    let kind = restore.kind.clone();
+    if !args.files.dry_run {
+        if kind == holdfast_restore::command::KIND {
+            notices.warn("the section's restore command will run, and may replace existing data".into());
+        } else if args.server.replace || (args.files.in_place && kind == holdfast_redis::KIND) {
+            notices.warn("existing data in the target will be replaced".into());
+        }
+    }
+    if let Some(agent) = &args.agent {
+        return Ok((
+            Task::KindOnAgent(agent.clone(), restore.agent_spec()?),
+            context! { kind },
         ));
     }
-    // Look the path up first, so that a missing path fails here and is not interpreted as a pattern by `prepare`.
-    let contents = contents(&snapshot, fields.path()).await?;
-    let mut prepared = prepare(cluster, &request, chosen).await?;
-    let mut warnings = Vec::new();
+    let report = restore
+        .run(RestoreOptions {
+            dry_run: true,
+            ..restore.options()
+        })
+        .await?;
+    Ok((
+        Task::Kind(restore),
+        context! { kind, ..dry_run_view(Description::of_report(report)) },
+    ))
+}
+
+fn dry_run_view(mut description: Description) -> Value {
+    let expected = description
+        .outcome
+        .err()
+        .map(|fault| format!("warning: {}", fault.message));
+    description.messages.extend(expected);
+    context! { statement => description.statement, messages => Serde(description.messages) }
+}
+
+async fn check_files(
+    prepared: Box<Prepared>,
+    snapshot: &Snapshot,
+    recover_to: Option<&RecoverTo>,
+    args: &RestoreArgs,
+    notices: &Notices,
+) -> Result<(Task, Value)> {
+    let (plan, files) = (&prepared.plan, &args.files);
     // A local restore is checked with a dry run. For a restore on an agent, only the archived WAL can be checked here.
     let checked = match &prepared.work {
         Work::Local(restore) => dry_run(restore).await,
         Work::Agent(_) => {
-            let wal = check_archived_wal(&snapshot, recover_to.as_ref(), &request, &mut warnings).await;
+            let wal = check_archived_wal(snapshot, recover_to, files.in_place, notices).await;
             wal.map(|wal| (context! { wal }, None))
         }
     };
-    let (check_values, changes) =
-        checked.map_err(|fault| with_spool_hint(fault, prepared.open_tail.clone()))?;
-
-    // Add the warnings that the user should see before confirming.
-    let plan = &mut prepared.plan;
-    if snapshot.root().clear.partial && !plan.is_postgres {
-        warnings.push("this snapshot is partial: some files could not be read during the backup".into());
-    }
-    if has_stream(&snapshot).await {
-        warnings.push(format!(
-            "these files lack the writes after the snapshot; `holdfastctl restore {} --to DIRECTORY` replays the stream \
-             and restores the latest state",
-            plan.source
-        ));
-    }
-    let is_other_host = plan.snapshot_host != this_host();
-    if is_other_host && changes.as_ref().is_some_and(|changes| !changes.is_target_empty) {
-        warnings.push(format!(
+    let (values, changes) = checked.map_err(|fault| with_spool_hint(fault, prepared.open_tail.clone()))?;
+    if plan.snapshot_host != this_host() && changes.as_ref().is_some_and(|changes| !changes.is_target_empty) {
+        notices.warn(format!(
             "these files are from {}, but will be restored to this machine, {}",
             plan.snapshot_host,
             this_host()
         ));
     }
-    if request.files.in_place && plan.is_postgres {
-        warnings.push("an existing cluster in the target directory will be replaced".into());
-    } else if request.files.in_place
-        && plan.agent.is_some()
-        && !request.files.only_missing
-        && !request.files.dry_run
-    {
-        warnings.push(
+    if files.in_place && plan.is_postgres {
+        notices.warn("an existing cluster in the target directory will be replaced".into());
+    } else if files.in_place && plan.agent.is_some() && !files.only_missing && !files.dry_run {
+        notices.warn(
             "existing files on the agent's host will be replaced, and this preview cannot list them; a dry run does".into(),
         );
     }
-    if request.recovery.accept_loss {
-        warnings
-            .push("WAL that cannot be used will be skipped, so committed transactions may be lost".into());
-    }
-    plan.notices.extend(warnings.into_iter().map(Notice::Warning));
-
-    let view = context! {
-        plan => Serde(&*plan),
-        path => fields.path().as_deref().map(shown),
-        this_host => this_host(),
-        contents,
-        command => command::equivalent(cluster, &request, plan),
-        fields => Serde(fields),
-        ..check_values
-    };
-    Ok(Preview {
-        prepared,
-        changes,
-        view,
-    })
+    let kind = if plan.is_postgres { "postgres" } else { "files" };
+    Ok((
+        Task::Files(prepared, changes.map(Box::new)),
+        context! { kind, ..values },
+    ))
 }
 
 /// The number and size of the selected files.
@@ -165,8 +285,8 @@ async fn dry_run(restore: &LocalRestore) -> Result<(Value, Option<Plan>)> {
 async fn check_archived_wal(
     snapshot: &Snapshot,
     recover_to: Option<&RecoverTo>,
-    request: &RestoreRequest,
-    warnings: &mut Vec<String>,
+    in_place: bool,
+    notices: &Notices,
 ) -> Result<Option<Value>> {
     let Some(recover_to) = recover_to else {
         return Ok(None);
@@ -176,18 +296,15 @@ async fn check_archived_wal(
     };
     match find_recovery_path(recover_to, &backup).await.map_err(lift) {
         Ok(recovery_path) => {
-            warnings.extend(
-                recovery_path
-                    .missing
-                    .iter()
-                    .map(|missing| format!("later WAL is not archived: {missing}")),
-            );
+            if let Some(missing) = &recovery_path.missing {
+                notices.warn(format!("later WAL is not archived: {missing}"));
+            }
             Ok(Some(wal_view(&v1::ClusterRecovery::from(&recovery_path))))
         }
         // Only warn for an in-place restore, because the PostgreSQL cluster that it replaces may still have the missing
         // WAL.
-        Err(fault) if request.files.in_place && !fault.kind.is_transient() => {
-            warnings.push(format!(
+        Err(fault) if in_place && !fault.kind.is_transient() => {
+            notices.warn(format!(
                 "the archive alone does not reach the target: {}",
                 fault.message
             ));

@@ -1,11 +1,10 @@
 //! The previews and restores since the console started, and their states. They are kept only in memory.
 
-use super::preview::Preview;
+use super::{preview::Preview, task::Task};
 use crate::error::{Result, fault};
-use holdfast_client::restore::{Prepared, Work};
 use holdfast_core::{ErrorKind, JobId};
 use holdfast_net::Fault;
-use holdfast_restore::{Progress, plan::Plan};
+use holdfast_restore::Progress;
 use minijinja::{Value, context};
 use parking_lot::Mutex;
 use std::{
@@ -21,8 +20,7 @@ const PREVIEWS_MAX: usize = 8;
 /// After this time, a preview no longer describes the target and the archive well enough.
 const PREVIEW_LIFETIME: Duration = Duration::from_secs(30 * 60);
 
-/// A prepared restore, and the changes to the target that its preview showed.
-pub(super) type Pending = Arc<(Prepared, Option<Plan>)>;
+pub(super) type Pending = Arc<Preview>;
 
 #[derive(Clone)]
 pub(super) enum State {
@@ -44,6 +42,8 @@ pub(super) enum State {
 #[derive(Clone, Default)]
 pub(super) struct Controls {
     pub(super) target: String,
+    /// Whether the restore can be resumed after this process has been killed.
+    pub(super) is_resumable: bool,
     pub(super) progress: Arc<Progress>,
     pub(super) cancel: Arc<AtomicBool>,
     pub(super) is_starting_server: Arc<AtomicBool>,
@@ -62,12 +62,11 @@ impl Runs {
     pub(super) fn add(&self, preview: Preview) -> u64 {
         let mut runs = self.0.lock();
         let id = runs.last_key_value().map_or(1, |(last, _)| last + 1);
-        let pending = Arc::new((preview.prepared, preview.changes));
         runs.insert(
             id,
             Run {
-                preview: preview.view,
-                state: State::Previewed(pending, Instant::now()),
+                preview: preview.view.clone(),
+                state: State::Previewed(Arc::new(preview), Instant::now()),
             },
         );
         let previews = runs
@@ -108,19 +107,20 @@ impl Runs {
             }
         };
         let controls = Controls {
-            target: pending.0.plan.target.clone(),
+            target: pending.destination.clone(),
+            is_resumable: matches!(pending.task, Task::Files(..)),
             ..Controls::default()
         };
-        run.state = match pending.0.work {
+        run.state = match pending.task.is_local() {
             // Run only one local restore at a time, because their targets could overlap.
-            Work::Local(_) if is_busy => {
+            true if is_busy => {
                 return conflict(
                     "Another restore to this machine is running.",
                     "Start this one after it has finished. The restore form lists it.",
                 );
             }
-            Work::Local(_) => State::Running(controls.clone()),
-            Work::Agent(_) => State::Submitting,
+            true => State::Running(controls.clone()),
+            false => State::Submitting,
         };
         Ok((pending, controls))
     }

@@ -1,5 +1,6 @@
 //! The console in headless Chromium. With `HOLDFAST_SCREENSHOTS=DIR`, these tests save every page in both themes.
 
+mod first_day;
 mod monitor;
 mod plans;
 mod restore;

@@ -7,6 +7,7 @@ use holdfast_integration::{
         entries,
     },
     seed::{self, Rng},
+    tree,
 };
 use std::{
     collections::BTreeSet,
@@ -17,6 +18,7 @@ use std::{
         fs::{FileExt as _, PermissionsExt as _},
     },
     path::{Path, PathBuf},
+    process::Command,
     time::Instant,
 };
 
@@ -113,6 +115,15 @@ fn browse_search_and_download_work_and_corruption_aborts() {
     fs::write(root.join("large"), &large).unwrap();
     fs::write(root.join("report.txt"), "second version").unwrap();
     fs::remove_file(root.join("deleted.txt")).unwrap();
+    let long = root.join("d".repeat(120));
+    fs::create_dir_all(long.join("empty")).unwrap();
+    std::os::unix::fs::symlink("t".repeat(200), long.join("link")).unwrap();
+    let before_1970 = std::time::UNIX_EPOCH - std::time::Duration::from_secs(1000);
+    fs::File::create(long.join("old"))
+        .unwrap()
+        .set_modified(before_1970)
+        .unwrap();
+    fs::hard_link(root.join("report.txt"), long.join("hard")).unwrap();
     let _ = cluster.backup(SOURCE).ok();
     let console = Console::start(&cluster);
     let get = |page: &str, name: &str| console.get(&page_url(page, &root.join(name)));
@@ -121,7 +132,7 @@ fn browse_search_and_download_work_and_corruption_aborts() {
     let top = console
         .get(&format!("/files?source={SOURCE}"))
         .expect(200)
-        .shows(&["report.txt", "4 entries"]);
+        .shows(&["report.txt", "5 entries"]);
     assert!(top.html().contains(&old) && !top.text().contains("deleted.txt"));
     let above = console.get(&links(&top, "/files?")[0]).expect(200);
     let _ = above.shows(&[root.to_str().unwrap().trim_start_matches('/'), "1 entry"]);
@@ -197,6 +208,26 @@ fn browse_search_and_download_work_and_corruption_aborts() {
     let _ = search("<none>").expect(200).shows(&["No name matches"]);
     let _ = search("").expect(200);
 
+    let (archive, extracted) = (page_url("/files/archive", &root), cluster.dir().join("extracted"));
+    fs::create_dir(&extracted).unwrap();
+    let extracts = |bytes: &[u8]| {
+        fs::write(extracted.join("archive"), bytes).unwrap();
+        let tar = Command::new("tar")
+            .args(["-xpzf", "archive"])
+            .current_dir(&extracted)
+            .output();
+        tar.unwrap().status.success()
+    };
+    assert!(extracts(&download(&console, &archive)));
+    // An archive has whole seconds.
+    let [original, copy] = [&root, &extracted.join("site")].map(|dir| {
+        let mut tree = tree::read(dir);
+        tree.values_mut().for_each(|entry| entry.mtime.1 = 0);
+        tree
+    });
+    tree::assert_same("the archive", &original, &copy);
+    let _ = get("/files/archive", "absent").expect(404);
+
     // A corrupt chunk late in the file ends the transfer before its declared length.
     let link = page_url("/files/download", &root.join("large"));
     assert!(download(&console, &link) == large);
@@ -213,6 +244,8 @@ fn browse_search_and_download_work_and_corruption_aborts() {
     // The chunks of a pack are not strictly in order, so the damage may hit the file's first chunk. The download then
     // fails before it starts.
     let assert_fails = || {
+        let response = console.get(&archive);
+        assert!((response.status != 200 || !response.is_complete) && !extracts(&response.body));
         let response = console.get(&link);
         println!("status {}, {} bytes", response.status, response.body.len());
         if response.status == 200 {

@@ -19,7 +19,7 @@ fn preview(console: &Console, fields: &[(&str, &str)]) -> (String, Response) {
 }
 
 /// Starts a previewed restore and waits until its page no longer reloads itself.
-fn start_and_wait(console: &Console, address: &str) -> Response {
+pub(super) fn start_and_wait(console: &Console, address: &str) -> Response {
     let _ = console.post(&format!("{address}/start"), &[]).expect(303);
     wait_until_finished(console, address)
 }
@@ -31,19 +31,17 @@ fn wait_until_finished(console: &Console, address: &str) -> Response {
     })
 }
 
-/// Takes the equivalent command that a preview shows, and runs it in bash.
-fn run_command(cluster: &Cluster, preview: &Response) {
-    let text = preview.text();
-    let command = text.split_once("Equivalent command holdfastctl ").unwrap().1;
-    let command = command.split_once(" Start restore").unwrap().0;
+/// Runs the equivalent command that a preview shows in bash, and returns its output.
+pub(super) fn run_command(cluster: &Cluster, preview: &Response) -> String {
+    let command = preview.commands().pop().unwrap();
     let mut bash = cluster.command(Path::new("bash"));
     bash.arg("-c")
-        .arg(format!("\"$0\" {command}"))
+        .arg(command.replacen("holdfastctl", "\"$0\"", 1))
         .arg(cluster.binaries().ctl());
-    let _ = Output::of(bash).ok();
+    Output::of(bash).ok().text()
 }
 
-fn path_str(path: &Path) -> &str {
+pub(super) fn path_str(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
@@ -143,7 +141,6 @@ fn files_are_restored_exactly_as_previewed() {
         assert_eq!(take_restored_file(), restored);
     }
 
-    other_kinds_are_restored_as_files(&cluster, &console);
     a_local_restore_stops_on_request_and_with_the_console(&cluster);
 
     // On an agent: a dry run, a restore, a target that it does not allow, and a cancellation.
@@ -173,29 +170,6 @@ fn files_are_restored_exactly_as_previewed() {
     });
     let _ = console.post(&format!("{address}/cancel"), &[]).expect(303);
     let _ = wait_until_finished(&console, &address).shows(&["Dry run was interrupted"]);
-}
-
-fn other_kinds_are_restored_as_files(cluster: &Cluster, console: &Console) {
-    cluster.apply("kind: Source\nname: web1/dump\ncommand: {}\n");
-    let _ = cluster.backup("web1/dump").ok();
-    let form = console
-        .get("/restore?source=web1/dump")
-        .shows(&["as plain files", "--into-command"]);
-    let (as_files, to) = (form.field("as_files"), cluster.dir().join("dump"));
-    let (address, page) = preview(
-        console,
-        &[
-            ("source", "web1/dump"),
-            ("as_files", &as_files),
-            ("to", path_str(&to)),
-        ],
-    );
-    let _ = page.shows(&["--layout files"]);
-    let _ = start_and_wait(console, &address).shows(&["Restore succeeded"]);
-    let contents = super::files::files_below(&to)
-        .into_iter()
-        .map(|file| fs::read(file).unwrap());
-    assert_eq!(contents.filter(|content| content == b"dumped\n").count(), 1);
 }
 
 /// Suspending the controller keeps each restore running until the test interrupts it.
@@ -321,8 +295,8 @@ fn postgres_is_recovered_to_a_chosen_time() {
     let _ = page.shows(&[
         "PostgreSQL cluster",
         "on timeline 1",
-        "--at 2",
-        "--server-options '-c port=5432' --start",
+        "--at '2",
+        "'--server-options=-c port=5432' --start",
     ]);
     assert!(!to.exists());
     let _ = start_and_wait(&console, &address).shows(&[
@@ -331,4 +305,22 @@ fn postgres_is_recovered_to_a_chosen_time() {
         "archiving and subscriptions",
     ]);
     assert_eq!(copy.number("SELECT count(*) FROM rows"), 2);
+
+    // The original location is the data directory, which is refused while its server runs.
+    let form = console.get("/restore?source=db1/main&mode=original");
+    assert_eq!(form.field("to"), path_str(server.data()));
+    let _ = console
+        .submit(&form, &[("agent", ""), ("existing", "replace")])
+        .expect(409);
+
+    let form = console.get("/restore?source=db1/main&mode=server");
+    let table = [
+        ("into", &*server.connection()),
+        ("database", "postgres"),
+        ("table", "public.rows"),
+        ("until", "time"),
+        ("at", &time),
+    ];
+    let _ = super::kinds::restore(&console, &form, &table).shows(&["Restore succeeded"]);
+    assert_eq!(server.number("SELECT count(*) FROM rows"), 2);
 }

@@ -19,7 +19,7 @@ fn an_operator_restores_a_file_a_directory_and_a_database() {
     recover_database(&database, &browser);
 }
 
-fn open_source(browser: &Browser, source: &str) {
+pub(super) fn open_source(browser: &Browser, source: &str) {
     browser.press("Overview");
     browser.wait_for("//h1[.='Overview']");
     browser.press(source);
@@ -27,7 +27,7 @@ fn open_source(browser: &Browser, source: &str) {
 }
 
 /// Submits the form that is open, confirms its preview and waits for the result.
-fn preview_and_restore(browser: &Browser, name: &str) {
+pub(super) fn preview_and_restore(browser: &Browser, name: &str) {
     browser.capture(&format!("{name}-form"));
     browser.press("Preview restore");
     browser.wait_for("//pre[starts-with(., 'holdfastctl ')]");
@@ -84,6 +84,10 @@ fn restore_files(cluster: &mut Cluster, browser: &Browser) {
     browser.press("finance");
     browser.wait_for_text("ledger.ods");
     browser.capture("files");
+    browser.press("Download as .tar.gz");
+    wait::until("the archive", || {
+        browser.downloads().join("finance.tar.gz").exists().then_some(())
+    });
     browser.press("Restore this directory");
     let target = cluster.dir().join("restored");
     browser.fill("to", target.to_str().unwrap());

@@ -84,15 +84,7 @@ fn a_first_write_to_a_high_database_is_restored_and_offered_by_the_console() {
     assert_reports(output, 0, "--databases 26");
     assert_eq!(Server::start(&dir, "--databases 26").digest(), server.digest());
 
-    let (console, snapshot) = (Console::start(&cluster), cluster.snapshots(SOURCE).remove(0));
-    let form = format!("/restore?source={SOURCE}");
-    let _ = console
-        .get(&form)
-        .shows(&["the latest state", &format!("restore {SOURCE} --to DIRECTORY")]);
-    let pinned = format!("restore {SOURCE}@{snapshot} --to DIRECTORY");
-    let _ = console
-        .get(&format!("{form}&snapshot={snapshot}"))
-        .shows(&["restore only the snapshot", &pinned]);
+    let console = Console::start(&cluster);
     let to = cluster.dir().join("files");
     let fields = [
         ("source", SOURCE),

@@ -1,0 +1,58 @@
+//! The page that adds a host: it creates a join token and shows the commands to run there.
+
+use super::{command::CommandLine, failure::Reply, page::Page};
+use crate::{
+    cli::TokenArgs,
+    cluster::Cluster,
+    commands::access::token,
+    error::{Result, lift_display},
+};
+use axum::Form;
+use holdfast_core::Name;
+use holdfast_net::client::are_loopback;
+use minijinja::{Value, context, value::Serde};
+use serde::{Deserialize, Serialize};
+
+/// A checkbox is set if it is not empty.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Fields {
+    name: String,
+    allow_protect: String,
+    ttl: String,
+    vault: String,
+}
+
+pub(super) async fn show_form(page: Page) -> Reply {
+    page.render("host.html", form(page.cluster(), &Fields::default()))
+}
+
+/// The token appears only in this response. The console does not retain it.
+pub(super) async fn create_token(page: Page, Form(fields): Form<Fields>) -> Reply {
+    let form = form(page.cluster(), &fields);
+    match issue(&page.cluster().for_request(), &fields).await {
+        Ok(created) => page.render("host.html", context! { created, ..form }),
+        Err(fault) => page.refuse("host.html", fault, form),
+    }
+}
+
+fn form(cluster: &Cluster, fields: &Fields) -> Value {
+    context! { fields => Serde(fields), is_loopback => are_loopback(&cluster.addresses.in_order()) }
+}
+
+async fn issue(cluster: &Cluster, fields: &Fields) -> Result<Value> {
+    let name: Name = fields.name.trim().parse().map_err(lift_display)?;
+    let mut command = CommandLine::new("token create", &[name.as_str()]);
+    command.flag("allow-protect", !fields.allow_protect.is_empty());
+    command.option("ttl", fields.ttl.trim());
+    command.option("vault", fields.vault.trim());
+    let args: TokenArgs = command.parse()?;
+    let (token, notes) = token::with_notes(cluster, &args).await?;
+    Ok(context! {
+        name => name.to_string(),
+        token => token.to_text().to_string(),
+        expires_at => token.expires_at,
+        notes,
+        command => command.text(cluster),
+    })
+}

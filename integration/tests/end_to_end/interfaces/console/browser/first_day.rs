@@ -1,0 +1,118 @@
+//! An administrator adds a host, configures a source, a policy and a store, and restores Redis to a chosen time.
+
+use super::{
+    super::{
+        kinds::{ZONE, recoverable_time},
+        restore::path_str,
+        settings::join,
+    },
+    restore::{open_source, preview_and_restore},
+};
+use holdfast_integration::harness::{Cluster, Options, browser::Browser, console::Console, redis::Server};
+
+const SOURCE: &str = "cache1/sessions";
+
+#[test]
+#[ignore = "needs chromium and chromedriver; integration/run.sh --long runs it"]
+fn an_administrator_adds_a_host_and_restores_redis() {
+    let mut cluster = Cluster::start_with(Options {
+        discovery: true,
+        ..Options::default()
+    });
+    let server = Server::start(&cluster.dir().join("redis"), "");
+    let (console, browser) = (Console::start(&cluster), Browser::start());
+    browser.open(&console.link());
+    browser.press("UTC");
+    browser.fill("zone", ZONE);
+    browser.capture("zone");
+    browser.press("Save");
+
+    browser.press("Add a host");
+    browser.fill("name", "cache1");
+    browser.click("//input[@name='allow_protect']");
+    browser.capture("host-form");
+    browser.press("Create token");
+    let token = browser.evaluate("document.getElementById('token').textContent");
+    browser.capture("host-token");
+    let section = format!("[redis.sessions]\nurl = '{}'", server.url);
+    join(
+        &mut cluster,
+        "cache1",
+        token.as_str().unwrap(),
+        &server.dir,
+        &section,
+    );
+
+    browser.press("Show agents");
+    browser.press("Unprotected data");
+    browser.wait_for_text("protect redis");
+    browser.capture("discovery");
+    browser.press("Overview");
+    browser.wait_for_text("No source covers");
+    browser.capture("overview-unprotected");
+    browser.press("New source");
+    browser.press("Redis");
+    browser.click("//input[@name='redis.continuous']");
+    browser.fill("name", "sessions");
+    preview_and_apply(&browser, "new-source");
+
+    recoverable_time(&cluster, SOURCE);
+    server.run("SET cart full");
+    let time = recoverable_time(&cluster, SOURCE);
+    server.run("FLUSHALL");
+    recoverable_time(&cluster, SOURCE);
+    open_source(&browser, SOURCE);
+    browser.capture("source-redis");
+    browser.press("Restore");
+    for (tab, name) in [
+        ("To the original location", "original"),
+        ("Into a running server", "server"),
+        ("To a directory", "directory"),
+    ] {
+        browser.press(tab);
+        browser.wait_for(&format!("//a[@aria-current][.='{tab}']"));
+        browser.capture(&format!("redis-{name}"));
+    }
+    let target = cluster.dir().join("restored");
+    browser.click("//input[@name='until'][@value='time']");
+    browser.fill("at", &time);
+    browser.fill("to", path_str(&target));
+    preview_and_restore(&browser, "redis");
+    assert_eq!(Server::start(&target, "").query::<String>("GET cart"), "full");
+
+    configure_copies_and_retention(&cluster, &browser);
+}
+
+fn configure_copies_and_retention(cluster: &Cluster, browser: &Browser) {
+    let disk = cluster.dir().join("second-disk");
+    std::fs::create_dir(&disk).unwrap();
+    browser.press("Policies and stores");
+    browser.press("New store");
+    browser.press("S3");
+    browser.wait_for_text("Secret access key");
+    browser.capture("bucket-form");
+    browser.press("Directory");
+    browser.wait_for_text("Removable");
+    browser.fill("name", "annex");
+    browser.fill("location", path_str(&disk));
+    preview_and_apply(browser, "store");
+    browser.press("Show store");
+    browser.wait_for_text("Secondary stores");
+    browser.capture("settings");
+    browser.press("Edit");
+    browser.fill("keep.daily", "7");
+    browser.capture("policy-form");
+    browser.press("Edit as YAML");
+    browser.wait_for("//textarea[contains(., 'daily: 7')]");
+    preview_and_apply(browser, "policy-yaml");
+}
+
+fn preview_and_apply(browser: &Browser, name: &str) {
+    browser.capture(&format!("{name}-form"));
+    browser.press("Preview change");
+    browser.wait_for("//pre/ins");
+    browser.capture(&format!("{name}-preview"));
+    browser.press("Apply change");
+    browser.wait_for_text("The change was applied");
+    browser.capture(&format!("{name}-result"));
+}

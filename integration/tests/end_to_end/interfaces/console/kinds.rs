@@ -1,0 +1,246 @@
+//! The console restores each source kind with that kind's own restore, also to its original location.
+
+use super::restore::{path_str, run_command, start_and_wait};
+use holdfast_integration::{
+    harness::{
+        self, Cluster, Options,
+        console::{Console, Response},
+        git, redis, restored_root,
+    },
+    wait,
+};
+use std::{fs, process::Command};
+
+/// A zone whose offset is not a whole hour, and whose clocks never change.
+pub(super) const ZONE: &str = "Asia/Kolkata";
+const SUCCEEDED: &[&str] = &["Restore succeeded"];
+
+/// Submits a restore form, starts its preview and returns the result.
+#[track_caller]
+pub(super) fn restore(console: &Console, form: &Response, changes: &[(&str, &str)]) -> Response {
+    start_and_wait(
+        console,
+        console
+            .submit(form, changes)
+            .expect(303)
+            .header("location")
+            .unwrap(),
+    )
+}
+
+/// Returns a time in [`ZONE`], without an offset, to which a continuous Redis source can be recovered with all earlier writes.
+pub(super) fn recoverable_time(cluster: &Cluster, source: &str) -> String {
+    let dry_run = |target: &str| {
+        cluster.ctl([
+            "restore",
+            source,
+            "--dry-run",
+            "--to",
+            "unused",
+            "-o",
+            "json",
+            target,
+        ])
+    };
+    // On an overloaded machine, a late heartbeat can leave the state at one time uncertain.
+    wait::until("a recoverable time", || {
+        let date = Command::new("date")
+            .env("TZ", "IST-5:30")
+            .arg("+%s%3N %F %T.%3N")
+            .output();
+        let date = String::from_utf8(date.unwrap().stdout).unwrap();
+        let (millis, time) = date.trim().split_once(' ').unwrap();
+        wait::until("a heartbeat", || {
+            let output = dry_run("--latest");
+            (output.code == 0 && output.json()["counts"]["recovered_until_ms"].as_u64() > millis.parse().ok())
+                .then_some(())
+        });
+        (dry_run(&format!("--at={time}+05:30")).code == 0).then(|| time.to_owned())
+    })
+}
+
+#[test]
+fn redis_is_recovered_to_a_local_time() {
+    const SOURCE: &str = "cache1/main";
+    let mut cluster = Cluster::start_with(Options {
+        discovery: true,
+        ..Options::default()
+    });
+    let (data, copy) = (
+        cluster.dir().join("agent-restores/redis"),
+        cluster.dir().join("copy"),
+    );
+    let server = redis::Server::start(&data, "");
+    cluster.add_redis_agent(&format!("[redis.main]\nurl = '{}'", server.url));
+    let mut console = Console::start(&cluster);
+    let id = format!("cache1:redis:{}", server.port);
+    let _ = console.get("/discovery").shows(&[&id, "protect redis"]);
+    let _ = console.get("/").shows(&["No source covers"]);
+    let _ = console
+        .follow(console.post("/discovery", &[("id", &id), ("ignore", "true")]))
+        .shows(&["Stop ignoring"]);
+
+    cluster.apply_redis(SOURCE, "continuous: true");
+    recoverable_time(&cluster, SOURCE);
+    server.run("SET key good");
+    let time = recoverable_time(&cluster, SOURCE);
+    server.run("SET key bad");
+    recoverable_time(&cluster, SOURCE);
+
+    let _ = console.post("/zone", &[("zone", "Mars/Olympus")]).expect(400);
+    let chosen = console.post("/zone", &[("zone", ZONE)]).expect(303);
+    console.cookie += &format!(
+        "; {}",
+        chosen.header("set-cookie").unwrap().split(';').next().unwrap()
+    );
+    let form = |mode: &str| {
+        console
+            .get(&format!("/restore?source={SOURCE}&mode={mode}"))
+            .expect(200)
+    };
+    let directory = form("").shows(&["Point in time (Asia/Kolkata)", " IST"]);
+    let (to, until, at) = (("to", path_str(&copy)), ("until", "time"), ("at", time.as_str()));
+    for (time, reason) in [
+        (
+            "2025-10-26 02:30",
+            "Enter 2025-10-26T02:30:00+02:00 or 2025-10-26T02:30:00+01:00",
+        ),
+        ("2025-03-30 02:30", "does not exist"),
+        ("2025-01-01 10:00 EST", "does not exist"),
+    ] {
+        let refused = console.submit(&directory, &[to, until, ("at", time), ("zone", "Europe/Berlin")]);
+        let _ = refused.expect(400).shows(&[reason]);
+    }
+    let take_copy = || {
+        let value: Option<String> = redis::Server::start(&copy, "").query("GET key");
+        fs::remove_dir_all(&copy).unwrap();
+        value
+    };
+    for (changes, shown, expected) in [
+        (&[to, until, at][..], "IST (UTC+05:30)", Some("good")),
+        (&[to], "The latest state", Some("bad")),
+        (
+            &[to, ("until", "backup")],
+            "lack the writes after the snapshot",
+            None,
+        ),
+    ] {
+        let result = restore(&console, &directory, changes)
+            .shows(SUCCEEDED)
+            .shows(&[shown]);
+        assert_eq!(take_copy().as_deref(), expected);
+        run_command(&cluster, &result);
+        assert_eq!(take_copy().as_deref(), expected);
+    }
+
+    let keys = [
+        until,
+        at,
+        ("into", &server.url),
+        ("keys", "k*"),
+        ("replace", "on"),
+    ];
+    let _ = console.submit(&form("server"), &keys).expect(303);
+    assert_eq!(server.query::<String>("GET key"), "bad");
+    let _ = restore(&console, &form("server"), &keys).shows(SUCCEEDED);
+    assert_eq!(server.query::<String>("GET key"), "good");
+
+    server.run("SET key worse; SAVE");
+    let in_place = || restore(&console, &form("original"), &[until, at, ("existing", "replace")]);
+    let _ = in_place().shows(&["Restore failed", "Agent cache1"]);
+    drop(server);
+    let _ = in_place().shows(SUCCEEDED);
+    assert_eq!(redis::Server::start(&data, "").query::<String>("GET key"), "good");
+}
+
+#[test]
+fn the_other_kinds_return_to_their_original_locations() {
+    let (mut cluster, base) = (Cluster::start(), harness::Server::base());
+    let mut database = harness::Server::init(base.path(), "main");
+    database.start();
+    database.execute("CREATE TABLE orders AS SELECT 1 AS id");
+    let root = cluster.dir().join("agent-restores");
+    let [a, b, repository, log, loaded] =
+        ["a/file", "b/file", "git/app", "app.log", "loaded"].map(|name| root.join(name));
+    for file in [&a, &b, &log] {
+        fs::create_dir_all(file.parent().unwrap()).unwrap();
+        fs::write(file, "saved\n").unwrap();
+    }
+    git::commit(&repository, "file", "saved");
+    let (refs, dir) = (git::checked_refs(&repository.join(".git")), root.display());
+    let sections = format!(
+        "[command.command]\nbackup = 'echo saved'\nrestore = 'cat > {dir}/loaded'\n\
+         [postgres_dump.shop]\nconnection = {:?}\nallow_restore = true",
+        database.connection()
+    );
+    cluster.add_agent_with("web1", Some("agent-restores"), &sections);
+    let console = Console::start(&cluster);
+    for (kind, field, value) in [
+        ("logs", "logs.files", format!("{dir}/*.log")),
+        ("files", "files.roots", format!("{dir}/a\r\n{dir}/b")),
+        ("git", "git.roots", format!("{dir}/git")),
+        ("postgres_dump", "postgres_dump.instance", "shop".into()),
+        ("command", "host", "web1".into()),
+    ] {
+        let name = kind.trim_start_matches("postgres_");
+        let form = console.get(&format!("/settings/source?type={kind}"));
+        let _ = super::settings::apply(
+            &console,
+            &form,
+            &[("name", name), ("policy", "none"), (field, &value)],
+        );
+        if kind != "logs" {
+            let _ = cluster.backup(&format!("web1/{name}")).ok();
+        }
+    }
+    let run = |query: &str, changes: &[(&str, &str)]| {
+        let form = console.get(&format!("/restore?source=web1/{query}")).expect(200);
+        let _ = restore(&console, &form, changes).shows(SUCCEEDED);
+    };
+    let read = |path: &std::path::Path| fs::read_to_string(path).unwrap();
+
+    // By default, only missing files are restored.
+    fs::remove_file(&a).unwrap();
+    fs::write(&b, "edited").unwrap();
+    run("files&mode=original", &[]);
+    assert_eq!([read(&a), read(&b)], ["saved\n", "edited"]);
+    run(
+        &format!("files&mode=original&path={}", b.display()),
+        &[("existing", "replace")],
+    );
+    assert_eq!(read(&b), "saved\n");
+
+    for selected in [path_str(&repository), ""] {
+        fs::remove_dir_all(&repository).unwrap();
+        run("git&mode=original", &[("repository", selected)]);
+        assert_eq!(git::checked_refs(&repository.join(".git")), refs);
+    }
+
+    database.execute("DROP TABLE orders");
+    run(
+        "dump&mode=original",
+        &[("database", "postgres"), ("table", "public.orders")],
+    );
+    assert_eq!(database.number("SELECT count(*) FROM orders"), 1);
+
+    run("command&mode=original", &[]);
+    assert_eq!(read(&loaded), "saved\n");
+    let plain = cluster.dir().join("plain");
+    run("command&mode=files", &[("to", path_str(&plain))]);
+    assert!(
+        super::files::files_below(&plain)
+            .iter()
+            .any(|file| read(file) == "saved\n")
+    );
+
+    wait::until("the stored line", || {
+        cluster
+            .ctl(["logs", "web1/logs"])
+            .text()
+            .contains("saved")
+            .then_some(())
+    });
+    let logs = cluster.dir().join("restored-logs");
+    run("logs", &[("to", path_str(&logs))]);
+    assert_eq!(read(&restored_root(&logs, &log)), "saved\n");
+}
