@@ -13,6 +13,7 @@ mod fetch;
 pub(crate) mod fixture;
 pub(crate) mod journal;
 mod one_store;
+mod reads;
 mod roots;
 mod segment_order;
 pub mod session;
@@ -91,6 +92,7 @@ pub struct Data {
     /// The sessions that are being committed.
     commits: Arc<Mutex<HashSet<SessionId>>>,
     check_packs: Option<PackCheck>,
+    reads: Arc<reads::ReadAudit>,
     segment_order: Arc<segment_order::SegmentOrder>,
 }
 
@@ -104,6 +106,7 @@ impl Data {
         let start_index = parts.catalog.view().applied_index();
         Self {
             segment_order: Arc::new(segment_order::SegmentOrder::new(start_index)),
+            reads: reads::ReadAudit::new(parts.catalog.clone()),
             parts: Arc::new(parts),
             sites: None,
             uploads: Arc::default(),
@@ -498,7 +501,9 @@ impl DataService for Data {
 
     async fn fetch(&self, request: Request<pb::FetchRequest>) -> Result<Response<Self::FetchStream>, Status> {
         let reader = access::reader(&request)?;
-        let stream = self.fetch_blobs(&reader, request.into_inner());
+        let (client, request) = (reads::client(&request)?, request.into_inner());
+        let admitted = self.admit_fetch(client.as_ref(), &reader, &request.vault).await;
+        let stream = admitted.and_then(|()| self.fetch_blobs(&reader, request));
         respond(stream.map(|stream| Box::pin(stream) as Self::FetchStream))
     }
 
@@ -507,7 +512,19 @@ impl DataService for Data {
         request: Request<pb::GetRootRequest>,
     ) -> Result<Response<pb::GetRootResponse>, Status> {
         let reader = access::reader(&request)?;
-        respond(self.root(&reader, request.into_inner()).await)
+        let client = reads::client(&request)?;
+        let response = respond(self.root(&reader, request.into_inner()).await)?.into_inner();
+        let admitted = self.reads.admit_root(client.as_ref(), &response.root).await;
+        respond(admitted.map(|()| response))
+    }
+
+    async fn report_local_restore(
+        &self,
+        request: Request<pb::ReportLocalRestoreRequest>,
+    ) -> Result<Response<pb::ReportLocalRestoreResponse>, Status> {
+        let (client, description) = (reads::client(&request)?, request.into_inner().description);
+        let noted = self.reads.note_local_restore(client.as_ref(), &description).await;
+        respond(noted.map(|()| pb::ReportLocalRestoreResponse {}))
     }
 
     async fn open_journal(

@@ -194,7 +194,8 @@ async fn start_services(
     gc.check_after_forced_failover().await?;
     let collect = Collect::new(gc.clone());
     let scrub = Scrub::new(verify.clone());
-    let catalog_backups = CatalogBackupWriter::new(catalog.clone(), Arc::clone(&store));
+    let catalog_backups =
+        CatalogBackupWriter::for_leader(catalog.clone(), Arc::clone(&store), member.identity_source());
     // Check whether the catalog was rolled back before any duty acts on it. The check is retried with each catalog
     // backup, and `status` reports its failure.
     if let Err(error) = catalog_backups.detect_rollback().await {
@@ -287,6 +288,7 @@ async fn start_services(
     tokio::spawn(expire_leases(catalog.clone(), leases, stop.clone()));
     tokio::spawn(ingest.give_up_broken(stop.clone()));
     tokio::spawn(catalog_backups.keep(stop.clone()));
+    secondary_stores.sign_audit_as(member.identity_source());
     tokio::spawn(secondary_stores.run(verify.clone(), stop.clone()));
     tokio::spawn(verify.examine_suspected(stop.clone()));
 

@@ -1,5 +1,6 @@
 //! The objects in the stores: ingest, garbage collection, verification, replicas and catalog backups.
 
+pub(crate) mod audit_copy;
 pub mod catalog_backup;
 pub mod closure;
 pub mod gc;

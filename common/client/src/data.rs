@@ -8,8 +8,9 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, SnapshotId, SourceRef, VaultId};
 use holdfast_net::client::{ClientTls, ConnectOptions, Connection, connect_pool};
+use holdfast_proto::v1::{self, data_service_client::DataServiceClient};
 use holdfast_restore::{GrpcSource, Snapshot};
-use std::sync::Arc;
+use std::{path::Path, sync::Arc};
 
 /// Number of connections per transfer. Each connection has a single lock, so several are faster; a few suffice, because
 /// the disk is the bottleneck.
@@ -19,6 +20,19 @@ const CONNECTIONS: usize = 4;
 pub async fn open_address(cluster: &Cluster, address: &Address) -> Result<Snapshot> {
     let row = cluster.resolve(address).await?;
     Opener::new(cluster).await?.open(&row).await
+}
+
+/// Reports to the audit log that a restore of `source` starts on this machine, into `directory` or else into a server
+/// or command. A failure is ignored, because the controller audits the restore's reads in any case.
+pub async fn report_local_restore(cluster: &Cluster, source: &str, directory: Option<&Path>) {
+    let description = match directory.map(|dir| std::path::absolute(dir).unwrap_or_else(|_| dir.into())) {
+        Some(directory) => format!("{source} to {}", directory.display()),
+        None => source.to_owned(),
+    };
+    let mut client = DataServiceClient::new(cluster.connection.clone());
+    let _ = client
+        .report_local_restore(v1::ReportLocalRestoreRequest { description })
+        .await;
 }
 
 /// Opens any number of snapshots over the same connections.

@@ -7,6 +7,7 @@ use crate::{
     rows::SnapshotRow,
 };
 use futures::{StreamExt as _, stream};
+use holdfast_core::ErrorKind;
 use holdfast_restore::{
     find::{Query, Version, find},
     shown,
@@ -51,7 +52,9 @@ pub async fn search(
                     opened_row_indexes.push(index);
                     snapshots.push(snapshot);
                 }
-                Err(fault) if fault.kind.is_transient() => return Err(fault),
+                Err(fault) if fault.kind.is_transient() || fault.kind == ErrorKind::ApprovalNeeded => {
+                    return Err(fault);
+                }
                 Err(fault) => {
                     matches.unreadable += 1;
                     let text = format!("cannot search {source}@{}: {}", rows[index].id, fault.message);

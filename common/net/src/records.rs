@@ -1,6 +1,7 @@
 //! Records that controllers write and that clients read. All but the job records are signed.
 
 pub mod audit;
+pub mod audit_copy;
 pub mod catalog_copy;
 pub mod drill_report;
 pub mod job_records;

@@ -149,6 +149,7 @@ async fn check_listing(store: &dyn Store) {
         names.extend((0..12).map(|n| ObjectName::key(vault, n)));
     }
     names.extend((0..3_u8).map(|n| ObjectName::catalog([n; 16])));
+    names.extend((0..3_u8).map(|n| ObjectName::audit([n; 32])));
     for name in &names {
         store
             .put(name, Bytes::copy_from_slice(name.as_str().as_bytes()))

@@ -15,16 +15,19 @@ pub enum Area {
     Packs,
     /// Root objects of snapshots.
     Roots,
+    /// Encrypted, signed copies of the audit log and the access settings.
+    Audit,
 }
 
 impl Area {
     /// All areas, sorted by directory name.
-    pub const ALL: [Self; 4] = [Self::Catalog, Self::Keys, Self::Packs, Self::Roots];
+    pub const ALL: [Self; 5] = [Self::Audit, Self::Catalog, Self::Keys, Self::Packs, Self::Roots];
 
     /// The directory's name.
     #[must_use]
     pub fn dir(self) -> &'static str {
         match self {
+            Self::Audit => "audit",
             Self::Catalog => "catalog",
             Self::Keys => "keys",
             Self::Packs => "packs",
@@ -34,7 +37,7 @@ impl Area {
 
     /// Whether the area's objects are stored in subdirectories.
     pub(crate) fn is_nested(self) -> bool {
-        self != Self::Catalog
+        !matches!(self, Self::Audit | Self::Catalog)
     }
 }
 
@@ -53,6 +56,8 @@ pub enum ObjectKind {
     Key(VaultId, u32),
     /// An encrypted catalog backup.
     Catalog([u8; 16]),
+    /// A part of an audit log, or a copy of the access settings.
+    Audit([u8; 32]),
 }
 
 impl ObjectName {
@@ -81,6 +86,12 @@ impl ObjectName {
         Self(format!("catalog/{}", ulid::Ulid::from_bytes(ulid)))
     }
 
+    /// The name of an audit object. Its ID is spelled like that of a pack.
+    #[must_use]
+    pub fn audit(id: [u8; 32]) -> Self {
+        Self(format!("audit/{}", PackId(id)))
+    }
+
     /// The name as a path relative to the store.
     #[must_use]
     pub fn as_str(&self) -> &str {
@@ -101,6 +112,7 @@ impl ObjectName {
                 let (vault, n) = rest.split_once('/')?;
                 Some(ObjectKind::Key(vault.parse().ok()?, n.parse().ok()?))
             }
+            "audit" => Some(ObjectKind::Audit(rest.parse::<PackId>().ok()?.0)),
             "catalog" => Some(ObjectKind::Catalog(
                 ulid::Ulid::from_string(rest).ok()?.to_bytes(),
             )),
@@ -132,6 +144,7 @@ impl From<ObjectKind> for ObjectName {
             ObjectKind::Root(vault, snapshot) => Self::root(&vault, &snapshot),
             ObjectKind::Key(vault, n) => Self::key(&vault, n),
             ObjectKind::Catalog(ulid) => Self::catalog(ulid),
+            ObjectKind::Audit(id) => Self::audit(id),
         }
     }
 }
@@ -173,6 +186,7 @@ mod tests {
             ObjectName::root(&vault, &SnapshotId([9; 16])),
             ObjectName::key(&vault, 12),
             ObjectName::catalog([3; 16]),
+            ObjectName::audit([4; 32]),
         ] {
             assert_eq!(name.as_str().parse::<ObjectName>().unwrap(), name);
             assert!(name.as_str().starts_with(name.area().dir()));

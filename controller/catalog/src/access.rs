@@ -7,7 +7,7 @@
 //!
 //! With *two-person approval* enabled, a destructive operation runs only after a second person has approved it.
 //!
-//! The records defined here are deliberately left out of catalog backups, because a backup can predate a revocation.
+//! A takeover never creates a `User` record, because a store can predate a revocation; see `audit::ImportedUser`.
 
 use crate::{actor::Actor, error::Result, keys, model::Admin, query::Queries};
 use holdfast_core::{Name, UnixMillis, VaultId};
@@ -72,6 +72,14 @@ pub struct UserSpec {
     pub has_keys: bool,
 }
 
+impl UserSpec {
+    /// Whether both have the same role, vaults and keys.
+    #[must_use]
+    pub fn has_same_access(&self, other: &Self) -> bool {
+        (self.role, &self.vaults, self.has_keys) == (other.role, &other.vaults, other.has_keys)
+    }
+}
+
 /// A person or program with a certificate from a controller's CA. The certificate is valid only with this record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
@@ -123,6 +131,19 @@ pub struct Operation {
     pub object: String,
     /// All its parameters, as JSON.
     pub details: String,
+}
+
+impl Operation {
+    /// The error message for an attempt while request `id` is pending.
+    #[must_use]
+    pub fn approval_needed(&self, id: u64) -> String {
+        let description = format!("{} {}", self.action, self.object);
+        format!(
+            "approval {id} is required for {}; ask another administrator to run `holdfastctl approve {id}`, then \
+             repeat this command",
+            description.trim_end()
+        )
+    }
 }
 
 /// A request for approval. It is removed when it is used or rejected.

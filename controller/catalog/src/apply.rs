@@ -228,6 +228,7 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
         Command::Recovery(change) => recovery::change(cx, change),
         Command::Drill(change) => drills::change(cx, change),
         Command::Discovery(change) => discovery::change(cx, change),
+        Command::Audit(change) => access::change(cx, change),
         Command::Split(change) => split::change(cx, change),
         Command::Replica(change) => replicas::change(cx, change),
         Command::Settings(change) => settings::change(cx, change),

@@ -483,6 +483,8 @@ pub enum Command {
     Roster(RosterChange),
     /// Changes a recovery plan or one of its runs.
     Recovery(crate::recovery::RecoveryChange),
+    /// Audits or restricts reads, or imports the audit log and access settings of an earlier controller.
+    Audit(crate::audit::AuditChange),
     /// Starts, cleans up or closes a recovery drill.
     Drill(crate::drills::DrillChange),
     /// Ignores a discovered server or file system, or lists it again.

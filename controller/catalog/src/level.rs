@@ -107,6 +107,7 @@ impl Command {
             Self::PutSource { postgres, .. } => {
                 postgres.as_ref().is_some_and(|spec| spec.streaming.is_some())
             }
+            Self::Audit(_) => return FIRST_DAY,
             Self::PutSourceSpec { spec, .. } => spec.journal.is_some(),
             Self::Registration(_) => return FIRST_DAY,
             Self::Settings(_) => return FIRST_DAY,

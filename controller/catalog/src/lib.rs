@@ -19,6 +19,7 @@
 pub mod access;
 mod actor;
 pub mod apply;
+pub mod audit;
 pub mod blocking;
 pub mod command;
 mod compat;

@@ -26,7 +26,7 @@ pub(crate) mod stores;
 mod topics;
 
 pub(crate) use access::{ApproveArgs, CreateUserArgs, UserCommand};
-pub(crate) use audit::{AuditArgs, AuditCommand};
+pub(crate) use audit::{AuditArgs, AuditCommand, AuditStoreArgs};
 pub(crate) use backup::{BackupCommand, JobCommand, JournalCommand};
 pub(crate) use disaster::{DoctorArgs, TakeoverArgs};
 pub(crate) use discover::{DiscoverArgs, DiscoverCommand};

@@ -122,9 +122,14 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             let request = backup::BackupTarget { source, agent };
             backup::run(&connect(config_dir).await?, &request, wait, output.output).await
         }
-        Command::Restore(args) if args.group => restore::group::run(&connect(config_dir).await?, args).await,
+        Command::Restore(args) if args.group => {
+            let cluster = connect(config_dir).await?;
+            audit::report_restore(&cluster, &args).await;
+            restore::group::run(&cluster, args).await
+        }
         Command::Restore(mut args) => {
             let (cluster, address) = connect_and_resolve(config_dir, &args.source).await?;
+            audit::report_restore(&cluster, &args).await;
             if logs::is_log_source(&cluster, &address.source).await {
                 return logs::restore(&cluster, &address, &args).await;
             }

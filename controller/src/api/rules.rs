@@ -138,6 +138,7 @@ const DATA: &[Rule] = &[
     ("Fetch", DataReaders, OwnVaults),
     ("FindJournal", DataReaders, OwnVaults),
     ("GetRoot", DataReaders, OwnVaults),
+    ("ReportLocalRestore", DataReaders, OwnVaults),
     ("AppendJournal", Agents, OwnVaults),
     ("CloseSession", Agents, OwnVaults),
     ("Commit", Agents, OwnVaults),

@@ -202,6 +202,12 @@ impl LocalMember {
         self.credentials.get().cloned()
     }
 
+    /// The identity with which this member signs audit objects.
+    pub(crate) fn identity_source(self: &Arc<Self>) -> crate::storage::audit_copy::IdentitySource {
+        let member = Arc::clone(self);
+        Arc::new(move || Ok(member.certificates()?.current()))
+    }
+
     /// The roster as of the last refresh.
     pub(super) fn roster(&self) -> Option<Arc<Roster>> {
         self.state.lock().roster.clone()

@@ -144,7 +144,7 @@ impl PeerMirror {
                     peers.call::<()>(peer, &Request::StoreRoot(root)).await?;
                 }
                 // Members write these from their own catalog.
-                ObjectKind::Key(..) | ObjectKind::Catalog(_) => {}
+                ObjectKind::Key(..) | ObjectKind::Catalog(_) | ObjectKind::Audit(_) => {}
             }
         }
         Ok(())

@@ -156,6 +156,7 @@ impl Streams {
     async fn read(
         &self,
         reader: &access::Reader,
+        client: Option<&crate::catalog::Actor>,
         request: pb::ReadStreamTailRequest,
     ) -> Result<BoxStream<'static, Result<pb::ReadStreamTailResponse, Status>>> {
         let name = wire::source(request.source)?;
@@ -164,6 +165,9 @@ impl Streams {
         let agent = view.agent(&name.agent)?.or(view.deleted_agent(&name.agent)?);
         let agent =
             agent.ok_or_else(|| Error::refused(ErrorKind::NotFound, format!("there is no source {name}")))?;
+        // Restores also ask for the tail of a source that has no journal.
+        let object = source.journal.as_ref().map(|_| format!("{name} (journal)"));
+        self.data.reads.admit(client, agent.vault, object).await?;
         let id = TailId {
             vault: agent.vault,
             source: name,
@@ -380,7 +384,8 @@ impl StreamService for Streams {
         request: Request<pb::ReadStreamTailRequest>,
     ) -> Result<Response<Self::ReadStreamTailStream>, Status> {
         let reader = access::reader(&request)?;
-        respond(self.read(&reader, request.into_inner()).await)
+        let client = super::reads::client(&request)?;
+        respond(self.read(&reader, client.as_ref(), request.into_inner()).await)
     }
 }
 

@@ -5,6 +5,7 @@ use crate::{
     catalog::{
         CatalogView, Queries as _,
         access::{ADMIN_YEAR_MS, AccessQueries as _},
+        audit::AuditQueries as _,
         split::Split,
     },
     error::Result,
@@ -45,7 +46,16 @@ impl Health {
         let concerns = &mut report.concerns;
         self.check_recovery_objects(concerns);
         add_retention_pause_concerns(view, concerns)?;
-        if view.requires_approval()? && view.approvers(now)?.len() < 2 {
+        if let Some(exemption) = view.exemption(now)? {
+            let text = format!(
+                "after the takeover, {} can restore, add hosts and reissue credentials without approval for another {}",
+                exemption.actor,
+                format_duration(exemption.until - now)
+            );
+            concerns.push(Concern::new("exemption", "", text).with_remedy(
+                "run `holdfastctl user reissue` for the other administrators, then end this with: holdfastctl approve --enable",
+            ));
+        } else if view.requires_approval()? && view.approvers(now)?.len() < 2 {
             let text = "two-person approval is enabled, but fewer than two independent administrators can approve requests";
             concerns.push(Concern::new("approvers", "", text).with_remedy(
                 "create another one with the recovery kit: holdfastctl --config-dir NEW_DIR admin renew --kit FILE \

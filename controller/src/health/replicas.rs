@@ -325,6 +325,12 @@ fn store_concerns(store: &ReplicaReport) -> Vec<Concern> {
                 .with_remedy("copying is not affected; allow deletion to reclaim the space"),
         );
     }
+    if let Some(error) = &store.audit_error {
+        concerns.push(concern(
+            "audit",
+            &format!("the audit log and the users cannot be copied: {error}"),
+        ));
+    }
     if let Some(error) = &store.lock_error {
         concerns.push(concern("locks", &format!("object locks could not be confirmed: {error}")).broken());
     }

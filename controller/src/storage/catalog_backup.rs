@@ -16,6 +16,7 @@ pub(crate) use keys::{check_key_objects, key_objects_in, repair_keys};
 pub(crate) use partial::{PartialCatalogBackups, PreparedBackup};
 pub use records::CatalogCopy;
 
+use super::audit_copy::{AuditCopy, IdentitySource};
 use crate::{
     blocking::blocking,
     catalog::{Actor, Command, Queries as _, model::Meta},
@@ -54,6 +55,7 @@ pub struct CatalogBackupWriter {
     /// detection. It also writes its own key objects, because no other task does.
     is_follower: bool,
     last_backup: Mutex<LastBackup>,
+    audit: Option<Mutex<AuditCopy>>,
     error: parking_lot::Mutex<Option<String>>,
     /// For each vault whose keys in the store were newer than the catalog's, the store's newest key epoch.
     stored_epochs: parking_lot::Mutex<BTreeMap<VaultId, u32>>,
@@ -70,20 +72,35 @@ impl CatalogBackupWriter {
     /// Creates a writer for a store.
     #[must_use]
     pub fn new(catalog: Catalog, store: Arc<dyn Store>) -> Arc<Self> {
-        Self::with_role(catalog, store, false)
+        Self::with_role(catalog, store, false, None)
+    }
+
+    /// Creates the leader's writer, which also maintains the store's audit objects.
+    pub(crate) fn for_leader(catalog: Catalog, store: Arc<dyn Store>, identity: IdentitySource) -> Arc<Self> {
+        Self::with_role(catalog, store, false, Some(identity))
     }
 
     /// Creates a writer for a cluster member that is not the leader.
-    pub(crate) fn for_follower(catalog: Catalog, store: Arc<dyn Store>) -> Arc<Self> {
-        Self::with_role(catalog, store, true)
+    pub(crate) fn for_follower(
+        catalog: Catalog,
+        store: Arc<dyn Store>,
+        identity: IdentitySource,
+    ) -> Arc<Self> {
+        Self::with_role(catalog, store, true, Some(identity))
     }
 
-    fn with_role(catalog: Catalog, store: Arc<dyn Store>, is_follower: bool) -> Arc<Self> {
+    fn with_role(
+        catalog: Catalog,
+        store: Arc<dyn Store>,
+        is_follower: bool,
+        identity: Option<IdentitySource>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             is_follower,
             catalog,
             store,
             last_backup: Mutex::default(),
+            audit: identity.map(|identity| Mutex::new(AuditCopy::new(identity))),
             error: parking_lot::Mutex::default(),
             stored_epochs: parking_lot::Mutex::default(),
         })
@@ -178,6 +195,13 @@ impl CatalogBackupWriter {
         }
         if is_due || read_back {
             self.remove_old(catalog_tag(&meta), read_back).await?;
+        }
+        if let Some(audit) = &self.audit {
+            let mut audit = audit.lock().await;
+            if read_back {
+                audit.forget_listing();
+            }
+            audit.update(&view, &*self.store, true).await?;
         }
         Ok(repaired)
     }

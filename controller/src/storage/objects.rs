@@ -102,7 +102,7 @@ impl Object {
                 Some(snapshot) => Some(snapshot.into()),
                 None => view.journal_page(id)?.map(Self::from),
             },
-            ObjectKind::Key(..) | ObjectKind::Catalog(_) => None,
+            ObjectKind::Key(..) | ObjectKind::Catalog(_) | ObjectKind::Audit(_) => None,
         };
         Ok(found.filter(|found| found.kind == kind))
     }

@@ -7,6 +7,7 @@
 //! confirms. A damaged object is replaced, never removed.
 
 mod acknowledge;
+mod audit;
 mod backlog;
 mod check;
 mod directory;
@@ -39,7 +40,7 @@ use crate::{
     error::{Error, Result},
     raft::Catalog,
     secrets::SettingsKeys,
-    storage::{objects, verify::Verify},
+    storage::{audit_copy::IdentitySource, objects, verify::Verify},
 };
 use holdfast_core::{ErrorKind, Name, PackId, VaultId};
 use holdfast_policy::StoreDocument;
@@ -68,6 +69,8 @@ pub struct StoreSet {
     /// Signalled when a secondary store was listed, because it may have objects that the primary store lacks.
     listed: Notify,
     repair_locks: objects::Locks,
+    /// Signs the audit objects. Without it, none are copied.
+    audit_identity: Mutex<Option<IdentitySource>>,
     /// Objects that could not be repaired in the primary store, and the store from which each is read instead.
     bypassed: Mutex<HashMap<ObjectKind, Arc<Replica>>>,
     /// Packs of which no intact copy was found. They are held here until they are queued for verification.
@@ -101,6 +104,7 @@ impl StoreSet {
             reloaded: Notify::new(),
             listed: Notify::new(),
             repair_locks: objects::Locks::default(),
+            audit_identity: Mutex::default(),
             bypassed: Mutex::default(),
             suspects: Mutex::default(),
             healed: AtomicU64::new(0),
@@ -127,6 +131,7 @@ impl StoreSet {
             loop {
                 let mut tasks = JoinSet::new();
                 for replica in self.replicas() {
+                    tasks.spawn(audit::keep_copied(Arc::clone(&self), Arc::clone(&replica)));
                     tasks.spawn(locks::keep_renewed(Arc::clone(&self), Arc::clone(&replica)));
                     tasks.spawn(reconcile::run(Arc::clone(&self), replica, verify.clone()));
                 }

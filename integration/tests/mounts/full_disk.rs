@@ -417,3 +417,33 @@ fn a_controller_starts_while_its_data_directory_is_full() {
         scenario.assert_restores(&id);
     }
 }
+
+#[test]
+fn a_restore_works_on_a_full_data_directory_and_is_audited_later() {
+    let mut cluster = Cluster::init(Options::default());
+    let disk = SmallDisk::new(&cluster.data_dir(), 128);
+    cluster.start_controller(None);
+    cluster.wait_ready();
+    let mut scenario = Scenario::on(cluster, seed::of_run("audit_full"), 5);
+    let id = scenario.backup();
+    let is_audited = || {
+        scenario
+            .cluster
+            .ctl(["audit"])
+            .ok()
+            .text()
+            .contains("content.read")
+    };
+    // A little space remains for the writes that still follow the backup.
+    let filler = disk.path.join("filler");
+    let space = rustix::fs::statvfs(&disk.path).unwrap();
+    fs::write(
+        &filler,
+        vec![1; (space.f_bavail * space.f_frsize) as usize - (2 << 20)],
+    )
+    .unwrap();
+    scenario.assert_restores(&id);
+    assert!(!is_audited());
+    fs::remove_file(filler).unwrap();
+    holdfast_integration::wait::until("the delayed record", || is_audited().then_some(()));
+}

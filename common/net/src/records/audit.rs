@@ -60,7 +60,7 @@ pub enum Break {
 }
 
 /// The end of a verified chain, which starts at record 1.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Head {
     /// The number of records.
     pub sequence: u64,
@@ -69,6 +69,15 @@ pub struct Head {
 }
 
 impl Head {
+    /// The end of a chain whose last record is `record`.
+    #[must_use]
+    pub fn at(record: &Record) -> Self {
+        Self {
+            sequence: record.sequence,
+            hash: record.hash,
+        }
+    }
+
     /// Verifies and appends the next record.
     ///
     /// # Errors

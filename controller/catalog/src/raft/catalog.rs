@@ -280,6 +280,12 @@ impl Catalog {
         self.log.is_disk_full()
     }
 
+    /// Whether proposals that can wait should do so. An entry that cannot be applied for lack of space stops the
+    /// controller, which then serves no restores.
+    pub fn is_short_of_space(&self) -> bool {
+        self.log.is_disk_nearly_full()
+    }
+
     /// The error to report when the Raft core does not answer in time.
     fn timeout_error(&self) -> Error {
         if self.log.is_disk_full() {

@@ -19,6 +19,11 @@ pub fn adjust(data_dir: &Path) {
     }
 }
 
+/// Whether the file system of `path` has less free space than the size of the reserve.
+pub(super) fn is_nearly_full(path: &Path) -> bool {
+    rustix::fs::statvfs(path).is_ok_and(|space| space.f_bavail.saturating_mul(space.f_frsize) < RESERVE_BYTES)
+}
+
 fn resize(path: &Path) -> io::Result<()> {
     let file = File::options()
         .create(true)

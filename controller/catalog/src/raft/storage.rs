@@ -191,6 +191,10 @@ impl LogStore {
         self.reelection_node = (self.level() > 0).then_some(id);
     }
 
+    pub(super) fn is_disk_nearly_full(&self) -> bool {
+        self.is_disk_full() || super::reserve::is_nearly_full(&self.committed_path)
+    }
+
     /// Whether appends are blocked because the disk is full.
     #[must_use]
     pub fn is_disk_full(&self) -> bool {

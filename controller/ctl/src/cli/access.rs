@@ -12,6 +12,19 @@ pub(crate) enum UserCommand {
     /// The directory can be passed to --config-dir. Other gRPC clients use its files ca.crt, user.crt and user.key.
     #[command(after_help = examples::USER_CREATE)]
     Create(CreateUserArgs),
+    /// Issue new credentials for a user that `takeover` imported.
+    ///
+    /// The user keeps its role, vaults and expiry date. A store can predate a revocation, so first confirm that the
+    /// user should still have access.
+    Reissue {
+        /// Name of the suspended user.
+        name: Name,
+        /// Directory to create; must not exist.
+        #[arg(long, value_name = "DIR")]
+        out: PathBuf,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
     /// List the users.
     List(OutputArgs),
     /// Revoke a user and close its connections.
@@ -63,6 +76,10 @@ pub(crate) struct ApproveArgs {
     /// Stop requiring two-person approval. This needs approval itself.
     #[arg(long, conflicts_with = "id", group = "action")]
     pub(crate) disable: bool,
+    /// With --enable, also require approval for reading backup content and for local restores. With --disable, stop
+    /// requiring only that.
+    #[arg(long, conflicts_with_all = ["id", "yes", "reject"], requires = "action")]
+    pub(crate) reads: bool,
     #[command(flatten)]
     pub(crate) output: OutputArgs,
 }

@@ -185,6 +185,8 @@ examples! {
         "holdfastctl audit verify audit-june.jsonl",
         "# Check that the cluster still has the exported records",
         "holdfastctl audit verify --against audit-june.jsonl",
+        "# Check the signed copy in a store",
+        "holdfastctl audit verify --from /mnt/copy --kit kit.txt",
     ]
     KEY_ROTATE: ["holdfastctl key rotate web1", "holdfastctl key status web1"]
     ADDRESS_ADD: ["holdfastctl address add backup.example.com:7443"]

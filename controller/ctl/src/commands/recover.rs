@@ -257,8 +257,18 @@ async fn open_repository(store: Arc<dyn Store>, kit: &RecoveryKit) -> Result<Off
 }
 
 pub(super) async fn open_store(args: &RecoverArgs, kit: &RecoveryKit) -> Result<Arc<dyn Store>> {
-    let Some(file) = &args.credentials else {
-        return open_directory(&args.from);
+    open_location(&args.from, args.credentials.as_deref(), args.locked, kit).await
+}
+
+/// Opens a directory or, with `credentials`, a bucket. `is_locked` selects the locked versions of its objects.
+pub(super) async fn open_location(
+    from: &str,
+    credentials: Option<&Path>,
+    is_locked: bool,
+    kit: &RecoveryKit,
+) -> Result<Arc<dyn Store>> {
+    let Some(file) = credentials else {
+        return open_directory(from);
     };
     if is_world_accessible(file) {
         message!(
@@ -266,8 +276,8 @@ pub(super) async fn open_store(args: &RecoverArgs, kit: &RecoveryKit) -> Result<
             file.display()
         );
     }
-    let bucket = BucketStore::open_for_recovery(&args.from, file, args.locked).await;
-    if !args.locked {
+    let bucket = BucketStore::open_for_recovery(from, file, is_locked).await;
+    if !is_locked {
         return Ok(Arc::new(bucket.map_err(explain_missing_bucket_store)?));
     }
     let bucket = Arc::new(bucket.map_err(lift)?);

@@ -64,6 +64,13 @@ fn summary(action: &str) -> Option<&'static str> {
         "plan.resume" => "executes the plan's commands and restores on your hosts",
         "plan.undo" => "executes the plan's undo steps, which may stop the recovered application",
         "user.create" => "gives the requester the credentials of a new user with this role",
+        "content.read" => {
+            "lets the requester read and restore all backups in the vault, any number of times, for 24 hours"
+        }
+        "token.create" => {
+            "lets a host join; an agent reads its vault, and a controller all vaults, without approval"
+        }
+        "approval.disable-reads" => "lets everyone with vault keys read backup content without approval",
         "approval.disable" => "lets one administrator perform every destructive operation alone",
         _ => return None,
     })

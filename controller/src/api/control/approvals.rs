@@ -9,6 +9,7 @@ use crate::{
     catalog::{
         Actor, Command, Queries as _, Reply,
         access::{AccessChange, AccessQueries as _, Approval, Operation, UserRole},
+        audit::{AuditChange, AuditQueries as _},
         keys,
     },
     error::Result,
@@ -60,6 +61,7 @@ impl Control {
                 approvals: approvals.collect::<Result<_>>()?,
                 next: next_of(&page),
                 required: view.requires_approval()?,
+                reads_required: Some(view.reads_need_approval()?),
             })
         })
     }
@@ -86,8 +88,15 @@ impl Control {
         actor: Actor,
         request: v1::SetApprovalRuleRequest,
     ) -> Result<v1::SetApprovalRuleResponse> {
-        let v1::SetApprovalRuleRequest { request_id, required } = request;
-        let command = Command::Access(AccessChange::SetRule { required });
+        let v1::SetApprovalRuleRequest {
+            request_id,
+            required,
+            reads,
+        } = request;
+        let command = match reads {
+            Some(required) => Command::Audit(AuditChange::SetReadRule { required }),
+            None => Command::Access(AccessChange::SetRule { required }),
+        };
         match self
             .catalog
             .propose(actor, request_id_of(&request_id)?, command)

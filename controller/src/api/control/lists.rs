@@ -12,7 +12,7 @@ use crate::{
     retention::retired,
     scope::visible_page,
     selection::SnapshotFacts,
-    wire::{invalid, wire_agent, wire_audit, wire_job, wire_snapshot, wire_source},
+    wire::{invalid, wire_agent, wire_job, wire_snapshot, wire_source},
 };
 use holdfast_core::{ErrorKind, limits};
 use holdfast_proto::v1;
@@ -191,22 +191,6 @@ impl Control {
                     .iter()
                     .map(|job| wire_job(job, self.fleet.progress(job.id).as_ref()))
                     .collect(),
-                next: next_of(&page),
-            })
-        })
-    }
-
-    pub(super) async fn list_audit(
-        &self,
-        _: Actor,
-        request: v1::ListRequest,
-    ) -> Result<v1::ListAuditResponse> {
-        let view = self.catalog.read().await?;
-        let after = after_of(&request.after)?;
-        fit_page(limit_of(request.limit), |limit| {
-            let page = view.audit(after.as_deref(), limit)?;
-            Ok(v1::ListAuditResponse {
-                records: page.items.iter().map(wire_audit).collect(),
                 next: next_of(&page),
             })
         })

@@ -5,15 +5,19 @@ use super::{Control, name_of, vaults};
 use crate::{
     catalog::{Actor, NewFile},
     error::{Error, Result},
-    storage::gc::{GenuineRoot, OldVault, Takeover},
+    storage::{
+        audit_copy::{self, AuditImport},
+        gc::{GenuineRoot, OldVault, Takeover},
+    },
     wire::{id, invalid},
 };
 use holdfast_core::{ErrorKind, StoreId, limits};
 use holdfast_proto::v1;
 use prost::Message as _;
 
-/// Maximum total size of a takeover request: the size of one catalog backup, plus the same amount for root objects.
-const TAKEOVER_MAX: usize = 2 * limits::SEALED_BLOB_MAX;
+/// Maximum total size of a takeover request: the size of one catalog backup, plus the same amount each for root objects
+/// and for audit objects.
+const TAKEOVER_MAX: usize = 3 * limits::SEALED_BLOB_MAX;
 
 impl Control {
     pub(super) async fn check_recovery(
@@ -31,7 +35,7 @@ impl Control {
     ) -> Result<v1::TakeOverResponse> {
         let view = self.catalog.read().await?;
         let (mut takeover, mut records, mut len) = (Takeover::default(), Vec::new(), 0);
-        let mut store = None;
+        let (mut store, mut audit_bytes) = (None, Vec::new());
         let stream_error = |status: tonic::Status| Error::Unavailable(status.message().into());
         while let Some(part) = parts.message().await.map_err(stream_error)? {
             len += part.encoded_len();
@@ -45,6 +49,7 @@ impl Control {
                 store = Some(id(&part.store)?);
             }
             records.extend_from_slice(&part.catalog_part);
+            audit_bytes.extend_from_slice(&part.audit_part);
             for vault in part.vaults {
                 let (id, name) = (id(&vault.id)?, name_of(&vault.name)?);
                 vaults::check(&view, id, &name, &vault.key_object)?;
@@ -68,6 +73,8 @@ impl Control {
             takeover.copy = rmp_serde::from_slice(&records)
                 .map_err(|error| invalid(format!("the copy of the old catalog cannot be read: {error}")))?;
         }
+        let audit = AuditImport::parse(&std::mem::take(&mut audit_bytes))
+            .map_err(|error| invalid(format!("the old audit log cannot be read: {error}")))?;
         // A takeover needs approval, because imported policies and snapshots change what retention keeps.
         let vaults: Vec<_> = takeover.vaults.iter().map(|vault| &vault.name).collect();
         let object = store.as_ref().map_or_else(String::new, StoreId::to_string);
@@ -90,6 +97,8 @@ impl Control {
         }
         answer.stores = self.health.sites.import_stores(&actor, stores).await?;
         answer.settings_to_enter = self.settings_to_enter(&channels)?;
+        // The approval rules follow everything else, because they would apply to the steps above.
+        answer.access = Some(audit_copy::import(&self.catalog, &actor, audit).await?);
         Ok(answer)
     }
 }

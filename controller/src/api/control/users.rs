@@ -5,6 +5,7 @@ use crate::{
     catalog::{
         Actor, CatalogView, Command, Queries as _, Reply,
         access::{ADMIN_YEAR_MS, AccessChange, AccessQueries as _, User, UserRole, UserSpec},
+        audit::AuditQueries as _,
         model::Admin,
     },
     error::{Error, Result, from_net_error},
@@ -32,9 +33,19 @@ impl Control {
         let spec = spec_of(&view, &request)?;
         let ca_expires_at =
             ends_at(self.certificates.current().issuing.certificate()).map_err(from_net_error)?;
-        let expires_at = unix_millis(holdfast_core::now())
+        let mut expires_at = unix_millis(holdfast_core::now())
             .saturating_add(spec.lifetime_ms)
             .min(unix_millis(ca_expires_at));
+        if request.reissue {
+            let imported = view.imported_user(&spec.name)?.map(|imported| imported.user);
+            let Some(user) = imported
+                .filter(|user| user.is_active(self.catalog.now()) && user.spec.has_same_access(&spec))
+            else {
+                let text = format!("there is no suspended user {} with these permissions", spec.name);
+                return Err(Error::refused(ErrorKind::Conflict, text));
+            };
+            expires_at = expires_at.min(user.expires_at);
+        }
         // The incarnation distinguishes this user's certificate from that of an earlier user with the same name. Take
         // it from the last bytes of a new ID, which are random.
         let [.., a, b, c, d] = *RequestId::generate().as_bytes();
@@ -68,6 +79,13 @@ impl Control {
         for user in view.users()? {
             users.push(to_wire(&view, &user)?);
         }
+        for user in view.users_without_credentials()? {
+            let mut row = to_wire(&view, &user)?;
+            if row.state == "active" {
+                row.state = "suspended".into();
+            }
+            users.push(row);
+        }
         Ok(v1::ListUsersResponse { users })
     }
 
@@ -78,7 +96,10 @@ impl Control {
     ) -> Result<v1::RevokeUserResponse> {
         let name = name_of(&request.name)?;
         let view = self.catalog.read().await?;
-        if view.user(&name)?.is_none() && known_admins(&view)?.contains_key(&name) {
+        if view.user(&name)?.is_none()
+            && view.imported_user(&name)?.is_none()
+            && known_admins(&view)?.contains_key(&name)
+        {
             return Err(invalid(format!(
                 "only the recovery kit can revoke administrator {name}; run `holdfastctl --config-dir NEW_DIR admin \
                  renew --kit FILE --address HOST:PORT --admin {name}`, then delete NEW_DIR"

@@ -286,8 +286,11 @@ pub(crate) async fn keep_recoverable(member: Arc<LocalMember>) {
     let is_follower = || member.copy.is_follower();
     loop {
         if is_follower() && member.roster().is_some() {
-            let writer =
-                CatalogBackupWriter::for_follower(member.catalog.clone(), Arc::clone(&member.copy.store));
+            let writer = CatalogBackupWriter::for_follower(
+                member.catalog.clone(),
+                Arc::clone(&member.copy.store),
+                member.identity_source(),
+            );
             let report_errors = async {
                 while is_follower() {
                     member.set_problem(PROBLEM, writer.error());

@@ -206,6 +206,6 @@ fn is_known(view: &CatalogView, kind: ObjectKind) -> Result<bool> {
         || match kind {
             ObjectKind::Pack(id) => view.pack_deleted_at(id)?.is_some(),
             ObjectKind::Root(_, id) => view.root_forgotten_at(id)?.is_some(),
-            ObjectKind::Key(..) | ObjectKind::Catalog(_) => true,
+            ObjectKind::Key(..) | ObjectKind::Catalog(_) | ObjectKind::Audit(_) => true,
         })
 }

@@ -175,23 +175,29 @@ pub(super) struct Fingerprint {
     pub urgent: u64,
     /// Packs and WAL, which change constantly.
     routine: u64,
-    /// The sequence number of the last audit record about snapshots, WAL or access, such as a hold or a revocation.
+    /// Advances with each audit record about snapshots, WAL or access, such as a hold or a revocation.
     audited: u64,
+    /// The sequence number of the newest audit record.
+    newest: u64,
 }
 
 impl Fingerprint {
     pub(super) fn of(view: &CatalogView, previous: &Self) -> Result<Self> {
         let (mut urgent, mut routine) = (DefaultHasher::new(), DefaultHasher::new());
         let audit = view.audit(None, AUDIT_SEARCHED)?.items;
-        let relevant_record = audit.iter().find(|record| {
-            ["snapshot.", "retention.", "journal.", "user.", "approval."]
-                .iter()
-                .any(|kind| record.action.starts_with(kind))
+        let newest = audit.first().map_or(0, |record| record.sequence);
+        let is_relevant = audit.iter().any(|record| {
+            let kinds = ["snapshot.", "retention.", "journal.", "user.", "approval."];
+            record.sequence > previous.newest && kinds.iter().any(|kind| record.action.starts_with(kind))
         });
-        // Only recent records are searched, so keep the previous value if none of them matches.
-        let audited = relevant_record.map_or(previous.audited, |record| record.sequence);
+        // Only recent records are searched. A burst of others, such as reads, must not hide a relevant one.
+        let has_unsearched = newest.saturating_sub(previous.newest) > AUDIT_SEARCHED as u64;
+        let audited = if is_relevant || has_unsearched {
+            newest
+        } else {
+            previous.audited
+        };
         audited.hash(&mut urgent);
-        audit.first().map(|record| record.sequence).hash(&mut routine);
         for vault in view.vaults()? {
             view.vault_use(vault.id)?.bytes.hash(&mut routine);
         }
@@ -211,6 +217,7 @@ impl Fingerprint {
             urgent: urgent.finish(),
             routine: routine.finish(),
             audited,
+            newest,
         })
     }
 }

@@ -15,7 +15,7 @@ use super::{
 use crate::{
     catalog::{Queries as _, keys, model::ReplicaChange},
     error::{Error, Result},
-    storage::catalog_backup::list_backups,
+    storage::{audit_copy, catalog_backup::list_backups},
 };
 use futures::{StreamExt as _, stream};
 use holdfast_core::{ErrorKind, SnapshotId, UnixMillis, VaultId, limits};
@@ -138,6 +138,7 @@ pub(super) struct Locker<'a> {
     stores: &'a StoreSet,
     replica: &'a Replica,
     bucket: BucketStore,
+    /// Includes the audit objects, which have the same framing.
     catalog_backups: Vec<ObjectName>,
     /// Whether the recorded lock date is in the future. Every object has then been locked since it was uploaded or last
     /// read, so none can have been replaced.
@@ -146,6 +147,8 @@ pub(super) struct Locker<'a> {
 
 impl<'a> Locker<'a> {
     pub async fn open(stores: &'a StoreSet, replica: &'a Replica, store: &dyn Store) -> Result<Self> {
+        let (audit, _) = audit_copy::list(store, replica.cluster, false).await?;
+        let audit: Vec<_> = audit.into_iter().map(|id| ObjectName::audit(id.0)).collect();
         // A bucket that refuses deletions accumulates catalog backups, so only the newest ones are locked.
         let newest = list_backups(store)
             .await?
@@ -163,7 +166,7 @@ impl<'a> Locker<'a> {
                 .record(&stores.catalog.view())?
                 .is_some_and(|record| record.locked_until > stores.catalog.now()),
             bucket: BucketStore::open_versions(&document.location, credentials).await?,
-            catalog_backups: newest.map(|(_, name)| name).collect(),
+            catalog_backups: newest.map(|(_, name)| name).chain(audit).collect(),
         })
     }
 

@@ -113,6 +113,8 @@ pub(super) struct ReplicaState {
     pub prune_error: Option<String>,
     /// Why old catalog backups could not be removed from the store.
     pub cleanup_error: Option<String>,
+    /// Why the audit log could not be copied to the store.
+    pub audit_error: Option<String>,
     /// Whether the store is on the same file system as the primary store.
     pub shares_disk: bool,
     /// The last measured size and free space of its file system; `None` for a bucket.

@@ -54,6 +54,8 @@ pub(crate) struct ReplicaReport {
     pub has_unknown_roots: bool,
     /// Why the last deletion in the store failed.
     pub delete_error: Option<String>,
+    /// Why the audit log cannot be copied to a store that is available.
+    pub audit_error: Option<String>,
 }
 
 impl StoreSet {
@@ -194,6 +196,7 @@ impl StoreSet {
             shares_disk: state.shares_disk,
             contested_at: record.contested_at,
             has_unknown_roots: !state.newest_unknown_roots.is_empty(),
+            audit_error: state.audit_error.clone().filter(|_| state.listed_at.is_some()),
             delete_error: state.prune_error.clone().or(state.cleanup_error.clone()),
         })
     }

@@ -425,6 +425,15 @@ fn a_drill_cleans_up_after_a_refusal_a_stop_and_restarts() {
         "files=succeeded start=interrupted cleanup=succeeded"
     );
     assert_clean(&scratch);
+
+    // The reports survive a takeover, also a repeated one. `doctor` waits until they are in the store.
+    let (before, _) = (reports(&cluster), cluster.ctl(["doctor"]));
+    let old_kit = crate::stores::takeover::reinit_cluster(&mut cluster);
+    for _ in 0..2 {
+        let _ = crate::stores::takeover::with_kit(&cluster, &old_kit, &["takeover"]).ok();
+        assert_eq!(reports(&cluster), before);
+    }
+    assert_eq!(newest_report(&cluster, 3)["run"], report["run"]);
 }
 
 #[test]

@@ -2,7 +2,9 @@
 
 mod approvals;
 mod matrix;
+mod reads;
 mod registration;
+mod takeover;
 mod tenants;
 mod users;
 

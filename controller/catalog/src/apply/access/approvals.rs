@@ -7,14 +7,16 @@
 
 use super::sensitive;
 use crate::{
-    access::{AccessQueries as _, Approval, Operation},
+    access::{AccessChange, AccessQueries as _, Approval, Operation},
     apply::{Context, Outcome, refuse},
-    command::{Actor, Reply},
+    audit::{AuditQueries as _, EXEMPTION_KEY, READ_ACTION, READ_RULE_KEY},
+    command::{Actor, Command, Reply},
     error::Refusal,
     keys,
     kv::Read,
     model::Admin,
     query::Queries as _,
+    settings::{SettingsChange, SettingsQueries as _},
 };
 use holdfast_core::ErrorKind;
 
@@ -24,6 +26,16 @@ const LIFETIME_MS: u64 = 24 * 3600 * 1000;
 const OPEN_MAX: usize = 100;
 /// Maximum size of an operation's details, in bytes.
 const DETAILS_MAX: usize = 64 * 1024;
+/// The actions that an `Exemption` covers: those needed to restore and to resume backups after a takeover.
+const RECOVERY_ACTIONS: [&str; 7] = [
+    "store.take-over",
+    "store.claim",
+    "agent.replace",
+    "token.create",
+    "restore.run",
+    "plan.run",
+    "plan.resume",
+];
 
 /// Runs a command, and undoes it if it lacks a required approval. Running it first means that nobody is asked to
 /// approve a command that would be refused anyway.
@@ -38,6 +50,9 @@ pub(crate) fn guard<R: Read>(
     let Some(operation) = sensitive::operation(&*cx.txn, &proposal.command)? else {
         return run(cx);
     };
+    if is_exempt(cx, &operation)? {
+        return run(cx);
+    }
     let now = cx.now;
     let mut open_requests = cx.txn.approvals()?;
     open_requests.retain(|approval| approval.requested_by == proposal.actor && now < approval.expires_at);
@@ -48,13 +63,14 @@ pub(crate) fn guard<R: Read>(
         .max_by_key(|approval| approval.approved_by.is_some());
     let reply = run(cx)?;
     if let Some(approval) = matching.filter(|approval| approval.approved_by.is_some()) {
-        cx.txn.delete(keys::approval(approval.id));
+        if operation.action != READ_ACTION {
+            cx.txn.delete(keys::approval(approval.id));
+        }
         return Ok(reply);
     }
     // The operation is not approved: undo the command, and create a request unless one is pending.
     cx.txn.roll_back();
     cx.txn.begin_command();
-    let description = format!("{} {}", operation.action, operation.object);
     // If the same action was approved with other parameters, explain why that approval does not apply.
     let similar = open_requests
         .iter()
@@ -68,17 +84,31 @@ pub(crate) fn guard<R: Read>(
     });
     let id = match matching {
         Some(pending) => pending.id,
-        None => create_request(cx, operation, open_requests.len())?,
+        None => create_request(cx, operation.clone(), open_requests.len())?,
     };
     // Returned as a reply, because an error would also discard the request.
     Ok(Reply::Refused(Refusal::new(
         ErrorKind::ApprovalNeeded,
-        format!(
-            "approval {id} is required for {}; ask another administrator to run `holdfastctl approve {id}`, then \
-             repeat this command{note}",
-            description.trim_end()
-        ),
+        operation.approval_needed(id) + &note,
     )))
+}
+
+/// Whether the operation is a step of a recovery, and its actor is exempt from approvals for those.
+fn is_exempt<R: Read>(cx: &Context<'_, '_, R>, operation: &Operation) -> Outcome<bool> {
+    if !cx.txn.is_exempt(&cx.proposal.actor, cx.now)? {
+        return Ok(false);
+    }
+    Ok(match &cx.proposal.command {
+        Command::Access(AccessChange::CreateUser { spec, .. }) => {
+            let suspended = cx.txn.suspended_user(&spec.name, cx.now)?;
+            suspended.is_some_and(|user| user.spec.has_same_access(spec))
+        }
+        // A takeover imports a bucket without its credentials.
+        Command::Settings(SettingsChange::PutStore { credentials, .. }) => {
+            cx.txn.stored_credentials(&credentials.name)?.is_none()
+        }
+        _ => RECOVERY_ACTIONS.contains(&operation.action.as_str()),
+    })
 }
 
 /// Creates an approval request and returns its ID. `open_count` is the number of the requester's open requests.
@@ -152,15 +182,17 @@ pub(super) fn decide<R: Read>(cx: &mut Context<'_, '_, R>, id: u64, approve: boo
     Ok(Reply::Done)
 }
 
-/// Enables or disables two-person approval.
+/// Enables or disables two-person approval. Either ends the exemption that follows a takeover.
 pub(super) fn set_rule<R: Read>(cx: &mut Context<'_, '_, R>, required: bool) -> Outcome {
-    let changed = cx.txn.requires_approval()? != required;
+    let changed = cx.txn.requires_approval()? != required || cx.txn.exemption(cx.now)?.is_some();
+    cx.txn.delete(EXEMPTION_KEY.to_vec());
     if changed && required {
         record_admins(cx)?;
         check_second_person(cx)?;
         cx.txn.put(vec![keys::APPROVAL_RULE], &cx.now)?;
     } else if changed {
         cx.txn.delete(vec![keys::APPROVAL_RULE]);
+        cx.txn.delete(READ_RULE_KEY.to_vec());
         remove_where(cx, |_| true)?;
         for mut user in cx.txn.users()? {
             if user.counts_as.take().is_some() {
@@ -174,9 +206,25 @@ pub(super) fn set_rule<R: Read>(cx: &mut Context<'_, '_, R>, required: bool) -> 
     })
 }
 
+/// Sets whether reading backup content needs approval.
+pub(super) fn set_read_rule<R: Read>(cx: &mut Context<'_, '_, R>, required: bool) -> Outcome {
+    let mut changed = cx.txn.reads_need_approval()? != required;
+    if required {
+        changed |= matches!(set_rule(cx, true)?, Reply::Put { changed: true, .. });
+        cx.txn.put(READ_RULE_KEY.to_vec(), &cx.now)?;
+    } else {
+        cx.txn.delete(READ_RULE_KEY.to_vec());
+        remove_where(cx, |approval| approval.operation.action == READ_ACTION)?;
+    }
+    Ok(Reply::Put {
+        created: false,
+        changed,
+    })
+}
+
 /// Creates the missing records of administrators who created a user or proposed this command. The first administrator
 /// has no record until the first renewal, but must be counted as an approver.
-fn record_admins<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<()> {
+pub(super) fn record_admins<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<()> {
     let creators = cx.txn.users()?.into_iter().map(|user| user.created_by);
     for actor in creators.chain([cx.proposal.actor.clone()]) {
         if let Actor::Admin(name) = actor

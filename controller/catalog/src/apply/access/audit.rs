@@ -223,6 +223,7 @@ fn describe(command: &Command) -> (&'static str, String) {
         Command::Recovery(change) => crate::apply::recovery::describe(change),
         Command::Drill(change) => change.describe(),
         Command::Discovery(change) => change.describe(),
+        Command::Audit(change) => change.describe(),
         Command::Split(change) => crate::apply::members::split::describe(change),
         Command::Replica(change) => crate::apply::storage::replicas::describe(change),
         Command::Settings(change) => change.describe(),

@@ -3,6 +3,7 @@
 use crate::{
     access::{AccessChange, Operation, UserSpec},
     apply::{groups::inherits_policy, sources::Settings},
+    audit::{AuditChange, AuditQueries as _, read_operation},
     command::Command,
     error::{Error, Result},
     model::{GroupChange, GroupSpec, JobWork, PolicyChange, ReplicaChange, Snapshot},
@@ -61,6 +62,15 @@ pub(crate) fn operation(view: &impl Queries, command: &Command) -> Result<Option
         Command::CreateToken {
             name, replace: true, ..
         } => operation_for("agent.replace", name, json!({})),
+        // Agents and controllers read without approval, so a token would otherwise bypass the rule for reads.
+        Command::CreateToken { name, role, vault, .. } if view.reads_need_approval()? => {
+            let vault = vault.map(|id| view.vault(id)).transpose()?.flatten();
+            operation_for("token.create", name, json!({"role": role, "vault": vault.map(|vault| vault.name)}))
+        }
+        Command::Audit(AuditChange::RequestRead { vault }) if view.reads_need_approval()? => Some(read_operation(vault)),
+        Command::Audit(AuditChange::SetReadRule { required: false }) if view.reads_need_approval()? => {
+            operation_for("approval.disable-reads", "", json!({}))
+        }
         Command::Recovery(change) => crate::apply::recovery::operation_to_approve(view, change)?,
         Command::ResetJournal { source } => operation_for("journal.reset", source, json!({})),
         Command::GiveUpTails { source, agent, .. } => {
@@ -115,6 +125,7 @@ pub(crate) fn operation(view: &impl Queries, command: &Command) -> Result<Option
         | Command::Drill(_)
         | Command::Discovery(_)
         | Command::AddAdminKey { .. }
+        | Command::Audit(_)
         | Command::CancelJob { .. }
         | Command::CreateToken { .. }
         | Command::DeletePolicy { .. }

@@ -4,7 +4,8 @@ use super::approvals;
 use crate::{
     access::{AccessChange, AccessQueries as _, User, UserSpec},
     apply::{Context, Outcome, refuse},
-    command::{Actor, Reply},
+    audit::{AuditChange, AuditQueries as _, ImportedUser, imported_user_key},
+    command::{Actor, Command, Reply},
     keys,
     kv::Read,
 };
@@ -60,7 +61,10 @@ pub(super) fn describe(change: &AccessChange) -> (&'static str, String) {
 /// Refuses a command that was in flight when its user was revoked.
 pub(crate) fn check_actor<R: Read>(cx: &Context<'_, '_, R>) -> Outcome<()> {
     let actor = &cx.proposal.actor;
+    // A read that was served must not be recorded as refused.
+    let is_past_read = matches!(cx.proposal.command, Command::Audit(AuditChange::Read { .. }));
     if matches!(actor, Actor::User { .. })
+        && !is_past_read
         && cx
             .txn
             .user_of(actor)?
@@ -78,6 +82,7 @@ fn create<R: Read>(
     expires_at: UnixMillis,
 ) -> Outcome {
     let name = &spec.name;
+    let suspended = cx.txn.suspended_user(name, cx.now)?;
     match cx.txn.user(name)? {
         Some(old) if old.is_active(cx.now) || old.incarnation == incarnation => {
             return refuse(
@@ -91,7 +96,20 @@ fn create<R: Read>(
         None => evict_if_full(cx)?,
     }
     let creator = &cx.proposal.actor;
-    let counts_as = if cx.txn.requires_approval()? {
+    // During a recovery, a user who was a separate person before the takeover becomes one again.
+    let was_independent = |user: &User| user.counts_as.is_none() && user.spec.has_same_access(spec);
+    let is_independent =
+        suspended.as_ref().is_some_and(was_independent) && cx.txn.is_exempt(creator, cx.now)?;
+    if let Some(user) = suspended {
+        cx.txn.put(
+            imported_user_key(name),
+            &ImportedUser {
+                user,
+                reissued_as: Some(incarnation),
+            },
+        )?;
+    }
+    let counts_as = if cx.txn.requires_approval()? && !is_independent {
         Some(cx.txn.person(creator)?)
     } else {
         None
@@ -132,7 +150,14 @@ fn remove<R: Read>(cx: &mut Context<'_, '_, R>, user: &User) -> Outcome<()> {
     approvals::withdraw(cx, &user.actor())
 }
 
-fn revoke<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name) -> Outcome {
+pub(super) fn revoke<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name) -> Outcome {
+    if let Some(mut imported) = cx.txn.imported_user(name)? {
+        imported.user.revoked_at.get_or_insert(cx.now);
+        cx.txn.put(imported_user_key(name), &imported)?;
+        if cx.txn.user(name)?.is_none() {
+            return Ok(Reply::User(Box::new(imported.user)));
+        }
+    }
     let Some(mut user) = cx.txn.user(name)? else {
         return refuse(
             ErrorKind::NotFound,
@@ -147,7 +172,7 @@ fn revoke<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name) -> Outcome {
 
 /// Revokes every user after a rollback of the catalog, which may have undone revocations.
 pub(crate) fn revoke_all<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<()> {
-    for user in cx.txn.users()? {
+    for user in [cx.txn.users()?, cx.txn.users_without_credentials()?].concat() {
         revoke(cx, &user.spec.name)?;
     }
     approvals::remove_where(cx, |_| true)

@@ -16,11 +16,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 pub(crate) async fn run(cluster: &Cluster, args: &ApproveArgs) -> Result<()> {
     let format = args.output.output;
     if args.enable || args.disable {
-        return set_rule(cluster, args.enable, format).await;
+        return set_rule(cluster, args.enable, args.reads, format).await;
     }
     let (required, items) = list(cluster).await?;
     let Some(id) = args.id else {
-        return print_list(required, &items, format);
+        return print_list(required, read_rule(cluster).await? == Some(true), &items, format);
     };
     let mut row = items.into_iter().find(|row| row.id == id).ok_or_else(|| {
         let text =
@@ -38,6 +38,9 @@ pub(crate) async fn run(cluster: &Cluster, args: &ApproveArgs) -> Result<()> {
         let decided = json!({"id": id, "state": row.state});
         return output::report_as(&decided, format, || {
             let next = match args.yes {
+                true if row.action == "content.read" => {
+                    format!(" {} can read it for 24 hours.", row.requested_by)
+                }
                 true => format!(" {} can now repeat the command, once.", row.requested_by),
                 false => String::new(),
             };
@@ -74,28 +77,52 @@ pub(crate) async fn list(cluster: &Cluster) -> Result<(bool, Vec<ApprovalRow>)> 
     ))
 }
 
-fn print_list(required: bool, items: &[ApprovalRow], format: Format) -> Result<()> {
+/// Whether reading backup content needs approval; `None` if the controller does not support that rule.
+async fn read_rule(cluster: &Cluster) -> Result<Option<bool>> {
+    let request = v1::ListApprovalsRequest::default();
+    Ok(cluster
+        .call(Control::list_approvals, &request)
+        .await?
+        .reads_required)
+}
+
+fn print_list(required: bool, reads: bool, items: &[ApprovalRow], format: Format) -> Result<()> {
     if matches!(format, Format::Json | Format::Yaml) {
-        let list = json!({"kind": ApprovalRow::LIST, "required": required, "items": items});
+        let list =
+            json!({"kind": ApprovalRow::LIST, "required": required, "reads_required": reads, "items": items});
         return output::print(&output::value(&list, format)?);
     }
     if !required {
         message!("Two-person approval is disabled. To enable it: holdfastctl approve --enable");
         return Ok(());
     }
+    if reads {
+        message!("Reading backup content also requires approval.");
+    }
     output::print(&output::rows(items, format)?)
 }
 
-async fn set_rule(cluster: &Cluster, required: bool, format: Format) -> Result<()> {
+async fn set_rule(cluster: &Cluster, required: bool, reads: bool, format: Format) -> Result<()> {
+    // An older controller would ignore `reads` and change the whole rule.
+    if reads && read_rule(cluster).await?.is_none() {
+        let text = "this controller cannot require approval for reads";
+        return Err(fault(ErrorKind::Unsupported, text).with_hint("upgrade the controllers"));
+    }
     let request = v1::SetApprovalRuleRequest {
         request_id: request_id(),
         required,
+        reads: reads.then_some(required),
     };
     let changed = cluster.call(Control::set_approval_rule, &request).await?.changed;
     output::report_as(&json!({"required": required, "changed": changed}), format, || {
         let when = if changed { "now" } else { "already" };
         let state = if required { "enabled" } else { "disabled" };
-        format!("Two-person approval is {when} {state}.\n")
+        let scope = match (reads, required) {
+            (false, _) => "",
+            (true, true) => ", including for reads,",
+            (true, false) => " for reads",
+        };
+        format!("Two-person approval{scope} is {when} {state}.\n")
     })
 }
 

@@ -1,72 +1,142 @@
 //! `audit`: shows, exports and verifies the audit log.
 //!
 //! The records form a hash chain, so a changed or missing record causes a *break*. The *live* log is the one in the
-//! cluster, as opposed to an exported file.
+//! cluster, as opposed to an exported file or the copy in a store.
 
 mod file;
 mod live;
+mod source;
+mod stored;
+mod summary;
+
+pub(crate) use stored::StoredAudit;
 
 use crate::{
-    cli::{AuditArgs, AuditCommand},
+    cli::{AuditArgs, AuditCommand, RestoreArgs},
     cluster::{Cluster, Control},
     commands::connect,
-    error::{Result, fault, invalid, io},
+    error::{Result, fault, invalid, io, lift},
     output::{self, Format, count_of},
     rows::AuditRow,
 };
 use file::{Export, Header};
 use holdfast_core::{ClusterId, ErrorKind, message};
-use holdfast_net::audit::{Break, Head, Record};
+use holdfast_net::{
+    audit::{Break, Head, Record},
+    audit_copy, durable, pem,
+    pki::Fingerprint,
+};
 use holdfast_proto::v1;
-use live::LiveLog;
 use serde::Serialize;
+use source::{Reader, Source};
 use std::{
     io::{BufWriter, Write},
     path::{Path, PathBuf},
 };
 
+/// Maximum size of the file with a root certificate.
+const CA_FILE_MAX: usize = 64 * 1024;
+
 pub(crate) async fn run(config_dir: Option<PathBuf>, args: AuditArgs) -> Result<()> {
     match args.command {
-        None => list(&connect(config_dir).await?, args.output.output).await,
-        Some(AuditCommand::Export { out }) => export(&connect(config_dir).await?, out.as_deref()).await,
+        None => list(&connect(config_dir).await?, args.log, args.output.output).await,
+        Some(AuditCommand::Logs { store, output }) => {
+            let source = Source::open(config_dir, &store).await?;
+            output::print(&output::rows(&source.logs().await?, output.output)?)?;
+            source.require_intact()
+        }
+        Some(AuditCommand::Export {
+            out,
+            signed,
+            log,
+            store,
+        }) => {
+            export(
+                &Source::open(config_dir, &store).await?,
+                log,
+                signed,
+                out.as_deref(),
+            )
+            .await
+        }
         Some(AuditCommand::Verify {
             file,
+            ca,
+            log,
+            store,
             against,
             output,
         }) => {
             let earlier = against.as_deref().map(Export::open).transpose()?;
             let verified = match file {
-                Some(file) => verify_file(&file, earlier)?,
-                None => verify_live(&connect(config_dir).await?, earlier).await?,
+                Some(file) => verify_file(&file, ca.as_deref(), earlier)?,
+                None => verify_log(&Source::open(config_dir, &store).await?, log, earlier).await?,
             };
             output::report_as(&verified, output.output, || verified.text())
         }
     }
 }
 
-async fn list(cluster: &Cluster, format: Format) -> Result<()> {
-    let request = |after| v1::ListRequest { after, limit: 0 };
+/// Reports a restore on this machine to the audit log. A restore on an agent is recorded with its job.
+pub(crate) async fn report_restore(cluster: &Cluster, args: &RestoreArgs) {
+    if args.agent.is_none() && !args.files.dry_run {
+        holdfast_client::data::report_local_restore(cluster, &args.source, args.to.as_deref()).await;
+    }
+}
+
+async fn list(cluster: &Cluster, log: u32, format: Format) -> Result<()> {
+    let (_, first_page) = live::locate(cluster, log).await?;
+    let request = |after: String| v1::ListRequest {
+        after: if after.is_empty() {
+            first_page.clone()
+        } else {
+            after
+        },
+        limit: 0,
+    };
     let records = cluster
         .list(Control::list_audit, request, |page| (page.records, page.next))
         .await?;
     let rows: Vec<AuditRow> = records.into_iter().map(AuditRow::from).collect();
-    output::print(&output::rows(&rows, format)?)
+    output::print(&output::rows(&rows, format)?)?;
+    note_other_logs(log, live::logs(cluster).await?.len());
+    Ok(())
 }
 
-async fn export(cluster: &Cluster, out: Option<&Path>) -> Result<()> {
+/// Points out that the current log is not the whole history.
+fn note_other_logs(selected: u32, count: usize) {
+    if selected == 0 && count > 1 {
+        message!(
+            "note: this is one of {count} audit logs; list them with `holdfastctl audit logs`, and select one with --log"
+        );
+    }
+}
+
+async fn export(source: &Source, number: u32, is_signed: bool, out: Option<&Path>) -> Result<()> {
+    let (summary, log) = source.read(number).await?;
+    if is_signed && summary.signature.is_none() {
+        let text = "the controller did not sign the audit log";
+        return Err(fault(ErrorKind::Unsupported, text).with_hint("upgrade the controller, or omit --signed"));
+    }
+    let header = Header::new(
+        summary.cluster,
+        summary.head,
+        summary.signature.filter(|_| is_signed),
+    );
     let (count, first_break) = match out {
-        Some(path) => export_to_file(cluster, path).await?,
-        None => write_log(cluster, std::io::stdout()).await?,
+        Some(path) => export_to_file(&header, log, path).await?,
+        None => write_log(&header, log, std::io::stdout()).await?,
     };
     message!("Exported {}.", count_of(count, "audit record"));
+    note_other_logs(number, source.logs().await?.len());
     match first_break {
-        None => Ok(()),
-        Some(broken) => Err(fault(ErrorKind::Findings, format!("{LIVE_LOG_NAME}: {broken}"))),
+        None => source.require_intact(),
+        Some(broken) => Err(fault(ErrorKind::Findings, format!("{}: {broken}", summary.name))),
     }
 }
 
 /// Exports the log to a file, which appears only when it is complete. Returns the same as [`write_log`].
-async fn export_to_file(cluster: &Cluster, path: &Path) -> Result<(u64, Option<Break>)> {
+async fn export_to_file(header: &Header, log: Reader<'_>, path: &Path) -> Result<(u64, Option<Break>)> {
     if path.symlink_metadata().is_ok() {
         return Err(
             fault(ErrorKind::Conflict, format!("{} already exists", path.display()))
@@ -76,7 +146,7 @@ async fn export_to_file(cluster: &Cluster, path: &Path) -> Result<(u64, Option<B
     let write_error = || io(format!("write {}", path.display()));
     let dir = holdfast_fs::parent_dir(path);
     let file = tempfile::NamedTempFile::new_in(dir).map_err(write_error())?;
-    let written = write_log(cluster, file.as_file()).await?;
+    let written = write_log(header, log, file.as_file()).await?;
     file.as_file().sync_all().map_err(write_error())?;
     file.persist_noclobber(path)
         .map_err(|error| write_error()(error.error))?;
@@ -84,12 +154,12 @@ async fn export_to_file(cluster: &Cluster, path: &Path) -> Result<(u64, Option<B
     Ok(written)
 }
 
-/// Writes the cluster's audit log to `out`. Returns the number of records and the first break in their hash chain. A
+/// Writes an audit log to `out`. Returns the number of records and the first break in their hash chain. A
 /// broken log is still exported, as evidence.
-async fn write_log(cluster: &Cluster, out: impl Write) -> Result<(u64, Option<Break>)> {
-    let (mut log, mut out) = (LiveLog::open(cluster).await?, BufWriter::new(out));
+async fn write_log(header: &Header, mut log: Reader<'_>, out: impl Write) -> Result<(u64, Option<Break>)> {
+    let mut out = BufWriter::new(out);
     let write_error = || io("write the export");
-    file::write_header(&mut out, &Header::new(cluster.context.cluster, log.head)).map_err(write_error())?;
+    file::write_header(&mut out, header).map_err(write_error())?;
     let (mut head, mut first_break, mut count) = (Head::default(), None, 0);
     while let Some(record) = log.next_record().await? {
         file::write_record(&mut out, &record).map_err(write_error())?;
@@ -100,26 +170,45 @@ async fn write_log(cluster: &Cluster, out: impl Write) -> Result<(u64, Option<Br
     Ok((count, first_break))
 }
 
-fn verify_file(path: &Path, earlier: Option<Export>) -> Result<VerificationReport> {
+fn verify_file(path: &Path, ca: Option<&Path>, earlier: Option<Export>) -> Result<VerificationReport> {
     let mut export = Export::open(path)?;
     let mut verifier = ChainVerifier::new(export.name.clone(), export.cluster(), earlier)?;
     while let Some(record) = export.next_record()? {
         verifier.push(&record)?;
     }
-    verifier.finish()
+    let Some(ca) = ca else {
+        if export.signature().is_some() {
+            message!(
+                "note: the export's signature was not checked; add --ca with the cluster's root certificate"
+            );
+        }
+        return verifier.finish(None);
+    };
+    let roots = pem::certificates(&durable::read_text(ca, CA_FILE_MAX).map_err(lift)?).map_err(lift)?;
+    let root = roots
+        .first()
+        .ok_or_else(|| invalid(format!("{} contains no certificate", ca.display())))?;
+    let signature = export
+        .signature()
+        .ok_or_else(|| fault(ErrorKind::Findings, format!("{} is not signed", export.name)))?;
+    verifier.finish(Some((signature, Fingerprint::of(root))))
 }
 
-async fn verify_live(cluster: &Cluster, earlier: Option<Export>) -> Result<VerificationReport> {
-    let mut verifier = ChainVerifier::new(LIVE_LOG_NAME.into(), cluster.context.cluster, earlier)?;
-    let mut log = LiveLog::open(cluster).await?;
+async fn verify_log(source: &Source, number: u32, earlier: Option<Export>) -> Result<VerificationReport> {
+    source.require_intact()?;
+    let (summary, mut log) = source.read(number).await?;
+    let mut verifier = ChainVerifier::new(summary.name, summary.cluster, earlier)?;
     while let Some(record) = log.next_record().await? {
         verifier.push(&record)?;
     }
-    verifier.finish()
+    note_other_logs(number, source.logs().await?.len());
+    verifier.finish(
+        summary
+            .signature
+            .as_deref()
+            .map(|signature| (signature, source.root())),
+    )
 }
-
-/// The name of the cluster's log in messages.
-const LIVE_LOG_NAME: &str = "the cluster's audit log";
 
 /// Verifies a log one record at a time, and compares it with an earlier export.
 struct ChainVerifier {
@@ -171,7 +260,8 @@ impl ChainVerifier {
         Ok(())
     }
 
-    fn finish(mut self) -> Result<VerificationReport> {
+    /// Checks the end of the log and, if one is given, its signature against a root certificate.
+    fn finish(mut self, signature: Option<(&str, Fingerprint)>) -> Result<VerificationReport> {
         let name = &self.name;
         if self.head.sequence == 0 {
             // Every log starts with the record of `init`.
@@ -187,7 +277,17 @@ impl ChainVerifier {
             );
             return Err(fault(ErrorKind::Findings, text));
         }
+        let signed_by = signature
+            .map(|(signature, root)| audit_copy::verify_head(signature, root, self.cluster, self.head))
+            .transpose()
+            .map_err(|error| {
+                fault(
+                    ErrorKind::Findings,
+                    format!("{name} has an invalid signature: {error}"),
+                )
+            })?;
         Ok(VerificationReport {
+            signed_by,
             cluster: self.cluster,
             records: self.head.sequence,
             last_hash: hex::encode(self.head.hash),
@@ -203,6 +303,8 @@ struct VerificationReport {
     last_hash: String,
     /// Number of records that were found to be identical in the earlier export.
     compared_records: u64,
+    /// The controller whose signature was verified.
+    signed_by: Option<String>,
 }
 
 impl VerificationReport {
@@ -214,8 +316,13 @@ impl VerificationReport {
                 count_of(count, "record")
             ),
         };
+        let signature = self
+            .signed_by
+            .as_ref()
+            .map(|signer| format!("The signature of {signer} is valid.\n"));
+        let signature = signature.unwrap_or_default();
         format!(
-            "The hash chain of {} is intact. Last hash: {}\n{comparison}\n",
+            "The hash chain of {} is intact. Last hash: {}\n{signature}{comparison}\n",
             count_of(self.records, "record"),
             self.last_hash
         )

@@ -1,8 +1,8 @@
-//! `user create`, `list` and `revoke`. Creating a user writes a configuration directory with the user's certificate
-//! and, optionally, vault keys.
+//! `user create`, `reissue`, `list` and `revoke`. Creating a user writes a configuration directory with the user's
+//! certificate and, optionally, vault keys.
 
 use crate::{
-    cli::{CreateUserArgs, UserCommand},
+    cli::{CreateUserArgs, OutputArgs, UserCommand},
     cluster::{Cluster, Control, request_id},
     commands::{cluster::address, get},
     error::{Result, fault, io, lift, lift_display},
@@ -13,10 +13,12 @@ use holdfast_net::{Fault, durable, keys::TlsKey, pki::TlsIdentity};
 use holdfast_proto::v1;
 use holdfast_repo::VaultKeys;
 use serde::Serialize;
+use std::path::PathBuf;
 
 pub(crate) async fn run(cluster: &Cluster, command: UserCommand) -> Result<()> {
     match command {
-        UserCommand::Create(args) => create(cluster, &args).await,
+        UserCommand::Create(args) => create(cluster, &args, false).await,
+        UserCommand::Reissue { name, out, output } => reissue(cluster, name, out, output).await,
         UserCommand::List(args) => {
             let response = cluster
                 .call(Control::list_users, &v1::ListUsersRequest {})
@@ -28,7 +30,42 @@ pub(crate) async fn run(cluster: &Cluster, command: UserCommand) -> Result<()> {
     }
 }
 
-async fn create(cluster: &Cluster, args: &CreateUserArgs) -> Result<()> {
+/// Creates a user with the permissions of a suspended one.
+async fn reissue(cluster: &Cluster, name: Name, out: PathBuf, output: OutputArgs) -> Result<()> {
+    let users = cluster
+        .call(Control::list_users, &v1::ListUsersRequest {})
+        .await?
+        .users;
+    let Some(user) = users.into_iter().rfind(|user| user.name == name.as_str()) else {
+        return Err(
+            fault(ErrorKind::NotFound, format!("there is no user {name}")).with_hint("holdfastctl user list")
+        );
+    };
+    if user.state != "suspended" {
+        let text = format!(
+            "user {name} is {}; credentials can be reissued only for a suspended user",
+            user.state
+        );
+        return Err(fault(ErrorKind::Conflict, text));
+    }
+    let vaults = user
+        .vaults
+        .iter()
+        .map(|vault| vault.parse().map_err(lift_display));
+    let args = CreateUserArgs {
+        name,
+        vault: vaults.collect::<Result<_>>()?,
+        role: user.role,
+        // The controller shortens this to the original expiry date.
+        expires: user.expires_at.saturating_sub(user.created_at),
+        keys: user.has_keys,
+        out,
+        output,
+    };
+    create(cluster, &args, true).await
+}
+
+async fn create(cluster: &Cluster, args: &CreateUserArgs, reissue: bool) -> Result<()> {
     let (name, out) = (&args.name, args.out.display());
     if args.out.try_exists().map_err(io(format!("check {out}")))? {
         return Err(fault(ErrorKind::Conflict, format!("{out} already exists"))
@@ -41,7 +78,7 @@ async fn create(cluster: &Cluster, args: &CreateUserArgs) -> Result<()> {
         Vec::new()
     };
     durable::create_private_dir(&args.out).map_err(lift)?;
-    let (user, tls) = enrol(cluster, args).await.inspect_err(|_| {
+    let (user, tls) = enrol(cluster, args, reissue).await.inspect_err(|_| {
         // The directory is still empty. If it cannot be removed, the next attempt reports it.
         let _ = std::fs::remove_dir(&args.out);
     })?;
@@ -101,7 +138,7 @@ async fn permitted_keys(cluster: &Cluster, names: &[Name]) -> Result<Vec<(Name, 
 }
 
 /// Creates the user in the cluster, and returns the user with a new TLS key and certificate.
-async fn enrol(cluster: &Cluster, args: &CreateUserArgs) -> Result<(UserRow, TlsIdentity)> {
+async fn enrol(cluster: &Cluster, args: &CreateUserArgs, reissue: bool) -> Result<(UserRow, TlsIdentity)> {
     let key = TlsKey::generate().map_err(lift)?;
     let request = v1::CreateUserRequest {
         request_id: request_id(),
@@ -111,6 +148,7 @@ async fn enrol(cluster: &Cluster, args: &CreateUserArgs) -> Result<(UserRow, Tls
         lifetime_ms: args.expires,
         csr_der: key.certificate_request().map_err(lift)?.into(),
         has_keys: args.keys,
+        reissue,
     };
     let response = cluster.call(Control::create_user, &request).await?;
     let chain = response.chain_der.into_iter().map(Vec::from).collect();

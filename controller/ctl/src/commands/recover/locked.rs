@@ -4,7 +4,7 @@ use crate::error::{Result, lift};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use holdfast_core::{PackId, limits};
 use holdfast_net::{
-    catalog_copy,
+    audit_copy, catalog_copy,
     kit::RecoveryKit,
     sealed::{self, SealedKind},
 };
@@ -63,7 +63,7 @@ async fn choose(
 /// The maximum size of an object with this name, in bytes.
 pub(super) fn max_object_len(name: &ObjectName) -> usize {
     match name.area() {
-        Area::Catalog => catalog_copy::COPY_MAX,
+        Area::Audit | Area::Catalog => catalog_copy::COPY_MAX,
         _ => limits::PACK_MAX,
     }
 }
@@ -78,6 +78,7 @@ fn is_genuine(
 ) -> bool {
     match kind {
         ObjectKind::Pack(id) => is_intact_pack(id, bytes),
+        ObjectKind::Audit(id) => audit_copy::Object::open(audit_copy::Id(id), bytes, kit).is_ok(),
         ObjectKind::Catalog(_) => catalog_copy::open(bytes, &kit.recovery_key).is_ok(),
         ObjectKind::Key(vault, _) => kit.trusted_signers().is_ok_and(|trusted| {
             sealed::open(bytes, &kit.recovery_key, &trusted, vault, SealedKind::VaultKeys).is_ok()

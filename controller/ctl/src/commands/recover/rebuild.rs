@@ -158,7 +158,7 @@ async fn list_missing_objects(from: &Arc<dyn Store>, to: &DirStore) -> Result<Ve
     let mut missing = Vec::new();
     // Root objects are listed before packs, so that the packs of every listed root are listed too. The result is
     // consumed from its end, so the copies start in the reverse order.
-    for area in [Area::Catalog, Area::Roots, Area::Packs, Area::Keys] {
+    for area in [Area::Audit, Area::Catalog, Area::Roots, Area::Packs, Area::Keys] {
         let (mut after, mut objects) = (None, Vec::new());
         loop {
             let page = from

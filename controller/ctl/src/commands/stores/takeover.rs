@@ -3,10 +3,13 @@
 //! The old recovery kit and the plaintext vault keys stay on this machine. The controller receives the re-encrypted
 //! keys and the old catalog's records.
 
+mod access;
+
 use crate::{
     cli::TakeoverArgs,
     cluster::{Cluster, bytes_of},
     commands::{
+        access::audit::StoredAudit,
         get,
         recover::{self, findings},
     },
@@ -42,6 +45,8 @@ struct Report<'a> {
     /// How many of `snapshots` and `journal_pages` were already in the catalog.
     known_snapshots: u64,
     known_journal_pages: u64,
+    #[serde(flatten)]
+    access: access::Report,
 }
 
 pub(crate) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
@@ -68,6 +73,18 @@ pub(crate) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
 
     let vaults_before = get::vaults(cluster).await?;
     let (mut parts, skipped) = request_messages(cluster, &repository, &kit).await?;
+    let store = recover::open_location(&args.from, args.credentials.as_deref(), false, &kit).await?;
+    let mut audit = StoredAudit::open(store, kit.clone()).await?;
+    parts.extend(
+        audit
+            .encode()
+            .await?
+            .chunks(PART_BYTES)
+            .map(|part| v1::TakeOverRequest {
+                audit_part: bytes_of(part),
+                ..v1::TakeOverRequest::default()
+            }),
+    );
     parts.push(v1::TakeOverRequest {
         store: bytes_of(store_id.as_bytes()),
         ..v1::TakeOverRequest::default()
@@ -104,8 +121,11 @@ pub(crate) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
         settings_to_enter: &imported.settings_to_enter,
         known_snapshots: imported.known_snapshots,
         known_journal_pages: imported.known_pages,
+        access: access::Report::new(imported.access.clone(), audit.is_empty()),
     };
-    output::report_as(&report, args.output.output, || report.text())?;
+    output::report_as(&report, args.output.output, || {
+        report.text() + &report.access.text()
+    })?;
 
     // Fail if anything was not imported. Objects that this cluster wrote do not count, because the old kit is not
     // expected to open them.
@@ -117,7 +137,7 @@ pub(crate) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
         .collect();
     findings::require_complete_store(&refused, &gaps)?;
     match report.left {
-        0 => Ok(()),
+        0 => audit.require_intact().and(report.access.require_complete()),
         left => Err(fault(
             ErrorKind::Findings,
             format!("snapshots or WAL pages that were not imported: {left}"),

@@ -6,7 +6,7 @@ use holdfast_integration::harness::{Cluster, Members, Options, Output, source_do
 use std::{fs, path::Path};
 
 /// Asserts exit code 14 (approval required), and returns the ID of the request.
-fn expect_approval_request(output: Output) -> String {
+pub(super) fn expect_approval_request(output: Output) -> String {
     let output = output.expect_code(14);
     let (_, rest) = output
         .stderr
@@ -16,7 +16,7 @@ fn expect_approval_request(output: Output) -> String {
 }
 
 /// Runs a command of the first administrator with bob's approval.
-fn run_with_approval(cluster: &Cluster, line: &str) {
+pub(super) fn run_with_approval(cluster: &Cluster, line: &str) {
     let id = expect_approval_request(admin(cluster, line));
     let _ = as_user(cluster, "bob", &format!("approve {id} --yes")).ok();
     let _ = admin(cluster, line).ok();

@@ -16,7 +16,7 @@ const GROUP_VIEWER: &str = "ListGroupRuns ListGroups";
 const AUDITOR: &str = "ListAudit ListUsers";
 const OPERATOR: &str = "CancelJob CheckRecovery RunBackup RunCheck RunClusterRestore RunRestore RunTestRestore VerifyStores \
     StartDrill StartRecoveryRun ControlRecoveryRun";
-const DATA_READS: &str = "BrowseJournal Fetch FindJournal GetRoot";
+const DATA_READS: &str = "BrowseJournal Fetch FindJournal GetRoot ReportLocalRestore";
 const KIT_ADMIN: &str = "BeginRenewal DistributeKeys FinishRenewal PutVault RotateKey TakeOver";
 /// The `ControlService` methods that a user who is limited to some vaults may call. `tenants` checks each of them.
 pub(super) const LIMITED: &str = "Status ListAgents ListApprovals ListJobs ListJournal ListMembers ListPolicies \

@@ -173,6 +173,8 @@ fn lock_for_locks_every_backup_and_renews_at_half_time() {
     let _ = recover(&scenario.cluster, &from, &["--list"]).ok();
     assert_recovers(&scenario, &from, &earlier_snapshot);
     assert_recovers(&scenario, &from, &later_snapshot);
+    let verify_audit = ["audit", "verify", "--kit", "kit.txt", "--from"];
+    let _ = scenario.cluster.ctl(verify_audit.iter().chain(&from)).ok();
 }
 
 #[test]

@@ -29,15 +29,19 @@ pub(super) struct Header {
     cluster: ClusterId,
     records: u64,
     last_hash: String,
+    /// A controller's signature of the three fields above.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    signature: Option<String>,
 }
 
 impl Header {
-    pub(super) fn new(cluster: ClusterId, head: Head) -> Self {
+    pub(super) fn new(cluster: ClusterId, head: Head, signature: Option<String>) -> Self {
         Self {
             format: FORMAT.into(),
             cluster,
             records: head.sequence,
             last_hash: hex::encode(head.hash),
+            signature,
         }
     }
 }
@@ -122,6 +126,10 @@ impl Export {
 
     pub(super) fn cluster(&self) -> ClusterId {
         self.header.cluster
+    }
+
+    pub(super) fn signature(&self) -> Option<&str> {
+        self.header.signature.as_deref()
     }
 
     /// Returns the next verified record, or `None` at the end that the header announces.

@@ -2,11 +2,13 @@
 //!
 //! The controller lists the newest records first. A first pass collects the page tokens, and the pages are then read in reverse.
 
+use super::summary::{LogRow, Summary, unknown_log};
 use crate::{
     cluster::{Cluster, Control},
     error::{Result, fault},
 };
-use holdfast_core::ErrorKind;
+use holdfast_client::rows::id;
+use holdfast_core::{ClusterId, ErrorKind};
 use holdfast_net::audit::{Head, Record};
 use holdfast_proto::v1;
 
@@ -17,8 +19,8 @@ const TOKEN_MAX: usize = 64;
 
 pub(super) struct LiveLog<'a> {
     cluster: &'a Cluster,
-    /// The newest record when the log was opened. Later ones are not read.
-    pub(super) head: Head,
+    /// The log when it was opened. Later records are not read.
+    pub(super) summary: Summary,
     /// The first page, with the newest records. It is kept in memory, because fetching it again would return different
     /// records once the log has grown.
     newest: Vec<Record>,
@@ -29,8 +31,9 @@ pub(super) struct LiveLog<'a> {
 }
 
 impl<'a> LiveLog<'a> {
-    pub(super) async fn open(cluster: &'a Cluster) -> Result<Self> {
-        let (newest, mut next) = fetch_page(cluster, "").await?;
+    pub(super) async fn open(cluster: &'a Cluster, log: u32) -> Result<Self> {
+        let (recorded_by, token) = locate(cluster, log).await?;
+        let (newest, mut next, signature) = fetch_page(cluster, &token).await?;
         let mut tokens = Vec::new();
         while !next.is_empty() {
             if tokens.len() == PAGES_MAX || next.len() > TOKEN_MAX {
@@ -39,13 +42,16 @@ impl<'a> LiveLog<'a> {
             let following = fetch_page(cluster, &next).await?.1;
             tokens.push(std::mem::replace(&mut next, following));
         }
-        let head = newest.first().map(|record| Head {
-            sequence: record.sequence,
-            hash: record.hash,
-        });
+        let summary = Summary {
+            name: "the cluster's audit log".into(),
+            cluster: recorded_by,
+            head: newest.first().map(Head::at).unwrap_or_default(),
+            last_at: newest.first().map_or(0, |record| record.at),
+            signature: Some(signature).filter(|signature| !signature.is_empty()),
+        };
         Ok(Self {
             cluster,
-            head: head.unwrap_or_default(),
+            summary,
             newest,
             tokens,
             page: Vec::new(),
@@ -63,8 +69,52 @@ impl<'a> LiveLog<'a> {
     }
 }
 
-/// Returns the records of one page, newest first, and the token of the next page (empty at the end).
-async fn fetch_page(cluster: &Cluster, after: &str) -> Result<(Vec<Record>, String)> {
+/// Lists the current log and the imported ones.
+pub(super) async fn logs(cluster: &Cluster) -> Result<Vec<LogRow>> {
+    let page = newest_record(cluster).await?;
+    let (records, at) = page
+        .records
+        .first()
+        .map_or((0, 0), |record| (record.sequence, record.at));
+    let mut rows = vec![LogRow::new(0, cluster.context.cluster, records, at)];
+    for log in page.earlier_logs {
+        rows.push(LogRow::new(
+            log.number,
+            id(&log.cluster)?,
+            log.records,
+            log.last_at,
+        ));
+    }
+    Ok(rows)
+}
+
+/// Returns the cluster that recorded a log, and the token of its first page.
+pub(super) async fn locate(cluster: &Cluster, number: u32) -> Result<(ClusterId, String)> {
+    if number == 0 {
+        return Ok((cluster.context.cluster, String::new()));
+    }
+    let mut logs = newest_record(cluster).await?.earlier_logs.into_iter();
+    let log = logs
+        .find(|log| log.number == number)
+        .ok_or_else(|| unknown_log(number))?;
+    Ok((id(&log.cluster)?, log.token))
+}
+
+async fn newest_record(cluster: &Cluster) -> Result<v1::ListAuditResponse> {
+    cluster
+        .call(
+            Control::list_audit,
+            &v1::ListRequest {
+                after: String::new(),
+                limit: 1,
+            },
+        )
+        .await
+}
+
+/// Returns the records of one page, newest first, the token of the next page (empty at the end), and the signature
+/// that comes with the first page.
+async fn fetch_page(cluster: &Cluster, after: &str) -> Result<(Vec<Record>, String, String)> {
     let request = v1::ListRequest {
         after: after.to_owned(),
         limit: 0,
@@ -80,5 +130,5 @@ async fn fetch_page(cluster: &Cluster, after: &str) -> Result<(Vec<Record>, Stri
         object: wire.object,
         outcome: wire.outcome,
     });
-    Ok((records.collect(), response.next))
+    Ok((records.collect(), response.next, response.signature))
 }

@@ -1,0 +1,255 @@
+//! Reads and verifies the audit objects in a store with the recovery kit.
+//!
+//! Each segment names its predecessor, so a log is found by following the chain back from its last segment. A store
+//! has several logs after a takeover, and after a rollback or a forced failover made a log diverge.
+
+use super::summary::Summary;
+use crate::error::{Result, fault, lift, lift_display};
+use holdfast_core::{ErrorKind, HasKind as _, count_of, limits, message};
+use holdfast_net::{
+    audit::Head,
+    audit_copy::{Id, Object, Segment},
+    catalog_copy::COPY_MAX,
+    kit::RecoveryKit,
+};
+use holdfast_store::{Area, ObjectKind, ObjectName, Store};
+use std::{cmp::Reverse, collections::BTreeSet, sync::Arc};
+
+/// How often the store is read if a running controller replaces objects in the meantime.
+const ATTEMPTS_MAX: usize = 5;
+/// Maximum size of the audit objects in a takeover request.
+const TAKEOVER_BYTES_MAX: usize = limits::SEALED_BLOB_MAX;
+
+/// The audit objects that the kit's cluster wrote to a store.
+pub(crate) struct StoredAudit {
+    store: Arc<dyn Store>,
+    kit: RecoveryKit,
+    /// The kit's own cluster first, then newest first.
+    pub(super) logs: Vec<StoredLog>,
+    /// The newest settings of each log.
+    settings: Vec<Object>,
+    /// Objects that are missing, damaged or forged.
+    problems: BTreeSet<String>,
+    /// Whether a listed object was deleted before it was read.
+    has_changed: bool,
+}
+
+pub(super) struct StoredLog {
+    pub summary: Summary,
+    /// The segments before `last`, oldest first.
+    earlier: Vec<Id>,
+    /// Kept in memory, because a running controller replaces it.
+    last: Segment,
+    /// Whether the segments reach back to record 1.
+    is_complete: bool,
+}
+
+impl StoredAudit {
+    /// Verifies all current objects, and prints a warning for each problem.
+    pub(crate) async fn open(store: Arc<dyn Store>, kit: RecoveryKit) -> Result<Self> {
+        let mut audit = Self {
+            store,
+            kit,
+            logs: Vec::new(),
+            settings: Vec::new(),
+            problems: BTreeSet::new(),
+            has_changed: false,
+        };
+        for _ in 0..ATTEMPTS_MAX {
+            (audit.logs, audit.settings, audit.problems, audit.has_changed) = Default::default();
+            audit.scan().await?;
+            if !audit.has_changed {
+                break;
+            }
+        }
+        for problem in audit.problems.iter().take(limits::LISTED_PROBLEMS_MAX) {
+            message!("warning: {problem}");
+        }
+        Ok(audit)
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.logs.is_empty() && self.settings.is_empty()
+    }
+
+    /// Fails if any object could not be used.
+    pub(crate) fn require_intact(&self) -> Result<()> {
+        if self.problems.is_empty() {
+            return Ok(());
+        }
+        let text = format!(
+            "the store's copy of the audit log and the users has {}",
+            count_of(self.problems.len(), "problem")
+        );
+        Err(fault(ErrorKind::Findings, text).with_hint("repeat the command with another store"))
+    }
+
+    pub(super) fn kit(&self) -> &RecoveryKit {
+        &self.kit
+    }
+
+    /// Returns the segment at `index` of a log; `None` after the last.
+    pub(super) async fn segment(&self, log: &StoredLog, index: usize) -> Result<Option<Segment>> {
+        let Some(id) = log.earlier.get(index) else {
+            return Ok((index == log.earlier.len()).then(|| log.last.clone()));
+        };
+        let name = ObjectName::audit(id.0);
+        let bytes = self.store.get(&name, COPY_MAX).await.map_err(lift)?;
+        match Object::open(*id, &bytes, &self.kit) {
+            Ok(Object::Segment(segment)) => Ok(Some(segment)),
+            _ => Err(fault(
+                ErrorKind::Corrupt,
+                format!("{name} changed while it was being read"),
+            )),
+        }
+    }
+
+    /// Encodes the settings and the complete logs for a takeover. Logs that exceed its size limit are cut off, so that
+    /// they do not prevent the import of the backups.
+    pub(crate) async fn encode(&mut self) -> Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        let mut push = |object: &Object| -> Result<bool> {
+            let json = serde_json::to_vec(object).map_err(lift_display)?;
+            let fits = bytes.len() + json.len() <= TAKEOVER_BYTES_MAX;
+            if fits {
+                bytes.extend(json);
+            }
+            Ok(fits)
+        };
+        let mut fits = true;
+        for settings in &self.settings {
+            fits &= push(settings)?;
+        }
+        for log in self.logs.iter().rev().filter(|log| log.is_complete) {
+            let mut index = 0;
+            while fits && let Some(segment) = self.segment(log, index).await? {
+                fits = push(&Object::Segment(segment))?;
+                index += 1;
+            }
+        }
+        if !fits {
+            let problem =
+                "the audit log is too large to be imported completely; save it with `audit export --from`";
+            message!("warning: {problem}");
+            self.problems.insert(problem.into());
+        }
+        Ok(bytes)
+    }
+
+    async fn scan(&mut self) -> Result<()> {
+        let listed = self.list().await?;
+        let mut unvisited = listed.clone();
+        // A longer log is read first, which removes the superseded objects of that log from `unvisited`.
+        let mut settings = BTreeSet::new();
+        for id in listed.iter().rev().filter(|id| id.is_segment()) {
+            if unvisited.remove(id)
+                && let Some(Object::Segment(last)) = self.read(*id).await?
+            {
+                settings.extend(self.follow(last, &listed, &mut unvisited).await?);
+            }
+        }
+        // Settings are written before the records, so they may be ahead of every log.
+        settings.extend(unvisited.into_iter().filter(|id| id.is_settings()));
+        if settings.is_empty() && !self.logs.is_empty() {
+            self.problems
+                .insert("the copy of the users and approval rules is missing".into());
+        }
+        for id in settings {
+            let object = self.read(id).await?;
+            self.settings.extend(object);
+        }
+        let cluster = self.kit.cluster;
+        self.logs
+            .sort_by_key(|log| (log.summary.cluster != cluster, Reverse(log.summary.last_at)));
+        Ok(())
+    }
+
+    /// Adds the log that ends with `last`, and returns its newest settings object.
+    async fn follow(
+        &mut self,
+        last: Segment,
+        listed: &BTreeSet<Id>,
+        unvisited: &mut BTreeSet<Id>,
+    ) -> Result<Option<Id>> {
+        let writer = self.kit.cluster;
+        let (mut segment, mut earlier, mut settings) = (last.clone(), Vec::new(), None);
+        let is_complete = loop {
+            for head in segment.records.iter().rev().map(Head::at) {
+                unvisited.remove(&Id::segment(writer, head));
+                let id = Id::settings(writer, head);
+                unvisited.remove(&id);
+                settings = settings.or(listed.get(&id).copied());
+            }
+            if segment.previous.sequence == 0 {
+                break true;
+            }
+            let id = Id::segment(writer, segment.previous);
+            let previous = if listed.contains(&id) {
+                self.read(id).await?
+            } else {
+                None
+            };
+            match previous {
+                Some(Object::Segment(previous)) if previous.head() == segment.previous => segment = previous,
+                _ => {
+                    let (cluster, next) = (segment.cluster, segment.previous.sequence + 1);
+                    self.problems.insert(format!(
+                        "the audit log of cluster {cluster} has a gap before record {next}"
+                    ));
+                    break false;
+                }
+            }
+            earlier.push(id);
+        };
+        earlier.reverse();
+        let summary = Summary {
+            name: "the store's audit log".into(),
+            cluster: last.cluster,
+            head: last.head(),
+            last_at: last.records.last().map_or(0, |record| record.at),
+            signature: Some(last.signature.clone()),
+        };
+        self.logs.push(StoredLog {
+            summary,
+            earlier,
+            last,
+            is_complete,
+        });
+        Ok(settings)
+    }
+
+    async fn list(&self) -> Result<BTreeSet<Id>> {
+        let (mut ids, mut after) = (BTreeSet::new(), None);
+        loop {
+            let page = self
+                .store
+                .list(Area::Audit, after.as_ref(), limits::LIST_PAGE)
+                .await
+                .map_err(lift)?;
+            let Some(last) = page.last() else { return Ok(ids) };
+            after = Some(last.name.clone());
+            ids.extend(page.iter().filter_map(|listed| match listed.name.kind()? {
+                ObjectKind::Audit(id) => Some(Id(id)).filter(|id| id.is_written_by(self.kit.cluster)),
+                _ => None,
+            }));
+        }
+    }
+
+    /// Reads and verifies an object. One that cannot be used is noted as a problem.
+    async fn read(&mut self, id: Id) -> Result<Option<Object>> {
+        let name = ObjectName::audit(id.0);
+        let reason = match self.store.get(&name, COPY_MAX).await {
+            Ok(bytes) => match Object::open(id, &bytes, &self.kit) {
+                Ok(object) => return Ok(Some(object)),
+                Err(error) => format!("is damaged or forged: {error}"),
+            },
+            Err(error) if error.is_outage() => return Err(lift(error)),
+            Err(error) => {
+                self.has_changed |= error.kind() == ErrorKind::NotFound;
+                format!("cannot be read: {error}")
+            }
+        };
+        self.problems.insert(format!("{name} {reason}"));
+        Ok(None)
+    }
+}

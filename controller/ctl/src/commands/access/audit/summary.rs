@@ -1,0 +1,68 @@
+//! Descriptions of whole audit logs.
+
+use crate::{
+    error::fault,
+    output::{self, Row},
+};
+use holdfast_core::{ClusterId, ErrorKind, UnixMillis};
+use holdfast_net::{Fault, audit::Head};
+use serde::Serialize;
+
+/// What is known about a log before its records are read.
+#[derive(Clone)]
+pub(super) struct Summary {
+    /// The name of the log in messages.
+    pub name: String,
+    /// The cluster that recorded it.
+    pub cluster: ClusterId,
+    pub head: Head,
+    pub last_at: UnixMillis,
+    /// A controller's signature of `cluster` and `head`. Older controllers send none.
+    pub signature: Option<String>,
+}
+
+pub(super) fn unknown_log(number: u32) -> Fault {
+    fault(ErrorKind::NotFound, format!("there is no audit log {number}")).with_hint("holdfastctl audit logs")
+}
+
+/// A log in its stable JSON form.
+#[derive(Serialize)]
+pub(super) struct LogRow {
+    log: u32,
+    cluster: ClusterId,
+    records: u64,
+    last_at: Option<String>,
+    #[serde(skip)]
+    last_millis: UnixMillis,
+}
+
+impl LogRow {
+    pub(super) fn new(log: u32, cluster: ClusterId, records: u64, last_millis: UnixMillis) -> Self {
+        Self {
+            log,
+            cluster,
+            records,
+            last_at: output::time(last_millis),
+            last_millis,
+        }
+    }
+}
+
+impl Row for LogRow {
+    const LIST: &'static str = "AuditLogList";
+    const COLUMNS: &'static [&'static str] = &["LOG", "CLUSTER", "RECORDS", "LAST RECORD"];
+    const NARROW: usize = 4;
+
+    fn name(&self) -> String {
+        self.log.to_string()
+    }
+
+    fn cells(&self) -> Vec<String> {
+        vec![
+            self.name(),
+            self.cluster.to_string(),
+            self.records.to_string(),
+            output::short_time(self.last_millis),
+        ]
+    }
+}

@@ -1,0 +1,69 @@
+//! The call behind `holdfastctl audit`.
+
+use super::{
+    Control,
+    lists::{after_of, fit_page, limit_of, next_of},
+};
+use crate::{
+    catalog::{
+        Actor, Queries as _,
+        audit::{AuditLog, AuditQueries as _, OWN_LOG, log_prefix},
+        model::Audit,
+    },
+    error::Result,
+    storage::audit_copy::signer,
+    wire::wire_audit,
+};
+use holdfast_net::audit::Head;
+use holdfast_proto::v1;
+
+impl Control {
+    /// Lists a page of the log to which the page token belongs; by default the catalog's own.
+    pub(super) async fn list_audit(
+        &self,
+        _: Actor,
+        request: v1::ListRequest,
+    ) -> Result<v1::ListAuditResponse> {
+        let view = self.catalog.read().await?;
+        let (token, logs) = (after_of(&request.after)?, view.audit_logs()?);
+        let has_token = |log: &&AuditLog| {
+            token
+                .as_ref()
+                .is_some_and(|key| key.starts_with(&log_prefix(log.number)))
+        };
+        let Some(log) = logs.iter().find(has_token).or(logs.first()) else {
+            return Ok(v1::ListAuditResponse::default());
+        };
+        let prefix = log_prefix(log.number);
+        let after = token.as_deref().filter(|key| *key != prefix);
+        fit_page(limit_of(request.limit), |limit| {
+            let page = view.list::<Audit>(&prefix, after, limit)?;
+            let mut response = v1::ListAuditResponse {
+                records: page.items.iter().map(wire_audit).collect(),
+                next: next_of(&page),
+                ..Default::default()
+            };
+            if let (None, Some(newest)) = (after, page.items.first()) {
+                response.earlier_logs = logs
+                    .iter()
+                    .filter(|log| log.number != OWN_LOG)
+                    .map(to_wire)
+                    .collect();
+                // A listing does not depend on the signature. A client that needs one reports its absence.
+                let signature = signer(&self.certificates.current()).sign_head(log.cluster, Head::at(newest));
+                response.signature = signature.unwrap_or_default();
+            }
+            Ok(response)
+        })
+    }
+}
+
+fn to_wire(log: &AuditLog) -> v1::EarlierAuditLog {
+    v1::EarlierAuditLog {
+        number: log.number,
+        cluster: log.cluster.as_bytes().to_vec().into(),
+        records: log.head.sequence,
+        last_at: log.last_at,
+        token: hex::encode(log_prefix(log.number)),
+    }
+}

@@ -1,0 +1,297 @@
+//! Copies the audit logs and the access settings to one store. `holdfast_net::audit_copy` defines the objects.
+//!
+//! **Architecture invariant.** An object is deleted only if it is named after a record that this catalog has, and its
+//! successor is stored. The objects of a lost, rolled-back or diverged catalog are therefore retained.
+
+mod import;
+
+pub(crate) use import::{AuditImport, import};
+
+use super::objects::Listing;
+use crate::{
+    catalog::{
+        CatalogView, Queries as _,
+        access::{AccessQueries as _, User},
+        audit::{ApprovalRules, AuditLog, AuditQueries as _, OWN_LOG},
+        drills::DrillRecord,
+        keys, level,
+        model::Meta,
+    },
+    error::{Error, Result, from_net_error},
+};
+use bytes::Bytes;
+use holdfast_core::ClusterId;
+use holdfast_net::{
+    audit::Head,
+    audit_copy::{Id, Object, SEGMENT_RECORDS, Segment, Signer},
+    catalog_copy::{self, COPY_MAX},
+    pki::Fingerprint,
+    seed::ControllerIdentity,
+};
+use holdfast_store::{Area, ObjectKind, ObjectName, Store};
+use serde::{Deserialize, Serialize};
+use std::{collections::BTreeSet, sync::Arc};
+
+/// The prefixes of the audited actions that can change the access settings.
+const SETTINGS_ACTIONS: [&str; 6] = [
+    "user.",
+    "approval.",
+    "drill.finish",
+    "drill.import",
+    "plan.delete",
+    "retention.pause",
+];
+
+/// Returns the controller's current identity, which changes when its certificate is renewed.
+pub(crate) type IdentitySource = Arc<dyn Fn() -> Result<Arc<ControllerIdentity>> + Send + Sync>;
+
+pub(crate) fn signer(identity: &ControllerIdentity) -> Signer<'_> {
+    Signer {
+        tls: &identity.tls,
+        root: Fingerprint::of(identity.root()),
+    }
+}
+
+/// The content of a settings object.
+#[derive(Serialize, Deserialize)]
+struct AccessSettings {
+    rules: ApprovalRules,
+    users: Vec<User>,
+    drills: Vec<DrillRecord>,
+}
+
+/// What a store lacks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Missing {
+    Nothing,
+    Records,
+    /// Changed settings, which may include a revocation.
+    Settings,
+}
+
+/// Maintains the audit objects in one store.
+pub(crate) struct AuditCopy {
+    identity: IdentitySource,
+    /// This cluster's objects in the store; `None` if the store must be listed.
+    stored: Option<BTreeSet<Id>>,
+    /// The end of the catalog's own log at the last complete update. An import extends that log too.
+    copied: Head,
+    /// The settings object that was written last, until the settings change.
+    settings: Option<Id>,
+    /// The last record that was checked for a change of the settings.
+    checked: u64,
+    /// Whether the store has refused a deletion since it was listed.
+    refuses_deletion: bool,
+}
+
+impl AuditCopy {
+    pub fn new(identity: IdentitySource) -> Self {
+        Self {
+            identity,
+            stored: None,
+            copied: Head::default(),
+            settings: None,
+            checked: 0,
+            refuses_deletion: false,
+        }
+    }
+
+    /// Makes the next update list the store again.
+    pub fn forget_listing(&mut self) {
+        self.stored = None;
+    }
+
+    /// Compares the catalog with the last update, without a request to the store.
+    pub fn missing(&mut self, view: &CatalogView) -> Result<Missing> {
+        // An older member would report the objects as stray files.
+        if level::in_force(view)? < level::FIRST_DAY {
+            return Ok(Missing::Nothing);
+        }
+        while self.settings.is_some()
+            && let Some(record) = view.audit_record(OWN_LOG, self.checked + 1)?
+        {
+            self.checked = record.sequence;
+            if SETTINGS_ACTIONS
+                .iter()
+                .any(|prefix| record.action.starts_with(prefix))
+            {
+                self.settings = None;
+            }
+        }
+        Ok(if self.settings.is_none() || self.stored.is_none() {
+            Missing::Settings
+        } else if self.checked > self.copied.sequence {
+            Missing::Records
+        } else {
+            Missing::Nothing
+        })
+    }
+
+    /// Writes the objects that the store lacks. With `read_back`, a new listing treats damaged objects as missing.
+    pub async fn update(&mut self, view: &CatalogView, store: &dyn Store, read_back: bool) -> Result<()> {
+        if self.missing(view)? == Missing::Nothing {
+            return Ok(());
+        }
+        // The logs are read before the settings, which are therefore never older than the record in their name.
+        let logs = view.audit_logs()?;
+        let (Some(meta), Some(own)) = (view.meta()?, logs.first()) else {
+            return Ok(());
+        };
+        // After an error, `self.stored` remains `None`.
+        let (mut stored, damaged) = match self.stored.take() {
+            Some(stored) => (stored, BTreeSet::new()),
+            None => {
+                self.refuses_deletion = false;
+                list(store, meta.cluster, read_back).await?
+            }
+        };
+        let identity = (self.identity)()?;
+        let mut wanted = BTreeSet::new();
+
+        let settings = match self.settings.filter(|id| stored.contains(id)) {
+            Some(id) => id,
+            None => {
+                (self.settings, self.checked) = (None, own.head.sequence);
+                Id::settings(meta.cluster, own.head)
+            }
+        };
+        if stored.insert(settings) {
+            let content = read_settings(view, &meta, own)?;
+            let object = signer(&identity)
+                .sign_settings(own.head, &content)
+                .map_err(from_net_error)?;
+            write(store, &meta, settings, &object).await?;
+        }
+        self.settings = Some(settings);
+        wanted.insert(settings);
+
+        for log in &logs {
+            let mut previous = Head::default();
+            while previous.sequence < log.head.sequence {
+                let last = log.head.sequence.min(previous.sequence + SEGMENT_RECORDS);
+                let head = view
+                    .audit_head_at(log.number, last)?
+                    .ok_or_else(|| missing_record(last))?;
+                let id = Id::segment(meta.cluster, head);
+                if stored.insert(id) {
+                    write(
+                        store,
+                        &meta,
+                        id,
+                        &read_segment(view, &identity, log, previous, head)?,
+                    )
+                    .await?;
+                }
+                wanted.insert(id);
+                previous = head;
+            }
+        }
+
+        for id in &(&stored | &damaged) - &wanted {
+            if !self.refuses_deletion && is_superseded(view, meta.cluster, &logs, id)? {
+                // A store may refuse deletions on purpose. Readers skip superseded objects.
+                self.refuses_deletion = store.delete(&ObjectName::audit(id.0)).await.is_err();
+                stored.remove(&id);
+            }
+        }
+        (self.stored, self.copied) = (Some(stored), own.head);
+        Ok(())
+    }
+}
+
+/// Lists the cluster's audit objects: those that count as intact, and the damaged ones.
+pub(super) async fn list(
+    store: &dyn Store,
+    cluster: ClusterId,
+    read_back: bool,
+) -> Result<(BTreeSet<Id>, BTreeSet<Id>)> {
+    let (mut intact, mut damaged) = (BTreeSet::new(), BTreeSet::new());
+    let mut listing = Listing::new(store, Area::Audit);
+    while let Some(page) = listing.next_page().await? {
+        for listed in page {
+            let id = match listed.name.kind() {
+                Some(ObjectKind::Audit(id)) if Id(id).is_written_by(cluster) => Id(id),
+                _ => continue,
+            };
+            let is_whole = |bytes: Bytes| catalog_copy::is_whole(&bytes);
+            if read_back && !store.get(&listed.name, COPY_MAX).await.is_ok_and(is_whole) {
+                tracing::warn!(name = %listed.name, "an audit object is corrupt");
+                damaged.insert(id);
+            } else {
+                intact.insert(id);
+            }
+        }
+    }
+    Ok((intact, damaged))
+}
+
+/// Whether the current objects contain everything that this one does.
+fn is_superseded(view: &CatalogView, cluster: ClusterId, logs: &[AuditLog], id: Id) -> Result<bool> {
+    for log in logs.iter().filter(|log| id.sequence() <= log.head.sequence) {
+        if let Some(head) = view.audit_head_at(log.number, id.sequence())?
+            && (id == Id::segment(cluster, head)
+                || (log.number == OWN_LOG && id == Id::settings(cluster, head)))
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn read_settings(view: &CatalogView, meta: &Meta, own: &AuditLog) -> Result<AccessSettings> {
+    Ok(AccessSettings {
+        rules: ApprovalRules {
+            founded_at: meta.founded_at,
+            as_of: own.last_at,
+            required: view.requires_approval()?,
+            reads: view.reads_need_approval()?,
+        },
+        users: view.users_to_copy()?,
+        drills: view.all(&[keys::DRILL_RECORD])?,
+    })
+}
+
+fn read_segment(
+    view: &CatalogView,
+    identity: &ControllerIdentity,
+    log: &AuditLog,
+    previous: Head,
+    head: Head,
+) -> Result<Object> {
+    let records = (previous.sequence + 1..=head.sequence).map(|sequence| {
+        view.audit_record(log.number, sequence)?
+            .ok_or_else(|| missing_record(sequence))
+    });
+    Ok(Object::Segment(Segment {
+        cluster: log.cluster,
+        previous,
+        records: records.collect::<Result<_>>()?,
+        signature: signer(identity)
+            .sign_head(log.cluster, head)
+            .map_err(from_net_error)?,
+    }))
+}
+
+fn missing_record(sequence: u64) -> Error {
+    Error::corrupt("the audit log", format!("record {sequence} is missing"))
+}
+
+/// Writes an object, replacing a damaged one, and reads it back.
+async fn write(store: &dyn Store, meta: &Meta, id: Id, object: &Object) -> Result<()> {
+    let recipient = meta.recovery_recipient.parse().map_err(from_net_error)?;
+    let (name, bytes) = (
+        ObjectName::audit(id.0),
+        Bytes::from(object.seal(recipient).map_err(from_net_error)?),
+    );
+    let mut upload = store.begin_upload().await?;
+    upload.write(bytes.clone()).await?;
+    upload.replace(&name).await?;
+    if store.get(&name, COPY_MAX).await? != bytes {
+        store.delete(&name).await?;
+        return Err(Error::corrupt(
+            name.as_str(),
+            "the data read back differs from the data written",
+        ));
+    }
+    Ok(())
+}
