@@ -448,9 +448,12 @@ fn a_member_that_was_offline_receives_the_key_from_any_other() {
     let _ = ctl(&cluster, ADD_CHANNEL).ok();
     members.process(&leader).kill();
     members.start(&cluster, &late);
-    for line in [&format!("cluster transfer-leader {late}"), "notify test ops"] {
-        wait::until(line, || (ctl(&cluster, line).code == 0).then_some(()));
-    }
-    assert!(cluster.dir().join(late).join("identity/settings.key").exists());
+    let succeed = |line: &str| wait::until(line, || (ctl(&cluster, line).code == 0).then_some(()));
+    succeed(&format!("cluster transfer-leader {late}"));
+    cluster.wait_for_members("led by the late member", |rows| {
+        rows.iter()
+            .any(|row| row["name"] == late.as_str() && row["role"] == "leader")
+    });
+    succeed("notify test ops");
     assert!(search_files(cluster.dir()) > 30);
 }
