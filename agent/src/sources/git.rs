@@ -111,12 +111,6 @@ pub(crate) fn find_problems(
     };
     settings.check().map_err(AgentError::Invalid)?;
     let inventory = Inventory::of_roots(&settings, allow, state_dir, &false.into())?;
-    if inventory.manifest.repositories.is_empty() {
-        return Err(AgentError::Invalid(format!(
-            "there is no Git repository in {}",
-            roots.join(", ")
-        )));
-    }
     Ok(inventory.all_problems().take(LISTED_PROBLEMS_MAX).collect())
 }
 
