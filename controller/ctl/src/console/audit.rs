@@ -23,7 +23,12 @@ pub(super) async fn show(page: Page, Query(Position { after }): Query<Position>)
     };
     let answer = page.cluster().call(Control::list_audit, &request).await?;
     let records: Vec<AuditRow> = answer.records.into_iter().map(AuditRow::from).collect();
+    let earlier_logs = answer
+        .earlier_logs
+        .into_iter()
+        .map(|log| context! { records => log.records, last_at => log.last_at, token => log.token });
     let values = context! {
+        earlier_logs => earlier_logs.collect::<Value>(),
         records => Value::from(Serde(records)),
         is_first => request.after.is_empty(),
         next => answer.next,

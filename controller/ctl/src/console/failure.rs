@@ -43,6 +43,7 @@ impl Failure {
             message => self.0.message.clone(),
             hint => self.0.hint.clone(),
             is_transient => self.0.kind.is_transient(),
+            needs_approval => self.0.kind == ErrorKind::ApprovalNeeded,
             is_denied => self.0.kind == ErrorKind::Denied,
         }
     }

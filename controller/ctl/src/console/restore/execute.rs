@@ -7,7 +7,10 @@ use super::{
 };
 use crate::{
     cluster::{Cluster, Control, bytes_of, request_id, retry},
-    commands::restore::{by_kind, description::Description, start_server},
+    commands::{
+        access::audit::report_restore,
+        restore::{by_kind, description::Description, start_server},
+    },
     error::{Result, fault},
     rows::{ClusterReportRow, JobRow},
 };
@@ -49,6 +52,7 @@ pub(super) fn start(cluster: Cluster, runs: &Arc<Runs>, id: u64) -> Result<()> {
 }
 
 async fn run(cluster: &Cluster, pending: Pending, controls: Controls) -> State {
+    report_restore(cluster, &pending.args).await;
     let description = match &pending.task {
         Task::Files(prepared, changes) => match &prepared.work {
             Work::Local(restore) => restore_locally(restore, changes.as_deref().cloned(), &controls)

@@ -42,6 +42,7 @@ const LISTED_PATHS_MAX: usize = 20;
 /// A restore that is ready to start.
 pub(super) struct Preview {
     pub(super) task: Task,
+    pub(super) args: RestoreArgs,
     /// The directory or server that receives the data.
     pub(super) destination: String,
     /// The template values.
@@ -91,6 +92,7 @@ pub(super) async fn create(cluster: &Cluster, fields: &Fields) -> Result<Preview
         ..values
     };
     Ok(Preview {
+        args,
         task,
         destination,
         view,

@@ -75,7 +75,7 @@ fn redis_is_recovered_to_a_local_time() {
     let mut console = Console::start(&cluster);
     let id = format!("cache1:redis:{}", server.port);
     let _ = console.get("/discovery").shows(&[&id, "protect redis"]);
-    let _ = console.get("/").shows(&["No source covers"]);
+    let _ = console.get("/").shows(&["Not covered by any source"]);
     let _ = console
         .follow(console.post("/discovery", &[("id", &id), ("ignore", "true")]))
         .shows(&["Stop ignoring"]);
@@ -243,4 +243,20 @@ fn the_other_kinds_return_to_their_original_locations() {
     let logs = cluster.dir().join("restored-logs");
     run("logs", &[("to", path_str(&logs))]);
     assert_eq!(read(&restored_root(&logs, &log)), "saved\n");
+    let _ = console
+        .get("/audit")
+        .shows(&[&format!("web1/logs to {}", logs.display())]);
+
+    // With approval for reads, a download succeeds only after its approval.
+    let _ = cluster
+        .ctl(["user", "create", "bob", "--role", "admin", "--out", "bob"])
+        .ok();
+    let _ = cluster.ctl(["approve", "--enable", "--reads"]).ok();
+    let download = || console.get("/files/archive?source=web1/files");
+    let _ = download().expect(403).shows(&["Approval required", "Try again"]);
+    let id = cluster.ctl(["approve", "-o", "name"]).ok().text();
+    let _ = cluster
+        .ctl(["--config-dir", "bob", "approve", id.trim(), "--yes"])
+        .ok();
+    assert!(download().expect(200).is_complete);
 }

@@ -117,6 +117,11 @@ fn a_snapshot_is_complete_only_if_every_list_was_read() {
         0,
         &["4 objects"],
     );
+    let console = holdfast_integration::harness::console::Console::start(cluster);
+    let form = console.get(&format!("/restore?source={SOURCE}&mode=original"));
+    let _ = console
+        .follow(console.submit(&form, &[("namespaces", "shop")]))
+        .shows(&["Kubernetes objects", "--agent k8s1 --into prod --namespace shop"]);
     let diff = || {
         ctl(
             cluster,

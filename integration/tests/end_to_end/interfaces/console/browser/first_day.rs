@@ -48,7 +48,7 @@ fn an_administrator_adds_a_host_and_restores_redis() {
     browser.wait_for_text("protect redis");
     browser.capture("discovery");
     browser.press("Overview");
-    browser.wait_for_text("No source covers");
+    browser.wait_for_text("Not covered by any source");
     browser.capture("overview-unprotected");
     browser.press("New source");
     browser.press("Redis");
@@ -86,7 +86,7 @@ fn an_administrator_adds_a_host_and_restores_redis() {
 fn configure_copies_and_retention(cluster: &Cluster, browser: &Browser) {
     let disk = cluster.dir().join("second-disk");
     std::fs::create_dir(&disk).unwrap();
-    browser.press("Policies and stores");
+    browser.press("Settings");
     browser.press("New store");
     browser.press("S3");
     browser.wait_for_text("Secret access key");

@@ -118,6 +118,9 @@ fn a_second_person_approves(cluster: &Cluster, browser: &Browser) {
     let delete = || cluster.ctl(["snapshot", "delete", &snapshot]);
     // Exit code 14 means that a second person must approve.
     let _ = delete().expect_code(14);
+    browser.press("Overview");
+    browser.wait_for_text("for two-person approval");
+    browser.capture("overview-approvals");
     browser.press("Approvals");
     browser.wait_for_text(&snapshot);
     browser.capture("approvals");
