@@ -2,10 +2,10 @@
 
 use crate::{
     check::check as check_startup,
-    config::{Config, DEFAULT_SOCKET, drop_in},
+    config::{Config, DEFAULT_SOCKET, STATE_DIR, drop_in},
     daemon,
     error::{AgentError, Result},
-    install_unit::{STATE_DIR, Units},
+    install_unit::Units,
     jobs,
     join::{Join, join, remove_token},
     protect::{self, ProtectArgs},

@@ -37,6 +37,8 @@ pub const DEFAULT_LEVELS: Levels = Levels {
 };
 /// The accepted zstd levels. Above 19, the documented memory bound no longer holds.
 const LEVELS: std::ops::RangeInclusive<i32> = 1..=19;
+/// The state directory of the shipped unit.
+pub(crate) const STATE_DIR: &str = "/var/lib/holdfast-agent";
 /// Maximum number of configured controller addresses.
 const CONTROLLERS_MAX: usize = 8;
 /// Maximum number of worker threads. Each one holds buffers.

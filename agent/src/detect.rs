@@ -20,6 +20,7 @@ pub use git::{GitServer, git};
 pub(crate) use mounts::{Mounts, mounts_of};
 pub use postgres::{PostgresServer, postgres};
 pub use process::Owner;
+pub(crate) use redis::config_files as redis_config_files;
 pub use redis::{RedisServer, redis};
 
 /// Maximum number of results of one scan.

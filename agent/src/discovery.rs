@@ -9,7 +9,7 @@ mod endpoint;
 
 use crate::{
     blocking::blocking,
-    config::Config,
+    config::{Config, drop_in},
     detect::{self, Scan},
 };
 use holdfast_core::{Name, SourceRef};
@@ -81,7 +81,9 @@ fn report(config: Arc<Config>, agent: Name, request: AskDiscovery) -> DiscoveryR
         question: request.question,
         ..Default::default()
     };
-    let postgres = on_host(detect::postgres(), "postgres", &mut report);
+    let mut postgres = on_host(detect::postgres(), "postgres", &mut report);
+    let restore_dir = drop_in::default_restore_dir(&host.config.state_dir);
+    postgres.retain(|server| !(server.is_private_copy() && server.data_dir.starts_with(&restore_dir)));
     let redis = on_host(detect::redis(), "redis", &mut report);
     let git = on_host(detect::git(), "git", &mut report);
     databases::add_postgres(&host, &postgres, &mut report);

@@ -1,6 +1,9 @@
 //! Implements `join --install-unit`, which installs the agent as a systemd service from the bundled unit files.
 
-use crate::error::{AgentError, Result};
+use crate::{
+    config::STATE_DIR,
+    error::{AgentError, Result},
+};
 use holdfast_net::durable;
 use std::{
     env,
@@ -27,10 +30,9 @@ const UNITS: [(&str, &str); 3] = [
         include_str!("../../deploy/systemd/holdfast-restore@.service"),
     ),
 ];
-/// The path of the program in the unit files. The next two constants are the other paths that they contain.
+/// The path of the program in the unit files. They also contain `CONFIG` and `STATE_DIR`.
 const PROGRAM: &str = "/usr/bin/holdfast-agent";
 const CONFIG: &str = "/etc/holdfast/agent.toml";
-pub(crate) const STATE_DIR: &str = "/var/lib/holdfast-agent";
 
 /// The agent's systemd units, once it is known that they can be installed on this host.
 #[derive(Debug)]

@@ -149,8 +149,8 @@ fn explain_loopback(mut fault: Fault, token: &JoinToken) -> Fault {
     if fault.kind == ErrorKind::Unavailable && are_loopback(&token.addresses) {
         let existing_hint = fault.hint.map(|hint| format!("{hint}. ")).unwrap_or_default();
         fault.hint = Some(format!(
-            "{existing_hint}The token has only a loopback address. If the controller is on another host, set `listen` in its \
-             controller.toml, restart it, run `holdfastctl address add HOST:PORT`, and create a new token"
+            "{existing_hint}The token has only a loopback address. If the controller is on another host, run `holdfastctl setup \
+             --address HOST` there (without systemd: set `listen`, restart, and use `address add`), and create a new token"
         ));
     }
     fault

@@ -1,6 +1,6 @@
 //! Drop-in files: the `*.toml` files in `agent.d`, beside `agent.toml`. They add to it, and never override it.
 
-use super::{Config, TestRestores, postgres::ClusterConfig};
+use super::{Config, STATE_DIR, TestRestores, postgres::ClusterConfig};
 use crate::error::{AgentError, Result};
 use holdfast_core::Name;
 use holdfast_net::{durable, settings};
@@ -16,6 +16,7 @@ use toml::{Table, Value};
 const FILES_MAX: usize = 1024;
 /// The file with the settings for restores. It belongs to no source, so `protect --undo` keeps it.
 const RESTORES_FILE: &str = "restores.toml";
+const RESTORE_DIR: &str = "/var/lib/holdfast-restore";
 /// Database users must be able to traverse a restore directory, but need not list it.
 pub(crate) const RESTORE_DIR_MODE: u32 = 0o711;
 
@@ -36,6 +37,16 @@ pub(crate) fn dir(config: &Path) -> PathBuf {
 
 pub(crate) fn restores_file(config: &Path) -> PathBuf {
     dir(config).join(RESTORES_FILE)
+}
+
+/// The restore directory that `protect` allows by default. It is meant for copies, not for production servers.
+pub(crate) fn default_restore_dir(state_dir: &Path) -> PathBuf {
+    if state_dir == Path::new(STATE_DIR) {
+        return RESTORE_DIR.into();
+    }
+    let mut name = state_dir.file_name().unwrap_or_default().to_owned();
+    name.push("-restore");
+    state_dir.with_file_name(name)
 }
 
 /// Lists the directory's files with an extension, in order. Hidden files, such as those of editors, are skipped.

@@ -169,16 +169,20 @@ fn find_config(process: &Process, arguments: &[String], title: Title<'_>) -> Opt
     if let Some(file) = arguments.get(1).filter(|file| file.starts_with('/')) {
         return Some(load(file.into()));
     }
-    let entries = CONFIG_DIRS.iter().filter_map(|dir| fs::read_dir(dir).ok());
-    let files = (entries
-        .flat_map(|dir| dir.flatten().take(CONFIG_ENTRIES_MAX))
-        .map(|entry| entry.path()))
-    .filter(|file| file.extension().is_some_and(|extension| extension == "conf"))
-    .chain(CONFIG_FILES.map(PathBuf::from));
-    let mut matches = files
+    let mut matches = config_files(None)
         .map(load)
         .filter(|(_, settings)| settings.describe(process, title));
     matches.next().filter(|_| matches.next().is_none())
+}
+
+/// The configuration files in the standard locations and in `other_dir`.
+pub(crate) fn config_files(other_dir: Option<&Path>) -> impl Iterator<Item = PathBuf> {
+    let dirs = CONFIG_DIRS.map(Path::new).into_iter().chain(other_dir);
+    dirs.filter_map(|dir| fs::read_dir(dir).ok())
+        .flat_map(|dir| dir.flatten().take(CONFIG_ENTRIES_MAX))
+        .map(|entry| entry.path())
+        .filter(|file| file.extension().is_some_and(|extension| extension == "conf"))
+        .chain(CONFIG_FILES.map(PathBuf::from))
 }
 
 /// The values of [`DIRECTIVES`].

@@ -12,7 +12,6 @@ use crate::{
         drop_in::{self, Update},
     },
     error::{AgentError, Result},
-    install_unit::STATE_DIR,
     registration::Registrar,
     running::RunningAgent,
 };
@@ -25,8 +24,6 @@ use std::{
 };
 use toml::Table;
 use zeroize::Zeroizing;
-
-const RESTORE_DIR: &str = "/var/lib/holdfast-restore";
 
 pub(super) struct Host {
     pub options: Options,
@@ -185,7 +182,7 @@ impl Host {
             Some(dir) => Some(absolute(dir)?),
             None => allowed
                 .is_empty()
-                .then(|| default_restore_dir(&self.config.state_dir)),
+                .then(|| drop_in::default_restore_dir(&self.config.state_dir)),
         };
         if let Some(dir) = dir.filter(|dir| !allowed.contains(dir)) {
             settings = drop_in::path_list("restore_targets", std::slice::from_ref(&dir))?;
@@ -257,13 +254,4 @@ pub(super) fn real_path(path: &Path) -> PathBuf {
 
 fn absolute(path: &Path) -> Result<PathBuf> {
     std::path::absolute(path).map_err(AgentError::io("resolve", path))
-}
-
-fn default_restore_dir(state_dir: &Path) -> PathBuf {
-    if state_dir == Path::new(STATE_DIR) {
-        return RESTORE_DIR.into();
-    }
-    let mut name = state_dir.file_name().unwrap_or_default().to_owned();
-    name.push("-restore");
-    state_dir.with_file_name(name)
 }

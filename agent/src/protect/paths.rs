@@ -22,10 +22,10 @@ pub(super) const GIT: &str = "git";
 pub(super) async fn plan<'a>(
     host: &'a Host,
     kind: &str,
-    paths: &[PathBuf],
+    given: &[PathBuf],
     exclude: &[String],
 ) -> Result<Plan<'a>> {
-    let paths = match (paths, kind) {
+    let paths = match (given, kind) {
         ([], GIT) => vec![
             selector::server(
                 host,
@@ -41,7 +41,7 @@ pub(super) async fn plan<'a>(
                 "specify the files or directories to back up".into(),
             ));
         }
-        _ => normalized(paths),
+        _ => normalized(given),
     };
     let mut roots = Vec::new();
     for path in &paths {
@@ -59,10 +59,20 @@ pub(super) async fn plan<'a>(
         roots.join(", "),
         host.registrar.source(&record.name)
     ));
+    for link in given.iter().filter(|path| {
+        path.ancestors()
+            .any(|part| part.components().as_path().is_symlink())
+    }) {
+        plan.note(format!(
+            "{} leads through a symbolic link. If that is changed, its new target is not backed up.",
+            link.display()
+        ));
+    }
     let data = if kind == GIT {
         for (path, problem) in find_problems(&roots, &paths, &host.config.state_dir)? {
             plan.note(format!("{path}: {problem}"));
         }
+        plan.note("Only repositories are backed up. Working trees, and a forge's database, configuration and LFS store, need their own sources.");
         SourceData::Git { roots }
     } else {
         let spec = FilesSpec {
@@ -72,6 +82,19 @@ pub(super) async fn plan<'a>(
         };
         if let Some(missing) = Selection::open(&spec, &paths, &[])?.missing.pop() {
             return Err(AgentError::io("open", &missing.path)(missing.reason));
+        }
+        let postgres = detect::postgres()
+            .found
+            .into_iter()
+            .map(|server| (server.data_dir, "postgres"));
+        let redis = detect::redis()
+            .found
+            .into_iter()
+            .filter_map(|server| Some((server.dir?, "redis")));
+        for (dir, kind) in postgres.chain(redis) {
+            if paths.iter().any(|path| dir.starts_with(path)) {
+                plan.note(format!("A database is running in {}, so a copy of its files may be unusable. Also run: holdfast-agent protect {kind}", dir.display()));
+            }
         }
         plan.note("Other file systems that are mounted below these paths are not included.");
         SourceData::Files {
@@ -97,7 +120,7 @@ pub(super) async fn undo<'a>(host: &'a Host, kind: &str, paths: &[PathBuf]) -> R
     Ok(plan)
 }
 
-/// Resolves links, so that whoever can change a link cannot widen `allow` later.
+/// Resolves links, so that each directory has one spelling.
 fn normalized(paths: &[PathBuf]) -> Vec<PathBuf> {
     let mut paths: Vec<_> = paths.iter().map(|path| real_path(path)).collect();
     paths.sort();

@@ -26,7 +26,7 @@ use crate::{
 use admin::Admin;
 use holdfast_core::{ErrorKind, HasKind as _};
 use holdfast_net::retry::Backoff;
-use holdfast_postgres::{RESTORED_SETTING, StandbyNames};
+use holdfast_postgres::RESTORED_SETTING;
 use role::Role;
 use std::{os::unix::fs::MetadataExt as _, path::PathBuf, time::Duration};
 
@@ -61,9 +61,21 @@ pub(super) async fn plan<'a>(host: &'a Host, args: &PostgresArgs) -> Result<Plan
         plan.note("This server is a standby, so its WAL is not streamed, and a restore reaches only the end of a backup. For point-in-time recovery, protect the primary.");
     } else if record.is_streamed {
         plan.note(format!("WAL is streamed asynchronously through the slot {}. Each backup starts with an immediate checkpoint.", role.name));
-        limit = slot_limit::choose(&mut plan, &admin, &server.data_dir, &role.name, args.slot_limit).await?;
+        limit = slot_limit::choose(
+            &mut plan,
+            &admin,
+            &server.data_dir,
+            &role.name,
+            args.slot_limit,
+            record.setting.as_ref(),
+        )
+        .await?;
     } else {
         plan.note("This server was set up as a standby. Point-in-time recovery requires `streaming: async` in the source, which an administrator can add.");
+    }
+    // Version 15 renamed the backup functions.
+    if server.version < 15 {
+        plan.note("Run this command with --undo before pg_upgrade, which fails on the role's privileges.");
     }
     record.setting = limit.clone().or(record.setting);
     let password_file = host.file(&record.name, "password");
@@ -129,17 +141,11 @@ pub(super) async fn plan<'a>(host: &'a Host, args: &PostgresArgs) -> Result<Plan
 
 fn select(host: &Host, args: &PostgresArgs) -> Result<PostgresServer> {
     let matches = |server: &PostgresServer| {
-        // A restored copy that runs beside its original has the same port.
-        let is_copy = server.addresses.is_empty()
-            && server
-                .socket_dir
-                .as_deref()
-                .is_some_and(|dir| real_path(dir) == server.data_dir);
         args.port.is_none_or(|port| port == server.port)
             && args
                 .data_dir
                 .as_ref()
-                .map_or(!is_copy, |dir| real_path(dir) == server.data_dir)
+                .map_or(!server.is_private_copy(), |dir| real_path(dir) == server.data_dir)
     };
     selector::server(host, KIND, &detect::postgres(), matches, |server| {
         format!(
@@ -222,9 +228,7 @@ async fn check_server(admin: &Admin, record: &Record, role: &Role, is_new: bool)
             );
         }
     }
-    if record.is_streamed
-        && StandbyNames::parse(&admin.setting("synchronous_standby_names").await?).matches(name)
-    {
+    if record.is_streamed && admin.may_wait_for(name).await? {
         return refuse(
             "synchronous_standby_names would match the agent, so it could delay commits or take the place of a standby",
             "list the standbys by name in that setting, without *",

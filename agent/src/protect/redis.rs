@@ -118,6 +118,10 @@ fn set_up_server<'a>(
     let password = saved_or_new_password(&host.file(&record.name, "password"))?;
     let user = User::new(&host.registrar.source(&record.name), &password);
     host.save(plan, record, Some(password))?;
+    plan.note(format!(
+        "If a package upgrade or a configuration tool replaces {}, repeat this command.",
+        users.display()
+    ));
     user.create(plan, admin, ServerFile { path: users, owner })?;
     if let Some((_, path)) = backlog {
         backlog::raise(plan, admin, ServerFile { path, owner }, &record.marker);
@@ -175,12 +179,15 @@ fn editable_files(server: &RedisServer, admin: &Admin, info: &Info) -> Result<Re
     };
     let setting = |name: &str| settings.get(name).map_or("", String::as_str);
     let config = PathBuf::from(info.text("config_file"));
+    let is_shared = config.is_absolute() && conf::is_included(&config);
     let users = match setting("aclfile") {
         "" if !config.is_absolute() => return unusable("the server has no configuration file"),
         // A server does not start if its configuration has both `aclfile` and `user`.
         "" if conf::directive(server, &config, "aclfile").is_some_and(|file| !file.is_empty()) => {
             return unusable("the server has not been restarted since `aclfile` was set");
         }
+        // Other servers would inherit the user, and might then fail to start.
+        "" if is_shared => return unusable("another server's configuration includes this one"),
         "" => config.clone(),
         file => Path::new(setting("dir")).join(file),
     };
@@ -196,6 +203,6 @@ fn editable_files(server: &RedisServer, admin: &Admin, info: &Info) -> Result<Re
     Ok(RedisFiles {
         owner,
         users,
-        config: Some(config).filter(|path| read(path).is_ok()),
+        config: Some(config).filter(|path| !is_shared && read(path).is_ok()),
     })
 }

@@ -17,6 +17,7 @@ use holdfast_proto::job_state;
 const PROTECTED: &str = "protected";
 /// The state of a source that has no schedule.
 const MANUAL: &str = "manual";
+const NO_POLICY: &str = "none";
 
 /// Adds the last steps of a set-up. Fails if the controllers would refuse the source.
 pub(super) async fn register<'a>(
@@ -28,8 +29,22 @@ pub(super) async fn register<'a>(
     let (registrar, policy) = (&host.registrar, host.options.policy.as_ref());
     let source = registrar.source(&record.name);
     let effect = registrar.register(&record.name, &data, policy, true).await?;
-    if effect != Registered::Created && (host.is_new(record) || policy.is_some()) {
-        plan.note(format!("{source} already exists, and keeps its backups, settings and policy. For a separate source, use --name."));
+    if effect != Registered::Created {
+        // The default name may have belonged to another server.
+        if host.is_new(record) && host.options.name.is_none() {
+            let next = format!(
+                "if it is a backup of the same data, continue it with --name {}; otherwise, choose another --name",
+                record.name
+            );
+            return Err(refusal(
+                ErrorKind::Conflict,
+                format!("source {source} already exists"),
+                next,
+            ));
+        }
+        plan.note(format!(
+            "{source} already exists, and keeps its backups, settings and policy."
+        ));
     }
     let has_check = !matches!(data, SourceData::Files { .. });
     let is_standby = data == SourceData::Postgres { is_streamed: false };
@@ -68,7 +83,7 @@ pub(super) async fn register<'a>(
         });
     }
     plan.step(
-        "Take the first backup, unless one exists",
+        "Take a backup, unless this set-up already has one",
         back_up(host, record.name.clone()),
     );
     Ok(())
@@ -98,6 +113,20 @@ async fn back_up(host: &Host, name: Name) -> Result<()> {
     let state = registrar
         .wait_for_state(&name, |state| [PROTECTED, MANUAL].contains(&state.state.as_str()))
         .await?;
+    let requested = host.options.policy.as_ref().map(Name::as_str);
+    let actual = if state.policy.is_empty() {
+        NO_POLICY
+    } else {
+        &state.policy
+    };
+    if requested.map_or(actual == NO_POLICY, |requested| requested != actual) {
+        let text = format!("{source} is set up, but its policy is {actual}");
+        let next = format!(
+            "ask an administrator to run: holdfastctl policy set {} --source {source}",
+            requested.unwrap_or("standard")
+        );
+        return Err(refusal(ErrorKind::Findings, text, next));
+    }
     if state.state == MANUAL {
         print(&format!(
             "\n{source} has a backup, but no further backups are scheduled."

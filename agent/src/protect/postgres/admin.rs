@@ -11,6 +11,7 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, HasKind as _};
 use holdfast_net::{Fault, retry::Backoff};
+use holdfast_postgres::StandbyNames;
 use postgres_protocol::escape::escape_literal;
 use std::{
     os::unix::net::UnixStream,
@@ -117,6 +118,28 @@ impl Admin {
             escape_literal(name)
         ))
         .await
+    }
+
+    /// The last value of a setting in the configuration files, which the next reload applies.
+    pub async fn file_setting(&self, name: &str) -> Result<Option<String>> {
+        let sql = format!(
+            "SELECT setting FROM pg_file_settings WHERE lower(name) = {} ORDER BY seqno",
+            escape_literal(name)
+        );
+        Ok(self.list(&sql).await?.pop())
+    }
+
+    /// Whether commits may wait for a connection of this name, now or after a reload.
+    pub async fn may_wait_for(&self, name: &str) -> Result<bool> {
+        const SETTING: &str = "synchronous_standby_names";
+        let values = [
+            Some(self.setting(SETTING).await?),
+            self.file_setting(SETTING).await?,
+        ];
+        Ok(values
+            .iter()
+            .flatten()
+            .any(|value| StandbyNames::parse(value).matches(name)))
     }
 
     pub async fn reload(&self) -> Result<()> {

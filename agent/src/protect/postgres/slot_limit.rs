@@ -18,16 +18,45 @@ const SEGMENTS_MIN: u64 = 4;
 const LISTED_MAX: usize = 16;
 const IS_IN_AUTO_CONF: &str = "sourcefile LIKE '%/postgresql.auto.conf'";
 
-/// Returns the limit to set, or `None` if the server has one. Other slots are limited only on request.
+/// Returns the limit to set, or `None` if the server has a suitable one. Other slots are limited only on request.
+/// `earlier` is the limit that an earlier run recorded.
 pub(super) async fn choose(
     plan: &mut Plan<'_>,
     admin: &Admin,
     data_dir: &Path,
     slot: &str,
     requested: Option<Size>,
+    earlier: Option<&ChangedSetting>,
 ) -> Result<Option<ChangedSetting>> {
     let current = admin.setting(SETTING).await?;
-    if current != "-1" {
+    let wal = data_dir.join("pg_wal");
+    let space = rustix::fs::statvfs(&wal).map_err(AgentError::io("inspect", &wal))?;
+    let free = space.f_bavail.saturating_mul(space.f_frsize);
+    if current == "-1"
+        && earlier.is_none()
+        && admin
+            .file_setting(SETTING)
+            .await?
+            .is_some_and(|value| value != current)
+    {
+        let text = format!("the configuration sets {SETTING}, but the server has not applied it");
+        return Err(refusal(
+            ErrorKind::Conflict,
+            text,
+            "reload the server, and repeat this command",
+        ));
+    }
+    let current_bytes = admin
+        .value::<i64>(&format!("pg_size_bytes(current_setting('{SETTING}'))"))
+        .await?;
+    let has_slot = admin
+        .is_true(&format!(
+            "EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = '{slot}')"
+        ))
+        .await?;
+    let is_suitable =
+        |bytes: u64| requested.map_or(has_slot || bytes <= free, |size| size.0 >> 20 == bytes >> 20);
+    if u64::try_from(current_bytes).is_ok_and(is_suitable) {
         plan.note(format!("{SETTING} is already {current}, and is not changed."));
         return Ok(None);
     }
@@ -37,16 +66,13 @@ pub(super) async fn choose(
     if admin.is_true(&has("source = 'command line'")).await?
         || admin.setting("allow_alter_system").await? == "off"
     {
-        let text = format!("{SETTING} is unlimited, and ALTER SYSTEM cannot change it on this server");
+        let text = format!("{SETTING} is {current}, and ALTER SYSTEM cannot change it on this server");
         return Err(refusal(
             ErrorKind::Conflict,
             text,
-            "set a limit, and repeat this command",
+            "set a limit that fits the disk, and repeat this command",
         ));
     }
-    let wal = data_dir.join("pg_wal");
-    let space = rustix::fs::statvfs(&wal).map_err(AgentError::io("inspect", &wal))?;
-    let free = space.f_bavail.saturating_mul(space.f_frsize);
     let mib = (requested.map_or(free / FREE_SPACE_DIVISOR, |size| size.0) >> 20).min(i32::MAX as u64);
     let min = admin
         .value::<u64>("pg_size_bytes(current_setting('wal_segment_size'))")
@@ -103,21 +129,26 @@ pub(super) async fn choose(
     }
     Ok(Some(ChangedSetting {
         value: format!("{mib}MB"),
-        previous: admin.is_true(&has(IS_IN_AUTO_CONF)).await?.then_some(current),
+        previous: match earlier {
+            Some(earlier) => earlier.previous.clone(),
+            None => admin.is_true(&has(IS_IN_AUTO_CONF)).await?.then_some(current),
+        },
     }))
 }
 
 pub(super) fn set(plan: &mut Plan<'_>, admin: &Admin, limit: &ChangedSetting) {
     let (admin, sql) = (admin.clone(), statement(Some(&limit.value)));
+    let is_applied = format!(
+        "pg_size_bytes(current_setting('{SETTING}')) = pg_size_bytes({})",
+        escape_literal(&limit.value)
+    );
     plan.step(
         format!("Limit the WAL that any replication slot retains, and reload PostgreSQL:\n{sql}"),
         async move {
             admin.execute(&sql).await?;
             admin.reload().await?;
             let problem = format!("the server has not applied {SETTING}; see its log");
-            admin
-                .wait_for(&format!("current_setting('{SETTING}') <> '-1'"), &problem)
-                .await
+            admin.wait_for(&is_applied, &problem).await
         },
     );
 }

@@ -13,7 +13,6 @@ use crate::{
     },
 };
 use holdfast_core::ErrorKind;
-use holdfast_postgres::StandbyNames;
 
 pub(in crate::protect) async fn plan<'a>(host: &'a Host, args: &PostgresArgs) -> Result<Plan<'a>> {
     let servers = detect::postgres().found;
@@ -73,12 +72,12 @@ async fn clean_up(
 ) -> Result<()> {
     let role = Role::query(host, admin, record).await?;
     let name = &role.name;
-    if StandbyNames::parse(&admin.setting("synchronous_standby_names").await?).lists(name) {
-        let text = format!("synchronous_standby_names lists {name}, so commits would wait indefinitely");
+    if !admin.is_true("pg_is_in_recovery()").await? && admin.may_wait_for(name).await? {
+        let text = format!("synchronous_standby_names matches {name}, so commits could wait indefinitely");
         return Err(refusal(
             ErrorKind::Conflict,
             text,
-            "remove it from that setting first",
+            "list only the standbys in that setting, without *, and reload",
         ));
     }
     // The slot did not exist when the record was written, and its name is reserved for this source.

@@ -1,8 +1,8 @@
 //! Reads a directive from a Redis configuration file and the files that it includes.
 
 use crate::{
-    detect::RedisServer,
-    protect::{account::run_as, server_file::FILE_MAX},
+    detect::{self, RedisServer},
+    protect::{account::run_as, host::real_path, server_file::FILE_MAX},
 };
 use holdfast_net::durable;
 use std::path::Path;
@@ -16,6 +16,30 @@ const FILES_MAX: usize = 16;
 pub(super) fn directive(server: &RedisServer, file: &Path, name: &str) -> Option<Zeroizing<String>> {
     let mut budget = FILES_MAX;
     run_as(&server.owner, || Ok(search(file, name, &mut budget))).ok()?
+}
+
+/// Whether another configuration file may include `file`. A wildcard is assumed to match its whole directory.
+pub(super) fn is_included(file: &Path) -> bool {
+    let real = real_path(file);
+    let may_match = |pattern: &str| {
+        let path = Path::new(pattern);
+        if pattern.contains(['*', '?', '[']) {
+            path.parent().map(real_path).as_deref() == real.parent()
+        } else {
+            real_path(path) == real || (path.is_relative() && path.file_name() == real.file_name())
+        }
+    };
+    detect::redis_config_files(file.parent())
+        .filter(|other| real_path(other) != real)
+        .any(|other| {
+            let text = Zeroizing::new(detect::small_text(&other));
+            text.lines()
+                .filter_map(|line| line.trim().split_once([' ', '\t']))
+                .any(|(key, value)| {
+                    key.eq_ignore_ascii_case("include")
+                        && unquoted(value.trim()).is_some_and(|pattern| may_match(&pattern))
+                })
+        })
 }
 
 fn search(file: &Path, name: &str, budget: &mut usize) -> Option<Zeroizing<String>> {

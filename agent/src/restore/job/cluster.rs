@@ -10,6 +10,7 @@ use super::{
     options, privileges_finding, recovery_target, restore_stats, snapshot_id, track_progress,
 };
 use crate::{
+    config::drop_in,
     error::{AgentError, Result, error_with_hint},
     job_context::{JobContext, Phase},
     sources::postgres::DEFAULT_PORT,
@@ -48,6 +49,12 @@ pub async fn run(
     let backup = Backup::find(&opened.snapshot).await.map_err(error_with_hint)?;
     let backup =
         backup.ok_or_else(|| AgentError::Invalid(format!("snapshot {id} is not a PostgreSQL backup")))?;
+    let private =
+        if spec.start && may_start_privately && is_copy(context, &opened, &target, spec.in_place).await {
+            Some(private_socket(&target)?)
+        } else {
+            None
+        };
     let request = build_request(context, source, spec, target, &opened).await?;
     let until = request.recover_to.as_ref().map_or(Until::Ready, RecoverTo::until);
     let restored = restore(context, &opened, &backup, request).await?;
@@ -56,18 +63,7 @@ pub async fn run(
     let mut socket_note = None;
     if restored.complete && spec.start {
         let dir = &restored.plan.dir;
-        // An in-place restore replaces a server, so it must get that server's address.
-        let occupied = if may_start_privately && !spec.in_place {
-            postgres::address_in_use(&opened.snapshot)
-                .await
-                .unwrap_or_default()
-        } else {
-            None
-        };
-        // A crashed server leaves its socket behind.
-        let occupied =
-            occupied.filter(|address| !address.starts_with('/') || UnixStream::connect(address).is_ok());
-        let (options, note) = occupied.and_then(|address| private_socket(dir, &address)).unzip();
+        let (options, note) = private.unzip();
         match start(context, dir.clone(), backup.manifest.version, until, options).await {
             Ok(started) => {
                 report.server = Some(started.into());
@@ -178,20 +174,39 @@ pub(crate) async fn restore(
     }
 }
 
+/// Whether the restored server must leave its saved address to another server, which may be stopped at the moment.
+async fn is_copy(context: &JobContext, opened: &OpenSnapshot, target: &Path, is_in_place: bool) -> bool {
+    if target.starts_with(drop_in::default_restore_dir(&context.config.state_dir)) {
+        return true;
+    }
+    // An in-place restore replaces a server, so it must get that server's address.
+    if is_in_place || private_socket(target).is_err() {
+        return false;
+    }
+    let occupied = postgres::address_in_use(&opened.snapshot)
+        .await
+        .unwrap_or_default();
+    // A crashed server leaves its socket behind.
+    occupied.is_some_and(|address| !address.starts_with('/') || UnixStream::connect(address).is_ok())
+}
+
 /// Returns the options for a server that listens only on a socket in its data directory, and a note for the operator.
-/// The options pass through a shell and the path comes from a controller, so a path that needs quoting yields `None`.
-fn private_socket(dir: &Path, occupied: &str) -> Option<(String, CheckFinding)> {
+/// The options pass through a shell and the path comes from a controller, so a path that needs quoting is refused.
+fn private_socket(dir: &Path) -> Result<(String, CheckFinding)> {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/._-+:".contains(&byte);
-    let dir = dir.to_str().filter(|dir| dir.bytes().all(is_plain))?;
+    let dir = dir
+        .to_str()
+        .filter(|dir| dir.bytes().all(is_plain))
+        .ok_or_else(|| {
+            AgentError::Invalid("to start a copy, choose a path with only letters, digits and /._-+:".into())
+        })?;
     let options = format!("-c listen_addresses= -c port={DEFAULT_PORT} -c unix_socket_directories={dir}");
     let note = CheckFinding {
         what: "cluster".into(),
-        why: format!(
-            "another server uses {occupied}, so the restored server listens only on a socket in its data directory"
-        ),
+why: "the restored server listens only on a socket in its data directory, and not on the original's address".into(),
         fix: format!("connect as its owner on that host: psql -h {dir} -p {DEFAULT_PORT}"),
     };
-    Some((options, note))
+    Ok((options, note))
 }
 
 /// Starts the restored server of PostgreSQL version `major`, and waits until it reaches the state `until`.

@@ -1,16 +1,17 @@
 //! Applies the commands with which hosts register and withdraw their own sources.
 
-use super::{Context, Outcome, refuse, sources};
+use super::{Context, Outcome, refuse, snapshots::shortfalls, sources};
 use crate::{
     command::{Actor, Reply},
     keys,
     kv::Read,
-    model::{Agent, Source, Streaming},
+    model::{Agent, NewRoots, Source, Streaming},
     query::{Queries as _, groups::GroupQueries as _},
     registration::{NewSource, Registration, RegistrationChange, RegistrationQueries as _},
 };
 use holdfast_core::{ErrorKind, HostLimits, Name, SourceRef};
 use serde_json::Value;
+use std::collections::BTreeSet;
 
 /// A host cannot register a source once it has this many.
 const SOURCES_MAX: usize = 64;
@@ -64,7 +65,7 @@ fn register<R: Read>(cx: &mut Context<'_, '_, R>, new: &NewSource) -> Outcome {
             return refuse(
                 ErrorKind::Conflict,
                 format!(
-                    "source {name} already exists with other settings, which only an administrator can change; choose another name with --name"
+                    "source {name} already exists with other paths, exclusions or settings, which only an administrator can change; choose another name with --name"
                 ),
             );
         }
@@ -102,8 +103,8 @@ fn register<R: Read>(cx: &mut Context<'_, '_, R>, new: &NewSource) -> Outcome {
 /// Whether an existing source backs up what the host asks for. An administrator may have changed its other settings.
 fn has_same_data(old: &Source, new: &NewSource) -> bool {
     if let (Some(old), Some(new)) = (&old.files, &new.files) {
-        return new.roots.iter().all(|root| old.roots.contains(root))
-            && new.exclude.iter().all(|pattern| old.exclude.contains(pattern));
+        return BTreeSet::from_iter(&old.roots) == BTreeSet::from_iter(&new.roots)
+            && old.exclude == new.exclude;
     }
     if let (Some(old), Some(new)) = (&old.postgres, &new.postgres) {
         return old.cluster == new.cluster && (old.streaming.is_some() || new.streaming.is_none());
@@ -173,6 +174,17 @@ pub(super) fn set_withdrawn<R: Read>(
                 ..before
             },
         )?;
+    }
+    // The host may now supply other data, so the source is not protected until its next backup.
+    if changed
+        && !is_withdrawn
+        && let Some(source) = cx.txn.source(name)?
+    {
+        let new_roots = NewRoots {
+            sequence: source.next_sequence,
+            active_job: source.active_job,
+        };
+        shortfalls::update(cx, name, |shortfall| shortfall.new_roots = Some(new_roots))?;
     }
     Ok(Reply::Put {
         created: false,

@@ -131,7 +131,8 @@ async fn open(cluster: &Cluster, config: &Path, requested: &str) -> Result<()> {
     }
     let text = fs::read_to_string(config).map_err(io(format!("read {}", config.display())))?;
     let opening = listen::plan(&text, requested)?;
-    if opening.config == text && known.contains(&opening.address) {
+    // The administrator may have restricted `listen` since the address was added.
+    if known.contains(&opening.address) && !opening.was_closed {
         return Ok(());
     }
     if status::fetch(cluster).await?.members.len() > 1 {

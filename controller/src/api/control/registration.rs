@@ -111,7 +111,7 @@ impl Control {
         })
     }
 
-    /// A host can start only the first backup. With more, it could displace good backups from `keep.last`.
+    /// Starts no backup if the source has one from this host with its current settings.
     async fn find_or_create_job(&self, name: &SourceRef, work: &JobWork) -> Result<Option<JobId>> {
         let view = self.catalog.read().await?;
         let record = view.source(name)?.ok_or_else(|| no_source(name))?;
@@ -120,13 +120,23 @@ impl Control {
             return Ok(Some(job.id));
         }
         let is_backup = *work == JobWork::Backup;
-        if is_backup && newest_restorable(&view, &record)?.is_some() {
+        let (newest, new_roots) = (
+            newest_restorable(&view, &record)?,
+            view.shortfall(name)?.new_roots,
+        );
+        let joined_at = view.agent(&name.agent)?.map_or(0, |agent| agent.joined_at);
+        let is_current = newest.as_ref().is_some_and(|snapshot| {
+            snapshot.finished_at >= joined_at
+                && new_roots.is_none_or(|roots| roots.are_in(snapshot.sequence, snapshot.job))
+        });
+        if is_backup && is_current {
             return Ok(None);
         }
         let (job, source, agent) = (JobId::generate(), name.clone(), name.agent.clone());
         let command = match view.source_plan(name)? {
-            // The snapshot of a policy's run expires. Repeating the last planned time leaves the schedule unchanged.
-            Some(plan) if is_backup => Command::RunPlanned {
+            // Only the first backup is a run of the policy, because a host could otherwise displace good backups from
+            // `keep.last`. Repeating the last planned time leaves the schedule unchanged.
+            Some(plan) if is_backup && newest.is_none() => Command::RunPlanned {
                 job,
                 source,
                 agent,

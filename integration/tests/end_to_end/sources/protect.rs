@@ -176,6 +176,18 @@ fn files_and_repositories_are_protected_and_undone() {
         b"content"
     );
     assert_eq!(fs::read(host.path("agent.toml")).unwrap(), joined);
+
+    // A source is resumed only by name and with the same settings, and gets a new backup.
+    host.assert_refused("files srv", 11, "--name files");
+    host.assert_refused("files srv --name files --exclude x", 11, "exclusions");
+    let _ = host.ctl("policy set none --source db1/files").ok();
+    assert!(
+        host.protect("files srv --name files")
+            .expect_code(4)
+            .stderr
+            .contains("policy set standard")
+    );
+    assert_eq!(host.cluster.snapshots("db1/files").len(), 2);
     host.agent.kill();
     host.assert_refused("files srv", 1, "not running");
 }

@@ -16,6 +16,8 @@ pub(super) struct Opening {
     /// The address to advertise, with its port.
     pub address: String,
     pub listen: SocketAddr,
+    /// Whether the controller listens only on loopback so far, and the address needs more.
+    pub was_closed: bool,
     /// The new text of `controller.toml`, in which only the value of `listen` may differ.
     pub config: String,
 }
@@ -66,6 +68,7 @@ pub(super) fn plan(config: &str, requested: &str) -> Result<Opening> {
     let (listen, mut config) = (SocketAddr::new(ip, current.port()), config.to_owned());
     config.replace_range(node.listen.span(), &format!("\"{listen}\""));
     Ok(Opening {
+        was_closed: current.ip().is_loopback() && listen != current,
         address,
         listen,
         config,
@@ -92,7 +95,7 @@ mod tests {
                 opening.config,
                 CONFIG.replace("'127.0.0.1:7000'", &format!("\"{listen}\""))
             );
-            assert_eq!(plan(&opening.config, requested).unwrap(), opening);
+            assert_eq!(plan(&opening.config, requested).unwrap().config, opening.config);
         }
     }
 

@@ -72,6 +72,8 @@ fn debian_layout_is_restored_to_a_time_beside_the_original() {
     let _ = host.protect(&format!("{line} --undo")).ok();
     assert_eq!(server.number(LEFTOVERS), 0);
 
+    // The copy must not take the address of the stopped original.
+    server.stop();
     let to = host.path("state-restore/pg");
     let output = host.ctl(&format!(
         "restore db1/postgres --at {time} --agent db1 --start --to {}",
@@ -81,8 +83,14 @@ fn debian_layout_is_restored_to_a_time_beside_the_original() {
     let output = output.ok();
     assert!((output.text() + &output.stderr).contains("psql -h"), "{output:?}");
     assert_eq!(restored.number("SELECT sum(i) FROM t"), 3);
+    server.start();
     host.assert_refused(&selector(&restored), 11, "restored copy");
-    assert!(host.protect(&line).ok().text().contains("Resume db1/postgres"));
+    assert!(
+        host.protect(&format!("{line} --name postgres"))
+            .ok()
+            .text()
+            .contains("Resume db1/postgres")
+    );
 }
 
 #[test]
@@ -152,7 +160,8 @@ fn two_clusters_and_a_standby_share_a_host() {
         let _ = host.protect(&format!("{line} --undo")).ok();
         first.execute(&remove);
     }
-    first.set("synchronous_standby_names", "*");
+    // The setting counts although it has not been reloaded.
+    first.execute("ALTER SYSTEM SET synchronous_standby_names = '*'");
     host.assert_refused(&line, 11, "synchronous_standby_names");
     first.set("synchronous_standby_names", "");
     first.execute("SELECT pg_create_physical_replication_slot('other', true)");
@@ -160,12 +169,17 @@ fn two_clusters_and_a_standby_share_a_host() {
     host.assert_refused(&line, 11, "also limits these slots: other");
     host.assert_refused(&format!("{line} --slot-limit 4MiB"), 11, "could invalidate");
     let _ = host.protect(&format!("{line} --slot-limit 200MiB")).ok();
+    second.set("max_slot_wal_keep_size", "1000TB");
     assert!(
         host.protect(&selector(&second))
             .ok()
             .text()
             .contains("db1/postgres-5432 is protected")
     );
+    assert_ne!(second.query("SHOW max_slot_wal_keep_size"), "1000TB");
+    first.set("synchronous_standby_names", "*");
+    host.assert_refused(&format!("{line} --undo"), 11, "could wait indefinitely");
+    first.set("synchronous_standby_names", "");
     first.set("max_slot_wal_keep_size", "300MB");
     let _ = host.protect(&format!("{line} --undo")).ok();
     assert_eq!(

@@ -52,6 +52,14 @@ fn server_with_a_password_survives_a_kill_at_each_step() {
     client.run("SET key first; ACL SETUSER holdfast_db1_redis");
     host.assert_refused(&line, 11, "no record of creating it");
     client.run("ACL DELUSER holdfast_db1_redis");
+    fs::write(
+        host.path("other.conf"),
+        format!("include {}\n", host.path("redis.conf").display()),
+    )
+    .unwrap();
+    let plan = host.protect(&format!("{line} --dry-run")).ok().text();
+    assert!(plan.contains("includes this one") && !plan.contains("redis.conf"));
+    fs::remove_file(host.path("other.conf")).unwrap();
     host.undo_killed_runs(&line, assert_clean);
     let output = host.kill_at_each_step(&line).text();
     assert!(output.contains("db1/redis is protected") && !output.contains("warning"));
