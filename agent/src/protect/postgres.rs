@@ -27,6 +27,7 @@ use admin::Admin;
 use holdfast_core::{ErrorKind, HasKind as _};
 use holdfast_net::retry::Backoff;
 use holdfast_postgres::RESTORED_SETTING;
+use holdfast_restore::postgres::{RunAs, programs};
 use role::Role;
 use std::{os::unix::fs::MetadataExt as _, path::PathBuf, time::Duration};
 
@@ -45,6 +46,19 @@ pub(super) async fn plan<'a>(host: &'a Host, args: &PostgresArgs) -> Result<Plan
     if host.is_new(&record) {
         check_not_configured(host, &server)?;
         record.is_streamed = !is_standby;
+    }
+    let system_id: String = admin
+        .value("SELECT system_identifier FROM pg_control_system()")
+        .await?;
+    if *record.system_id.get_or_insert_with(|| system_id.clone()) != system_id {
+        return Err(refusal(
+            ErrorKind::Conflict,
+            format!(
+                "{} now holds another cluster than the one that was set up",
+                server.data_dir.display()
+            ),
+            "run this command with --undo, and then with a new --name",
+        ));
     }
     let role = Role::query(host, &admin, &record).await?;
     check_server(&admin, &record, &role, host.is_new(&record)).await?;
@@ -72,6 +86,13 @@ pub(super) async fn plan<'a>(host: &'a Host, args: &PostgresArgs) -> Result<Plan
         .await?;
     } else {
         plan.note("This server was set up as a standby. Point-in-time recovery requires `streaming: async` in the source, which an administrator can add.");
+    }
+    let owner = RunAs {
+        uid: server.owner.uid,
+        gid: server.owner.gid,
+    };
+    if programs(server.version, owner).is_none() {
+        plan.note("The server's programs are not in a standard location. For test restores and --start, add their directory to the PATH of holdfast-restore@.service.");
     }
     // Version 15 renamed the backup functions.
     if server.version < 15 {
@@ -120,7 +141,7 @@ pub(super) async fn plan<'a>(host: &'a Host, args: &PostgresArgs) -> Result<Plan
         ..ClusterConfig::default()
     };
     plan.step(
-        "Test the role's login; if it is rejected, reload PostgreSQL",
+        "Test the role's login, reloading PostgreSQL if necessary",
         log_in(admin.clone(), login, record.is_streamed),
     );
     if let Some(limit) = &limit {
@@ -179,9 +200,7 @@ async fn check_server(admin: &Admin, record: &Record, role: &Role, is_new: bool)
     if record.is_streamed && admin.setting(RESTORED_SETTING).await? == "on" {
         return refuse(
             "this server is a restored copy",
-            &format!(
-                "if it replaces the original, run: ALTER SYSTEM RESET {RESTORED_SETTING}; SELECT pg_reload_conf();"
-            ),
+            "if it replaces the original, first follow \"Return to production\" in docs/sources/postgresql-restore.md",
         );
     }
     let has_slot = admin
@@ -189,14 +208,22 @@ async fn check_server(admin: &Admin, record: &Record, role: &Role, is_new: bool)
             "EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = '{name}')"
         ))
         .await?;
-    for (object, is_foreign) in [
-        ("role", role.exists && !role.is_ours),
-        ("replication slot", has_slot && is_new),
+    for (object, is_foreign, removal) in [
+        (
+            "role",
+            role.exists && !role.is_ours,
+            format!("DROP OWNED BY {name}; DROP ROLE {name};"),
+        ),
+        (
+            "replication slot",
+            has_slot && is_new,
+            format!("SELECT pg_drop_replication_slot('{name}');"),
+        ),
     ] {
         if is_foreign {
             return refuse(
                 &format!("the {object} {name} exists, and this host has no record of creating it"),
-                "drop it, or choose another source name with --name",
+                &format!("choose another --name or, if it is left from an earlier set-up, run: {removal}"),
             );
         }
     }

@@ -25,6 +25,8 @@ pub(super) struct Record {
     /// The data directory of PostgreSQL, the socket of Redis, or the roots.
     pub paths: Vec<PathBuf>,
     pub port: Option<u16>,
+    /// The system identifier of a PostgreSQL cluster.
+    pub system_id: Option<String>,
     pub is_streamed: bool,
     /// Whether `--no-restore` was given. It also applies when the command is repeated.
     pub declines_restores: bool,
@@ -58,6 +60,7 @@ impl Record {
             marker: format!("Added by holdfast-agent protect ({})", *random_hex::<8>()?),
             paths: Vec::new(),
             port: None,
+            system_id: None,
             is_streamed: false,
             declines_restores: false,
             setting: None,

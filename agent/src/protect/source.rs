@@ -12,7 +12,8 @@ use crate::{
     registration::{Registered, SourceData},
 };
 use holdfast_core::{ErrorKind, Name};
-use holdfast_proto::job_state;
+use holdfast_proto::{job_state, v1::GetOwnSourceResponse};
+use std::cell::Cell;
 
 const PROTECTED: &str = "protected";
 /// The state of a source that has no schedule.
@@ -92,10 +93,20 @@ pub(super) async fn register<'a>(
 /// Takes the first backup, and reports the source's state as the controllers see it.
 async fn back_up(host: &Host, name: Name) -> Result<()> {
     let (registrar, source) = (&host.registrar, host.registrar.source(&name));
+    let last_reason = Cell::new(String::new());
+    let explain_wait = |state: &GetOwnSourceResponse, is_settled: bool| {
+        if !is_settled && last_reason.replace(state.reason.clone()) != state.reason {
+            print(&format!("  {}: {}", state.state, state.reason));
+        }
+        is_settled
+    };
     // Point-in-time recovery needs a backup that starts after the stream.
     registrar
         .wait_for_state(&name, |state| {
-            matches!(state.stream_state.as_str(), "" | "streaming" | "standby")
+            explain_wait(
+                state,
+                matches!(state.stream_state.as_str(), "" | "streaming" | "standby"),
+            )
         })
         .await?;
     let next = format!("for details, run on a controller: holdfastctl describe source {source}");
@@ -111,7 +122,9 @@ async fn back_up(host: &Host, name: Name) -> Result<()> {
         return Err(refusal(ErrorKind::Partial, text, next));
     }
     let state = registrar
-        .wait_for_state(&name, |state| [PROTECTED, MANUAL].contains(&state.state.as_str()))
+        .wait_for_state(&name, |state| {
+            explain_wait(state, [PROTECTED, MANUAL].contains(&state.state.as_str()))
+        })
         .await?;
     let requested = host.options.policy.as_ref().map(Name::as_str);
     let actual = if state.policy.is_empty() {

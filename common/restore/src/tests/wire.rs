@@ -116,6 +116,13 @@ impl server::DataService for MockController {
         Err(Status::unimplemented(""))
     }
 
+    async fn report_local_restore(
+        &self,
+        _: Request<v1::ReportLocalRestoreRequest>,
+    ) -> Result<Response<v1::ReportLocalRestoreResponse>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
     async fn mark_tail(
         &self,
         _: Request<v1::MarkTailRequest>,

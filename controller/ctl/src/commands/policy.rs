@@ -78,7 +78,7 @@ async fn policy_document(
         // Starting from the default policy keeps the schedule and the copies of a source that is moved from it.
         (None, Some(standard)) => {
             message!(
-                "note: policy {name} is new; the settings that you did not name are copied from policy {STANDARD}"
+                "note: policy {name} is new, and applies only to the sources that --source names; the settings that you did not name are copied from policy {STANDARD}"
             );
             standard
         }

@@ -190,11 +190,12 @@ fn describe_access(addresses: &[String]) -> String {
 
 /// Lists the keys that remain on this host, and how to remove each.
 fn describe_keys(context: &Path, kit: Option<&Path>) -> String {
-    let kit = kit.filter(|kit| kit.exists()).map(|kit| {
-        format!(
-            "  {}\n    Decrypts every backup. Store it offline in two places, then delete it here.\n",
-            kit.display()
-        )
+    let kit = match kit {
+        Some(kit) => kit.exists().then(|| kit.display().to_string()),
+        None => Some("The recovery kit, unless you have moved it".into()),
+    };
+    let kit = kit.map(|kit| {
+        format!("  {kit}\n    Decrypts every backup. Store it offline in two places, then delete it here.\n")
     });
     format!(
         "Keys on this host:\n{}  {}\n    \

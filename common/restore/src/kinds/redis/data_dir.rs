@@ -199,7 +199,7 @@ impl<'r> DirectoryRestore<'r> {
             report.notes.push(format!("start each shard with `redis-server --dir {} --cluster-enabled yes{databases}`, then join them with CLUSTER MEET", dir.display()));
         } else {
             report.notes.push(format!(
-                "no server was started; start it with: redis-server --dir {}{databases}",
+                "no server was started; start its service, or run as its owner: redis-server --dir {}{databases}",
                 dir.display()
             ));
         }

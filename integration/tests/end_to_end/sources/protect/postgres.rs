@@ -71,6 +71,7 @@ fn debian_layout_is_restored_to_a_time_beside_the_original() {
     }
     let _ = host.protect(&format!("{line} --undo")).ok();
     assert_eq!(server.number(LEFTOVERS), 0);
+    let in_gap = server.query("SELECT to_json(clock_timestamp()) #>> '{}'");
 
     // The copy must not take the address of the stopped original.
     server.stop();
@@ -84,12 +85,37 @@ fn debian_layout_is_restored_to_a_time_beside_the_original() {
     assert!((output.text() + &output.stderr).contains("psql -h"), "{output:?}");
     assert_eq!(restored.number("SELECT sum(i) FROM t"), 3);
     server.start();
+    for _ in 0..3 {
+        server.execute("CREATE TEMPORARY TABLE gap (); SELECT pg_switch_wal(); CHECKPOINT");
+    }
     host.assert_refused(&selector(&restored), 11, "restored copy");
     assert!(
         host.protect(&format!("{line} --name postgres"))
             .ok()
             .text()
             .contains("Resume db1/postgres")
+    );
+
+    // The WAL between the undo and the new set-up is missing. The refusal names the last position that can be restored.
+    let to = host.path("state-restore/gap");
+    let restore = |target: &str| {
+        host.ctl(&format!(
+            "restore db1/postgres {target} --agent db1 --start --to {}",
+            to.display()
+        ))
+    };
+    let refusal = restore(&format!("--at {in_gap}")).expect_code(10).stderr;
+    let lsn = refusal
+        .split(' ')
+        .skip_while(|word| *word != "--lsn")
+        .nth(1)
+        .unwrap_or_else(|| panic!("{refusal}"));
+    let _ = restore(&format!("--lsn {lsn}")).ok();
+    assert_eq!(
+        Server::at(&to, &to)
+            .adopt()
+            .query("SELECT to_regclass('t') IS NULL"),
+        "t"
     );
 }
 

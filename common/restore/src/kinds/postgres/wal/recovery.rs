@@ -449,7 +449,13 @@ fn check_reachable(
                 Ok(Some(missing()))
             }
             _ => Err(PostgresError::WalMissing {
-                missing: missing(),
+                missing: match (lookup.location, lookup.last_before) {
+                    (TargetLocation::NotFound(Some(time)), Some(lsn)) if lsn > Lsn::ZERO => format!(
+                        "{}; --lsn {lsn} recovers up to the last transaction before the gap, at {time}",
+                        missing()
+                    ),
+                    _ => missing(),
+                },
                 reaches: plan.reaches.map(|segment| segment.to_string()),
             }
             .into()),
