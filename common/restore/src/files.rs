@@ -306,6 +306,11 @@ pub(crate) fn run(
         workers: is_space_tight.then_some(1).or(options.workers),
         ..options.clone()
     };
+    let original_path = destination.original_path(&options.layout);
+    let mut ancestors = Ancestors::new(&snapshot.root().sealed.trees, &options.layout, original_path);
+    if let Some(path) = original_path {
+        ancestors.create_target(opener, snapshot, &selected_trees, path, options)?;
+    }
     let root = destination.open_or_create(options.allowed.as_ref())?;
     let target = Target::new(
         destination,
@@ -316,7 +321,15 @@ pub(crate) fn run(
         surveyed.large,
         start_time,
     )?;
-    let has_deleted = execute_plan(opener, snapshot, &selected_trees, &target, will_delete, options)?;
+    let has_deleted = execute_plan(
+        opener,
+        snapshot,
+        &selected_trees,
+        ancestors,
+        &target,
+        will_delete,
+        options,
+    )?;
     Ok(RestoreReport {
         plan: surveyed.report.plan,
         is_delete_withheld: options.delete && !has_deleted,
@@ -401,6 +414,7 @@ fn execute_plan(
     opener: &mut BlobOpener,
     snapshot: &Snapshot,
     selected_trees: &[SelectedTree<'_>],
+    mut ancestors: Ancestors<'_>,
     target: &Arc<Target>,
     will_delete: bool,
     options: &RestoreOptions,
@@ -408,7 +422,7 @@ fn execute_plan(
     if will_delete && target.is_database_cluster {
         delete::remove(opener, selected_trees, target, options)?;
     }
-    let mut ancestors = Ancestors::new(&snapshot.root().sealed.trees, &options.layout);
+    ancestors.start(target);
     let written = write_trees(
         opener,
         snapshot.reader(),

@@ -39,6 +39,29 @@ pub(crate) fn make(path: &Path, parent_mode: Mode, allowed: Option<&AllowedTarge
     Ok(dir)
 }
 
+/// Creates the directory and its missing parents as private directories. Returns those that are new and allowed,
+/// outermost first.
+///
+/// # Errors
+/// As for [`make`].
+pub(crate) fn make_missing<'p>(
+    path: &'p Path,
+    allowed: Option<&AllowedTargets>,
+) -> Result<Vec<(&'p Path, OwnedFd)>> {
+    check_allowed(path, allowed, || Named::find(path)?.place())?;
+    let missing: Vec<_> = path.ancestors().take_while(|dir| !dir.exists()).collect();
+    let mut created = Vec::new();
+    for path in missing.into_iter().rev() {
+        let named = Named::find(path).map_err(io_error("open", path))?;
+        if !named.is_there() && check_allowed(path, allowed, || named.place()).is_ok() {
+            let dir = named.make(PRIVATE, PRIVATE).map_err(io_error("create", path))?;
+            check_allowed(path, allowed, || place_of(&dir))?;
+            created.push((path, dir));
+        }
+    }
+    Ok(created)
+}
+
 /// Opens the directory if it exists.
 ///
 /// # Errors

@@ -83,7 +83,7 @@ impl Dir {
             target.counts.dirs.fetch_add(1, Relaxed);
             dir.unlocked = Unlocked::dir(dir.fd(), 0);
         }
-        if selected.placement == Placement::AsTarget && (dir.is_fully_selected || !target.in_place) {
+        if selected.sets_target_attributes(target.in_place) {
             let attributes = Attributes::from(&selected.entry);
             if !target.is_database_cluster {
                 attributes.set_provisional(dir.fd(), target);

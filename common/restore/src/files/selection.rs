@@ -45,6 +45,11 @@ pub(super) enum Placement {
 }
 
 impl<'s> SelectedTree<'s> {
+    /// Whether the target gets the top entry's attributes even if it already exists.
+    pub(super) fn sets_target_attributes(&self, in_place: bool) -> bool {
+        self.placement == Placement::AsTarget && (self.wanted.is_whole() || !in_place)
+    }
+
     fn new(opener: &mut BlobOpener, tree: &'s RootTree, mut wanted: Wanted, layout: &Layout) -> Result<Self> {
         let (mut path, mut entry) = (names(&tree.path), tree.entry.clone());
         // The number of leading path components that the layout removes.

@@ -78,6 +78,12 @@ impl Destination {
         self.is_claimed || self.path == Path::new(std::ffi::OsStr::from_bytes(path))
     }
 
+    /// The directory's path, if `layout` restores the files to their original paths below it.
+    pub(super) fn original_path(&self, layout: &super::Layout) -> Option<&Path> {
+        let is_original = matches!(layout, super::Layout::Below(prefix) if self.is_at(prefix));
+        (is_original && self.handle.is_none() && self.path.is_absolute()).then_some(&self.path)
+    }
+
     /// Opens the directory, creating it if it is absent.
     pub(super) fn open_or_create(&self, allowed: Option<&AllowedTargets>) -> Result<OwnedFd> {
         if let Some(handle) = &self.handle {

@@ -39,7 +39,9 @@ impl Marker {
                  --in-place, or choose a new directory"
             }
             (false, true) => return Err(in_place_refused()),
-            (false, false) => "it is not empty; empty it, or choose a new directory",
+            (false, false) => {
+                "it is not empty; restore to a new directory, and move the missing repositories into place"
+            }
         };
         Err(refused(job, reason))
     }

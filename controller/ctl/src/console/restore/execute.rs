@@ -17,6 +17,7 @@ use crate::{
 use holdfast_client::restore::{LocalRestore, Work, with_spool_hint};
 use holdfast_core::{ErrorKind, JobId, message};
 use holdfast_net::Fault;
+use holdfast_policy::RecoveryPoint;
 use holdfast_proto::{job_state, v1};
 use holdfast_restore::{
     RestoreOptions,
@@ -242,13 +243,16 @@ async fn job_view(cluster: &Cluster, id: JobId) -> Result<Value> {
         .map(JobRow::try_from)
         .transpose()?
         .filter(|row| row.id == id);
-    let row = row.ok_or_else(|| {
+    let mut row = row.ok_or_else(|| {
         fault(
             ErrorKind::Unavailable,
             format!("the controller did not report job {id}"),
         )
     })?;
     if row.is_over() {
+        // This finding is a bare time for recovery plans. The result already reports where the replay ended.
+        row.findings
+            .retain(|finding| finding.what != RecoveryPoint::FINDING);
         return Ok(result_view(Description::of_job(&row)));
     }
     let phase = match (row.state.as_str(), update.phase.as_str()) {

@@ -8,6 +8,9 @@ use crate::{
 use serde::{Deserialize, Serialize};
 use std::{ffi::OsString, num::NonZeroU16, os::unix::ffi::OsStringExt as _};
 
+/// The value of a list in which the user still has to choose. It is neither an agent's name nor an absolute path.
+pub(super) const UNCHOSEN: &str = "?";
+
 /// The form's fields, which are also the query that fills it in. A checkbox is set if it is not empty. Fields without
 /// a comment are the options of the same name.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -98,6 +101,11 @@ impl Fields {
     }
 
     pub(super) fn command(&self, address: &Address, target: &Target) -> Result<CommandLine> {
+        for (name, value) in [("host", &self.agent), ("repository", &self.repository)] {
+            if value == UNCHOSEN {
+                return Err(invalid(format!("Choose a {name}.")));
+            }
+        }
         let selector = match address.at {
             At::Snapshot(id) => format!("{}@{id}", address.source),
             _ => address.source.to_string(),

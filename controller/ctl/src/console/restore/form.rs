@@ -2,7 +2,7 @@
 
 use super::{
     super::files::location::{self, address},
-    fields::Fields,
+    fields::{Fields, UNCHOSEN},
 };
 use crate::{
     cluster::Cluster,
@@ -31,7 +31,7 @@ pub(super) async fn has_stream(snapshot: &Snapshot) -> bool {
 pub(super) async fn view(cluster: &Cluster, mut fields: Fields) -> Result<Value> {
     let address = address(&fields.source, &fields.snapshot)?;
     let source = &address.source;
-    let common = context! { source => source.to_string(), this_host => this_host() };
+    let common = context! { source => source.to_string(), this_host => this_host(), unchosen => UNCHOSEN };
     if is_log_source(cluster, source).await {
         return Ok(context! { kind => holdfast_logs::KIND, fields => Serde(&fields), ..common });
     }
@@ -68,11 +68,35 @@ pub(super) async fn view(cluster: &Cluster, mut fields: Fields) -> Result<Value>
         _ if is_original || kind == git::KIND => Origin::of(&snapshot).await.map_err(lift)?,
         _ => Origin::default(),
     };
+    // A user who may not list agents is offered only the source's own agent.
+    let (mut signer, mut agent_names) = (None, vec![source.agent.to_string()]);
+    match agents(cluster).await {
+        Ok(agents) => {
+            let key = snapshot.root().clear.signer;
+            signer = agents
+                .iter()
+                .find(|agent| agent.keys.signing == key)
+                .map(|agent| agent.name.clone());
+            agent_names = agents.into_iter().map(|agent| agent.name).collect();
+        }
+        Err(fault) if fault.kind == ErrorKind::Denied => {}
+        Err(fault) => return Err(fault),
+    }
+    // Any member may have taken the snapshot that the preview selects, and each has its own data directory.
+    let is_uncertain = is_original
+        && matches!(kind, POSTGRES | holdfast_redis::KIND)
+        && (origin.is_uncertain
+            || signer.is_some_and(|name| name != source.agent.as_str())
+            || settings_of(cluster, source, kind)
+                .await?
+                .is_some_and(|settings| settings["members"].get(0).is_some()));
     // Propose the original location, unless the form is shown again with the user's input.
     if is_original && fields.to.is_empty() && fields.into.is_empty() {
         fields.agent = source.agent.to_string();
         if is_into {
             fields.into = section_of(cluster, source, kind).await?;
+        } else if is_uncertain {
+            fields.agent = UNCHOSEN.into();
         } else if kind == FILES {
             fields.to = enclosing_dir(&snapshot, path.as_deref()).await?;
         } else {
@@ -87,12 +111,6 @@ pub(super) async fn view(cluster: &Cluster, mut fields: Fields) -> Result<Value>
         }
         .into();
     }
-    // A user who may not list agents is offered only the source's own agent.
-    let agents = match agents(cluster).await {
-        Ok(agents) => agents.into_iter().map(|agent| agent.name).collect::<Vec<_>>(),
-        Err(fault) if fault.kind == ErrorKind::Denied => vec![source.agent.to_string()],
-        Err(fault) => return Err(fault),
-    };
     let tablespaces = backup.iter().flat_map(|backup| &backup.manifest.tablespaces);
     let tablespaces: Value = tablespaces.map(|tablespace| tablespace.name.clone()).collect();
     Ok(context! {
@@ -101,34 +119,44 @@ pub(super) async fn view(cluster: &Cluster, mut fields: Fields) -> Result<Value>
         kind,
         modes => Serde(modes),
         is_into,
+        is_uncertain,
+        snapshot_host => shown(&snapshot.root().sealed.hostname),
+        original_server => origin.server,
         original_dir => origin.dir,
         repositories => origin.repositories.into_iter().collect::<Value>(),
         tablespaces,
         has_stream => has_stream(&snapshot).await,
-        agents => agents.into_iter().collect::<Value>(),
+        agents => agent_names.into_iter().collect::<Value>(),
         notices => location::notices(cluster),
         fields => Serde(&fields),
         ..common
     })
 }
 
-/// The section of `agent.toml` from which a source is backed up. Empty if the source no longer exists as that kind.
-async fn section_of(cluster: &Cluster, source: &SourceRef, kind: &str) -> Result<String> {
+/// A source's current settings, unless it no longer exists as that kind.
+async fn settings_of(cluster: &Cluster, source: &SourceRef, kind: &str) -> Result<Option<serde_json::Value>> {
     let row = cluster
         .source(source)
         .await?
         .map(SourceRow::try_from)
         .transpose()?;
     let document = row.and_then(|row| serde_json::from_str::<serde_json::Value>(&row.document_text).ok());
-    let settings = document.as_ref().and_then(|document| document.get(kind));
+    Ok(document.and_then(|document| document.get(kind).cloned()))
+}
+
+/// The section of `agent.toml` from which a source is backed up. Empty if the source no longer exists as that kind.
+async fn section_of(cluster: &Cluster, source: &SourceRef, kind: &str) -> Result<String> {
+    let settings = settings_of(cluster, source, kind).await?;
     Ok(settings
+        .as_ref()
         .map_or("", |settings| {
             settings["instance"].as_str().unwrap_or(source.source.as_str())
         })
         .to_owned())
 }
 
-/// The deepest directory that contains the selected files and that a form can hold. An agent must allow it as a target.
+/// The deepest directory that contains the source roots of the selected files and that a form can hold. An agent must
+/// allow it as a target.
 async fn enclosing_dir(snapshot: &Snapshot, path: Option<&[u8]>) -> Result<String> {
     let tree_count = snapshot.root().sealed.trees.len();
     let listing = snapshot
@@ -143,10 +171,17 @@ async fn enclosing_dir(snapshot: &Snapshot, path: Option<&[u8]>) -> Result<Strin
         }
         components
     });
-    let common = dirs.chain(path.map(names)).reduce(|mut common, other| {
-        common.truncate(common.iter().zip(&other).take_while(|(a, b)| a == b).count());
-        common
-    });
+    let roots = snapshot.root().sealed.trees.iter().map(|tree| names(&tree.path));
+    let root = roots
+        .filter(|root| path.is_some_and(|path| names(path).starts_with(root)))
+        .max_by_key(Vec::len);
+    let common = dirs
+        .chain(path.map(names))
+        .chain(root)
+        .reduce(|mut common, other| {
+            common.truncate(common.iter().zip(&other).take_while(|(a, b)| a == b).count());
+            common
+        });
     let printable = common
         .iter()
         .flatten()

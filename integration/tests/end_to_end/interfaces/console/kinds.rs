@@ -9,7 +9,11 @@ use holdfast_integration::{
     },
     wait,
 };
-use std::{fs, process::Command};
+use std::{
+    fs,
+    os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown},
+    process::Command,
+};
 
 /// A zone whose offset is not a whole hour, and whose clocks never change.
 pub(super) const ZONE: &str = "Asia/Kolkata";
@@ -146,10 +150,22 @@ fn redis_is_recovered_to_a_local_time() {
     assert_eq!(server.query::<String>("GET key"), "good");
 
     server.run("SET key worse; SAVE");
-    let in_place = || restore(&console, &form("original"), &[until, at, ("existing", "replace")]);
-    let _ = in_place().shows(&["Restore failed", "Agent cache1"]);
+    let (local, in_place) = (form("original"), [until, at, ("existing", "replace")]);
+    let _ = restore(&console, &local, &in_place).shows(&["Restore failed", "Agent cache1"]);
+
+    // A server that listens on all interfaces may be behind a container's published port.
+    server.run("CONFIG SET bind 0.0.0.0");
+    let _ = cluster.backup(SOURCE).ok();
+    let uncertain = form("original").shows(&[&format!("127.0.0.1:{}", server.port), path_str(&data)]);
+    assert_eq!(uncertain.field("to"), "");
+    let _ = console
+        .submit(&uncertain, &[to])
+        .expect(400)
+        .shows(&["Choose a host."]);
+
     drop(server);
-    let _ = in_place().shows(SUCCEEDED);
+    let result = restore(&console, &local, &in_place).shows(SUCCEEDED);
+    assert!(!result.text().contains("note: 20"), "{}", result.text());
     assert_eq!(redis::Server::start(&data, "").query::<String>("GET key"), "good");
 }
 
@@ -161,12 +177,27 @@ fn the_other_kinds_return_to_their_original_locations() {
     database.execute("CREATE TABLE orders AS SELECT 1 AS id");
     let root = cluster.dir().join("agent-restores");
     let [a, b, repository, log, loaded] =
-        ["a/file", "b/file", "git/app", "app.log", "loaded"].map(|name| root.join(name));
+        ["m/a/u/x/file", "m/n/b/file", "git/app", "app.log", "loaded"].map(|name| root.join(name));
     for file in [&a, &b, &log] {
         fs::create_dir_all(file.parent().unwrap()).unwrap();
         fs::write(file, "saved\n").unwrap();
     }
+    let parents = ["m", "m/a", "m/a/u", "m/a/u/x", "m/n"].map(|name| root.join(name));
+    for parent in &parents {
+        // Only root can change the owner.
+        let _ = chown(parent, Some(1234), Some(1234));
+        fs::set_permissions(parent, fs::Permissions::from_mode(0o751)).unwrap();
+    }
+    let attributes = || {
+        parents.each_ref().map(|dir| {
+            fs::metadata(dir)
+                .ok()
+                .map(|dir| (dir.uid(), dir.gid(), dir.mode()))
+        })
+    };
+    let recorded = attributes();
     git::commit(&repository, "file", "saved");
+    git::commit(&root.join("git/survivor"), "file", "saved");
     let (refs, dir) = (git::checked_refs(&repository.join(".git")), root.display());
     let sections = format!(
         "[command.command]\nbackup = 'echo saved'\nrestore = 'cat > {dir}/loaded'\n\
@@ -177,7 +208,7 @@ fn the_other_kinds_return_to_their_original_locations() {
     let console = Console::start(&cluster);
     for (kind, field, value) in [
         ("logs", "logs.files", format!("{dir}/*.log")),
-        ("files", "files.roots", format!("{dir}/a\r\n{dir}/b")),
+        ("files", "files.roots", format!("{dir}/m/a\r\n{dir}/m/n/b")),
         ("git", "git.roots", format!("{dir}/git")),
         ("postgres_dump", "postgres_dump.instance", "shop".into()),
         ("command", "host", "web1".into()),
@@ -210,9 +241,21 @@ fn the_other_kinds_return_to_their_original_locations() {
     );
     assert_eq!(read(&b), "saved\n");
 
-    for selected in [path_str(&repository), ""] {
-        fs::remove_dir_all(&repository).unwrap();
-        run("git&mode=original", &[("repository", selected)]);
+    // Missing directories below, at and above a root get their recorded attributes.
+    for (removed, path, count) in [("m/a/u", path_str(&a), 5), ("m", path_str(&a), 4), ("m", "", 5)] {
+        fs::remove_dir_all(root.join(removed)).unwrap();
+        run(&format!("files&mode=original&path={path}"), &[]);
+        assert_eq!(attributes()[..count], recorded[..count], "{removed} {path}");
+    }
+
+    fs::remove_dir_all(&repository).unwrap();
+    let form = console.get("/restore?source=web1/git&mode=original");
+    let _ = console
+        .submit(&form, &[])
+        .expect(400)
+        .shows(&["Choose a repository."]);
+    for expected in ["Restore succeeded", "not empty; restore to a new directory"] {
+        let _ = restore(&console, &form, &[("repository", path_str(&repository))]).shows(&[expected]);
         assert_eq!(git::checked_refs(&repository.join(".git")), refs);
     }
 

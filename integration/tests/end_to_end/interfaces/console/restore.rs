@@ -237,7 +237,7 @@ fn users_need_keys_rights_and_approval(cluster: &Cluster, root: &Path) {
 
 #[test]
 fn postgres_is_recovered_to_a_chosen_time() {
-    let archiving = Archiving::start("");
+    let mut archiving = Archiving::start("");
     let (cluster, server) = (&archiving.cluster, &archiving.server);
     let (to, socket) = (archiving.path("copy"), archiving.path("copy.socket"));
     // The restored server reads these settings; the running one has its own on its command line.
@@ -312,6 +312,9 @@ fn postgres_is_recovered_to_a_chosen_time() {
     let _ = console
         .submit(&form, &[("agent", ""), ("existing", "replace")])
         .expect(409);
+    let _ = console
+        .follow(console.submit(&form, &[]))
+        .shows(&["until you return the server to production"]);
 
     let form = console.get("/restore?source=db1/main&mode=server");
     let table = [
@@ -323,4 +326,24 @@ fn postgres_is_recovered_to_a_chosen_time() {
     ];
     let _ = super::kinds::restore(&console, &form, &table).shows(&["Restore succeeded"]);
     assert_eq!(server.number("SELECT count(*) FROM rows"), 2);
+
+    // With members, no host is proposed.
+    let (token, cluster) = (cluster.dir().join("db2.token"), &mut archiving.cluster);
+    let _ = cluster
+        .ctl([
+            "token",
+            "create",
+            "db2",
+            "--vault",
+            "db1",
+            "--out",
+            path_str(&token),
+        ])
+        .ok();
+    cluster.rejoin_agent("db2", &token, &[]);
+    cluster.apply("kind: Source\nname: db1/main\npostgres: {members: [db2]}\n");
+    let form = console
+        .get("/restore?source=db1/main&mode=original")
+        .shows(&["Choose a host", path_str(server.data())]);
+    assert_eq!(form.field("to"), "");
 }
