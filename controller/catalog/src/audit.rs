@@ -1,5 +1,5 @@
 //! Records, commands and queries for audited reads, and for what a takeover imports from an earlier controller: its
-//! audit logs, users, approval rules and drill reports.
+//! audit logs, users, administrators, approval rules and drill reports.
 
 use crate::{
     access::{AccessQueries as _, Operation, User},
@@ -7,11 +7,11 @@ use crate::{
     drills::DrillRecord,
     error::Result,
     keys,
-    model::Audit,
+    model::{Admin, Audit},
     query::Queries,
 };
 use holdfast_core::{ClusterId, Name, UnixMillis};
-use holdfast_net::audit::Head;
+use holdfast_net::{audit::Head, kit::KIT_ADMIN};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -22,6 +22,7 @@ pub const OWN_LOG: u32 = 0;
 
 pub(crate) const READ_RULE_KEY: [u8; 2] = [keys::APPROVAL_OPTION, 0];
 pub(crate) const EXEMPTION_KEY: [u8; 2] = [keys::APPROVAL_OPTION, 1];
+const IMPORTED_RULES_PREFIX: [u8; 2] = [keys::APPROVAL_OPTION, 2];
 
 /// An audit log: this catalog's own, or an imported one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,6 +83,10 @@ pub enum AuditChange {
     },
     /// Enables the rules that an earlier catalog had. It never disables one.
     ImportRules(ApprovalRules),
+    /// Marks rules as imported without enabling them, because the rules of a later catalog replace them.
+    SupersedeRules(ApprovalRules),
+    /// Revokes the certificates that an earlier catalog of this cluster had revoked.
+    ImportAdmin(Admin),
     ImportUser(Box<User>),
     ImportDrill {
         plan: Name,
@@ -112,6 +117,11 @@ impl AuditChange {
                 };
                 ("approval.import", state.into())
             }
+            Self::SupersedeRules(_) => ("approval.import", "superseded rules".into()),
+            Self::ImportAdmin(admin) => (
+                "admin.import",
+                format!("{} (certificate {})", admin.name, admin.incarnation),
+            ),
             Self::ImportUser(user) => {
                 let state = if user.revoked_at.is_some() {
                     "revoked"
@@ -174,7 +184,20 @@ pub trait AuditQueries: Queries {
 
     /// Whether these rules are newer than all that were imported from their catalog.
     fn are_new_rules(&self, rules: &ApprovalRules) -> Result<bool> {
-        Ok(self.record::<UnixMillis>(&imported_rules_key(rules))? < Some(rules.as_of))
+        let known = self.record::<ApprovalRules>(&imported_rules_key(rules))?;
+        Ok(known.is_none_or(|known| known.as_of < rules.as_of))
+    }
+
+    /// The newest imported rules of each earlier catalog.
+    fn imported_rules(&self) -> Result<Vec<ApprovalRules>> {
+        self.all(&IMPORTED_RULES_PREFIX)
+    }
+
+    /// Whether importing `admin` would revoke a certificate. The recovery kit's identity is never revoked, so that
+    /// `admin renew` always works.
+    fn is_new_admin_state(&self, admin: &Admin) -> Result<bool> {
+        let known = self.admin(&admin.name)?.map_or(1, |known| known.incarnation);
+        Ok(known < admin.incarnation && admin.name.as_str() != KIT_ADMIN)
     }
 
     /// This catalog's own log, followed by the imported ones.
@@ -282,5 +305,5 @@ pub(crate) fn imported_user_key(name: &Name) -> Vec<u8> {
 }
 
 pub(crate) fn imported_rules_key(rules: &ApprovalRules) -> Vec<u8> {
-    keys::key(keys::APPROVAL_OPTION, &[&[2], &rules.founded_at.to_be_bytes()])
+    [&IMPORTED_RULES_PREFIX[..], &rules.founded_at.to_be_bytes()[..]].concat()
 }

@@ -18,6 +18,25 @@ pub struct StoredSecret {
     pub ciphertext: Vec<u8>,
 }
 
+impl StoredSecret {
+    /// The record of a channel whose settings a takeover could not import.
+    #[must_use]
+    pub fn placeholder(name: Name) -> Self {
+        Self {
+            name,
+            description: "unknown".into(),
+            key: String::new(),
+            ciphertext: Vec::new(),
+        }
+    }
+
+    /// Whether the settings have yet to be entered.
+    #[must_use]
+    pub fn is_placeholder(&self) -> bool {
+        self.ciphertext.is_empty()
+    }
+}
+
 /// A change to stored secrets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are those of the records")]
@@ -64,6 +83,13 @@ pub trait SettingsQueries: Queries {
     /// One stored channel.
     fn stored_channel(&self, name: &Name) -> Result<Option<StoredSecret>> {
         self.record(&channel_key(name))
+    }
+
+    /// One stored channel, unless it is a placeholder.
+    fn entered_channel(&self, name: &Name) -> Result<Option<StoredSecret>> {
+        Ok(self
+            .stored_channel(name)?
+            .filter(|channel| !channel.is_placeholder()))
     }
 
     /// The credentials of a store.

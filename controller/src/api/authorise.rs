@@ -69,7 +69,8 @@ impl Authorizer for CatalogAuthorizer {
             Role::Agent => self.check_agent(identity),
             Role::Admin => match self.0.admin(&identity.name) {
                 Ok(Some(admin)) if admin.incarnation > identity.incarnation => {
-                    Err("this certificate was replaced by a newer one and is no longer valid".into())
+                    Err("this certificate was replaced by a newer one and is no longer valid; to get a new one, run \
+                     `holdfastctl admin renew --kit FILE`".into())
                 }
                 Ok(_) => Ok(()),
                 Err(error) => Err(error.to_string()),

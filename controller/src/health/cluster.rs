@@ -6,6 +6,7 @@ use crate::{
         CatalogView, Queries as _,
         access::{ADMIN_YEAR_MS, AccessQueries as _},
         audit::AuditQueries as _,
+        level,
         split::Split,
     },
     error::Result,
@@ -46,6 +47,7 @@ impl Health {
         let concerns = &mut report.concerns;
         self.check_recovery_objects(concerns);
         add_retention_pause_concerns(view, concerns)?;
+        concerns.extend(unaudited_reads_note(view)?);
         if let Some(exemption) = view.exemption(now)? {
             let text = format!(
                 "after the takeover, {} can restore, add hosts and reissue credentials without approval for another {}",
@@ -90,6 +92,10 @@ impl Health {
                  them: {error}"
             );
             concerns.push(Concern::new("copies", "", text).broken());
+        }
+        if let Some(error) = self.maintenance.audit_error() {
+            let text = format!("the audit log and the users cannot be copied to the primary store: {error}");
+            concerns.push(Concern::new("audit copy", "", text));
         }
         // Root objects in vaults that the catalog does not know come from an earlier controller.
         if !unknown.vaults.is_empty() {
@@ -221,6 +227,17 @@ pub(super) fn store_filling_concern(location: &str, full_at: UnixMillis, now: Un
         Concern::new(format!("room {location}"), format!("store {location}"), text)
             .with_remedy("add storage or shorten retention")
     })
+}
+
+/// Returns a note if the cluster level is too low for auditing reads.
+fn unaudited_reads_note(view: &CatalogView) -> Result<Option<Concern>> {
+    let text = "reads of backup content are not audited at this cluster level";
+    let note = || Concern {
+        is_quiet: true,
+        ..Concern::new("reads unaudited", "", text)
+            .with_remedy("upgrade all controllers, then run `holdfastctl cluster upgrade`")
+    };
+    Ok((level::in_force(view)? < level::FIRST_DAY).then(note))
 }
 
 /// Warns before the administrator certificate expires. Certificates last a year from the last known renewal, or from

@@ -47,6 +47,11 @@ impl ChannelSource {
         self.configured.contains_key(name)
     }
 
+    /// Whether the channel is defined, even if it is unusable.
+    pub(crate) fn exists(&self, name: &Name) -> Result<bool> {
+        Ok(self.list()?.iter().any(|channel| channel.name == name.as_str()))
+    }
+
     /// The channels that this controller can use now.
     pub(crate) fn current(&self) -> Result<BTreeMap<Name, ChannelConfig>> {
         let mut all = (*self.configured).clone();
@@ -83,6 +88,9 @@ impl ChannelSource {
                     "[notify.{name}] in controller.toml overrides it; remove that section, or run `holdfastctl notify remove {name}`"
                 )),
                 Some(text) => parse(&text),
+                None if record.is_placeholder() => Err(format!(
+                    "a takeover cannot import its settings; enter them with `holdfastctl notify add {name}`, or run `holdfastctl notify remove {name}`"
+                )),
                 None => Err(format!(
                     "this controller lacks the key that decrypts it; enter it again with `holdfastctl notify add {name} --replace`"
                 )),

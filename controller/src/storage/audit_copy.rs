@@ -15,7 +15,7 @@ use crate::{
         audit::{ApprovalRules, AuditLog, AuditQueries as _, OWN_LOG},
         drills::DrillRecord,
         keys, level,
-        model::Meta,
+        model::{Admin, Meta},
     },
     error::{Error, Result, from_net_error},
 };
@@ -33,7 +33,8 @@ use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, sync::Arc};
 
 /// The prefixes of the audited actions that can change the access settings.
-const SETTINGS_ACTIONS: [&str; 6] = [
+const SETTINGS_ACTIONS: [&str; 7] = [
+    "admin.",
     "user.",
     "approval.",
     "drill.finish",
@@ -56,6 +57,11 @@ pub(crate) fn signer(identity: &ControllerIdentity) -> Signer<'_> {
 #[derive(Serialize, Deserialize)]
 struct AccessSettings {
     rules: ApprovalRules,
+    /// The rules that the catalog had imported, which `rules` therefore replace.
+    superseded_rules: Vec<ApprovalRules>,
+    /// The cluster in which the certificates of `admins` are valid.
+    cluster: ClusterId,
+    admins: Vec<Admin>,
     users: Vec<User>,
     drills: Vec<DrillRecord>,
 }
@@ -240,6 +246,10 @@ fn is_superseded(view: &CatalogView, cluster: ClusterId, logs: &[AuditLog], id: 
 
 fn read_settings(view: &CatalogView, meta: &Meta, own: &AuditLog) -> Result<AccessSettings> {
     Ok(AccessSettings {
+        // Read before the rules, which therefore include the effect of these imports.
+        superseded_rules: view.imported_rules()?,
+        cluster: meta.cluster,
+        admins: view.admins()?,
         rules: ApprovalRules {
             founded_at: meta.founded_at,
             as_of: own.last_at,

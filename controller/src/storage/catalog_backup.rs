@@ -57,6 +57,7 @@ pub struct CatalogBackupWriter {
     last_backup: Mutex<LastBackup>,
     audit: Option<Mutex<AuditCopy>>,
     error: parking_lot::Mutex<Option<String>>,
+    audit_error: parking_lot::Mutex<Option<String>>,
     /// For each vault whose keys in the store were newer than the catalog's, the store's newest key epoch.
     stored_epochs: parking_lot::Mutex<BTreeMap<VaultId, u32>>,
 }
@@ -102,6 +103,7 @@ impl CatalogBackupWriter {
             last_backup: Mutex::default(),
             audit: identity.map(|identity| Mutex::new(AuditCopy::new(identity))),
             error: parking_lot::Mutex::default(),
+            audit_error: parking_lot::Mutex::default(),
             stored_epochs: parking_lot::Mutex::default(),
         })
     }
@@ -110,6 +112,11 @@ impl CatalogBackupWriter {
     #[must_use]
     pub fn error(&self) -> Option<String> {
         self.error.lock().clone()
+    }
+
+    /// Why the audit objects could not be written. This does not fail an update, because no restore needs them.
+    pub(crate) fn audit_error(&self) -> Option<String> {
+        self.audit_error.lock().clone()
     }
 
     /// Updates the store whenever the catalog changes, until `stop` is cancelled.
@@ -128,8 +135,12 @@ impl CatalogBackupWriter {
                     check_at = started + CHECK_INTERVAL;
                 }
                 tokio::time::sleep(started.elapsed() * IDLE_FACTOR).await;
+                let wake_at = match self.audit_error() {
+                    Some(_) => Instant::now() + RETRY_INTERVAL,
+                    None => check_at,
+                };
                 // Wait for a catalog change or the next check. `Ok(Err(_))` means that the catalog has shut down.
-                if let Ok(Err(_)) = tokio::time::timeout_at(check_at, applied.changed()).await {
+                if let Ok(Err(_)) = tokio::time::timeout_at(wake_at, applied.changed()).await {
                     return;
                 }
             }
@@ -201,7 +212,11 @@ impl CatalogBackupWriter {
             if read_back {
                 audit.forget_listing();
             }
-            audit.update(&view, &*self.store, true).await?;
+            let outcome = audit.update(&view, &*self.store, true).await;
+            if let (Err(error), None) = (&outcome, self.audit_error()) {
+                tracing::warn!(%error, "cannot copy the audit log to the store; will retry");
+            }
+            *self.audit_error.lock() = outcome.err().map(|error| error.to_string());
         }
         Ok(repaired)
     }

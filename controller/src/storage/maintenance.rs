@@ -38,6 +38,10 @@ pub trait Maintenance: Send + Sync {
     async fn check_vault_name(&self, vault: VaultId, name: &Name) -> Result<()>;
     /// The error, if keys and catalog backups cannot be written to the stores.
     fn copies_error(&self) -> Option<String>;
+    /// The error, if the audit objects cannot be written to the primary store.
+    fn audit_error(&self) -> Option<String> {
+        None
+    }
     /// Checks whether a store and the recovery kit are enough to restore everything, and rewrites the missing objects
     /// that the catalog has.
     ///

@@ -140,6 +140,10 @@ impl Maintenance for StoreMaintenance {
         self.copies.error()
     }
 
+    fn audit_error(&self) -> Option<String> {
+        self.copies.audit_error()
+    }
+
     async fn check_recovery(&self) -> Result<v1::CheckRecoveryResponse> {
         self.copies.check().await
     }

@@ -20,6 +20,8 @@ pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &AuditChange)
         }
         AuditChange::SetReadRule { required } => approvals::set_read_rule(cx, *required),
         AuditChange::ImportRules(rules) => imports::rules(cx, rules),
+        AuditChange::SupersedeRules(rules) => imports::superseded_rules(cx, rules),
+        AuditChange::ImportAdmin(admin) => imports::admin(cx, admin),
         AuditChange::ImportUser(user) => imports::user(cx, user),
         AuditChange::ImportDrill { plan, record } => imports::drill(cx, plan, record),
         AuditChange::ImportRecords {

@@ -45,8 +45,12 @@ pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &SettingsChan
 
 fn put_channel<R: Read>(cx: &mut Context<'_, '_, R>, channel: &StoredSecret) -> Outcome {
     let previous = cx.txn.stored_channel(&channel.name)?;
-    let (created, changed) = (previous.is_none(), previous.as_ref() != Some(channel));
-    if created && cx.txn.stored_channels()?.len() >= CHANNELS_MAX {
+    let created = previous.as_ref().is_none_or(StoredSecret::is_placeholder);
+    // A placeholder never replaces a channel.
+    let changed = previous
+        .as_ref()
+        .is_none_or(|old| old != channel && !channel.is_placeholder());
+    if previous.is_none() && cx.txn.stored_channels()?.len() >= CHANNELS_MAX {
         return refuse(
             ErrorKind::TooLarge,
             format!("the limit of {CHANNELS_MAX} channels has been reached; remove one"),
@@ -84,10 +88,10 @@ pub(super) fn operation_to_approve(
             )
         }
         SettingsChange::PutChannel(channel) => (
-            view.stored_channel(&channel.name)?.as_ref().map(describe),
+            view.entered_channel(&channel.name)?.as_ref().map(describe),
             Some(describe(channel)),
         ),
-        SettingsChange::DeleteChannel { name } => (view.stored_channel(name)?.as_ref().map(describe), None),
+        SettingsChange::DeleteChannel { name } => (view.entered_channel(name)?.as_ref().map(describe), None),
     };
     let (action, object) = change.describe();
     Ok((before.is_some() && before != after).then(|| Operation {

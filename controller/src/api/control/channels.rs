@@ -4,7 +4,7 @@ use super::{Control, name_of, request_id_of, unexpected};
 use crate::{
     catalog::{
         Actor, Command, Queries as _, Reply,
-        settings::{SettingsChange, SettingsQueries as _},
+        settings::{SettingsChange, SettingsQueries as _, StoredSecret},
     },
     error::{Error, Result},
     policies::Policies,
@@ -50,7 +50,7 @@ impl Control {
             return Err(defined_in_file(&name));
         }
         let (purpose, plaintext) = (channel_purpose(&name), channel_plaintext(&settings, &secret)?);
-        let previous = self.catalog.read().await?.stored_channel(&name)?;
+        let previous = self.catalog.read().await?.entered_channel(&name)?;
         let (member, description) = (&self.health.member, config.describe());
         let created = previous.is_none();
         let changed = previous.is_none_or(|old| !member.settings_keys().matches(&old, &purpose, &plaintext));
@@ -84,6 +84,26 @@ impl Control {
             }),
             other => Err(unexpected(&other)),
         }
+    }
+
+    /// Stores a placeholder for each missing channel of an earlier controller, so that `status` reports it.
+    pub(super) async fn import_channels(&self, actor: &Actor, names: &[Name]) -> Result<()> {
+        for name in names {
+            if self.channels.exists(name)? {
+                continue;
+            }
+            let change = SettingsChange::PutChannel(StoredSecret::placeholder(name.clone()));
+            match self
+                .catalog
+                .propose(actor.clone(), None, Command::Settings(change))
+                .await
+            {
+                // The cluster level or the channel limit must not stop a takeover, whose output lists the channels too.
+                Err(Error::Refused(_)) => break,
+                outcome => outcome?,
+            };
+        }
+        Ok(())
     }
 
     pub(super) async fn delete_channel(

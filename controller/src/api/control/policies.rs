@@ -113,14 +113,15 @@ impl Control {
                 policy.name
             )));
         }
-        let channels = self.channels.current()?;
+        // An unusable channel is accepted, because `status` reports it.
+        let channels = self.channels.list()?;
+        let known: Vec<&str> = channels.iter().map(|channel| channel.name.as_str()).collect();
         let unknown = policy
             .notify
             .iter()
             .flatten()
-            .find(|name| !channels.contains_key(*name));
+            .find(|name| !known.contains(&name.as_str()));
         if let Some(unknown) = unknown {
-            let known: Vec<&str> = channels.keys().map(Name::as_str).collect();
             let known = if known.is_empty() {
                 "no channels are configured".to_owned()
             } else {

@@ -18,6 +18,8 @@ use prost::Message as _;
 /// Maximum total size of a takeover request: the size of one catalog backup, plus the same amount each for root objects
 /// and for audit objects.
 const TAKEOVER_MAX: usize = 3 * limits::SEALED_BLOB_MAX;
+const OLDER_CLIENT_WARNING: &str = "this version of holdfastctl imports no users, revocations, approval rules or \
+    audit log; upgrade it, then repeat the command";
 
 impl Control {
     pub(super) async fn check_recovery(
@@ -73,6 +75,7 @@ impl Control {
             takeover.copy = rmp_serde::from_slice(&records)
                 .map_err(|error| invalid(format!("the copy of the old catalog cannot be read: {error}")))?;
         }
+        let is_older_client = audit_bytes.is_empty();
         let audit = AuditImport::parse(&std::mem::take(&mut audit_bytes))
             .map_err(|error| invalid(format!("the old audit log cannot be read: {error}")))?;
         // A takeover needs approval, because imported policies and snapshots change what retention keeps.
@@ -96,6 +99,13 @@ impl Control {
             self.health.sites.relist(store);
         }
         answer.stores = self.health.sites.import_stores(&actor, stores).await?;
+        // A failback names no store. It keeps this cluster's channels, users and rules.
+        if store.is_some() {
+            self.import_channels(&actor, &channels).await?;
+            answer
+                .reasons
+                .extend(is_older_client.then(|| OLDER_CLIENT_WARNING.to_owned()));
+        }
         answer.settings_to_enter = self.settings_to_enter(&channels)?;
         // The approval rules follow everything else, because they would apply to the steps above.
         answer.access = Some(audit_copy::import(&self.catalog, &actor, audit).await?);

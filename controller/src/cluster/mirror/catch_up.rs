@@ -283,6 +283,7 @@ pub(crate) async fn keep_tails_current(member: Arc<LocalMember>) {
 /// do that.
 pub(crate) async fn keep_recoverable(member: Arc<LocalMember>) {
     const PROBLEM: &str = "cannot write keys and catalog backups to its store";
+    const AUDIT_PROBLEM: &str = "cannot copy the audit log and the users to its store";
     let is_follower = || member.copy.is_follower();
     loop {
         if is_follower() && member.roster().is_some() {
@@ -294,12 +295,16 @@ pub(crate) async fn keep_recoverable(member: Arc<LocalMember>) {
             let report_errors = async {
                 while is_follower() {
                     member.set_problem(PROBLEM, writer.error());
+                    member.set_problem(AUDIT_PROBLEM, writer.audit_error());
                     sleep(POLL_INTERVAL).await;
                 }
             };
             tokio::select! {
                 () = Arc::clone(&writer).keep(CancellationToken::new()) => {}
-                () = report_errors => member.set_problem(PROBLEM, None::<String>),
+                () = report_errors => {
+                    member.set_problem(PROBLEM, None::<String>);
+                    member.set_problem(AUDIT_PROBLEM, None::<String>);
+                }
             }
         }
         sleep(POLL_INTERVAL).await;

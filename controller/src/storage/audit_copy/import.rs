@@ -4,7 +4,7 @@
 use super::AccessSettings;
 use crate::{
     catalog::{
-        Actor, Command, Reply,
+        Actor, Command, Queries as _, Reply,
         audit::{AuditChange, AuditQueries as _, OWN_LOG},
         drills::{DrillQueries as _, DrillRecord},
         model::Audit,
@@ -64,7 +64,15 @@ pub(crate) async fn import(
         actor,
         report: v1::ImportedAccess::default(),
     };
-    for Settings { head, content, .. } in objects.settings {
+    let own_cluster = view.meta()?.map(|meta| meta.cluster);
+    let mut admins = Vec::new();
+    for Settings {
+        head, mut content, ..
+    } in objects.settings
+    {
+        if Some(content.cluster) == own_cluster {
+            admins.append(&mut content.admins);
+        }
         // Skip this catalog's own copies, which could bring back a rule that was disabled since.
         if view.audit_head_at(OWN_LOG, head.sequence)? != Some(head) {
             run.import_settings(content).await?;
@@ -72,6 +80,13 @@ pub(crate) async fn import(
     }
     for (cluster, records) in &objects.logs {
         run.import_log(*cluster, records).await?;
+    }
+    // The caller's own record comes last, because it may revoke the certificate of this call.
+    admins.sort_by_key(|admin| matches!(actor, Actor::Admin(name) if *name == admin.name));
+    for admin in admins {
+        if view.is_new_admin_state(&admin)? {
+            run.propose(AuditChange::ImportAdmin(admin)).await?;
+        }
     }
     let users = view.users_without_credentials()?.into_iter();
     let suspended = users.filter(|user| user.is_active(catalog.now()));
@@ -92,6 +107,11 @@ impl ImportRun<'_> {
         if view.are_new_rules(&settings.rules)? {
             let enabled = self.propose(AuditChange::ImportRules(settings.rules)).await?;
             self.report.approvals_enabled |= enabled > 0;
+        }
+        for rules in settings.superseded_rules {
+            if view.are_new_rules(&rules)? {
+                self.propose(AuditChange::SupersedeRules(rules)).await?;
+            }
         }
         for user in settings.users {
             let name = user.spec.name.to_string();

@@ -14,7 +14,7 @@ use crate::{
     error::Refusal,
     keys,
     kv::Read,
-    model::Admin,
+    model::{Admin, ReplicaRecord},
     query::Queries as _,
     settings::{SettingsChange, SettingsQueries as _},
 };
@@ -103,9 +103,15 @@ fn is_exempt<R: Read>(cx: &Context<'_, '_, R>, operation: &Operation) -> Outcome
             let suspended = cx.txn.suspended_user(&spec.name, cx.now)?;
             suspended.is_some_and(|user| user.spec.has_same_access(spec))
         }
-        // A takeover imports a bucket without its credentials.
-        Command::Settings(SettingsChange::PutStore { credentials, .. }) => {
-            cx.txn.stored_credentials(&credentials.name)?.is_none()
+        // A takeover imports a bucket without its credentials. Any other change to the store needs approval.
+        Command::Settings(SettingsChange::PutStore {
+            id,
+            document,
+            credentials,
+        }) => {
+            let store: Option<ReplicaRecord> = cx.txn.record(&keys::replica(&credentials.name))?;
+            store.is_some_and(|store| store.id == *id && store.document == *document)
+                && cx.txn.stored_credentials(&credentials.name)?.is_none()
         }
         _ => RECOVERY_ACTIONS.contains(&operation.action.as_str()),
     })

@@ -9,11 +9,11 @@ use crate::{
         ApprovalRules, AuditLog, AuditQueries as _, EXEMPTION_KEY, Exemption, ImportedUser, OWN_LOG,
         READ_RULE_KEY, imported_rules_key, imported_user_key, record_key,
     },
-    command::Reply,
+    command::{Actor, Reply},
     drills::{DrillRecord, REPORTS_KEPT, records_prefix},
     keys,
     kv::Read,
-    model::Audit,
+    model::{Admin, Audit},
 };
 use holdfast_core::{ClusterId, ErrorKind, Name};
 
@@ -28,7 +28,7 @@ pub(super) fn rules<R: Read>(cx: &mut Context<'_, '_, R>, rules: &ApprovalRules)
     if !cx.txn.are_new_rules(rules)? {
         return Ok(Reply::Count(0));
     }
-    cx.txn.put(imported_rules_key(rules), &rules.as_of)?;
+    cx.txn.put(imported_rules_key(rules), rules)?;
     let mut enabled = 0;
     // The exemption is granted only here, to an actor who needed no approval until now.
     if rules.required && !cx.txn.requires_approval()? {
@@ -46,6 +46,22 @@ pub(super) fn rules<R: Read>(cx: &mut Context<'_, '_, R>, rules: &ApprovalRules)
         enabled += 1;
     }
     Ok(Reply::Count(enabled))
+}
+
+pub(super) fn superseded_rules<R: Read>(cx: &mut Context<'_, '_, R>, rules: &ApprovalRules) -> Outcome {
+    if cx.txn.are_new_rules(rules)? {
+        cx.txn.put(imported_rules_key(rules), rules)?;
+    }
+    Ok(Reply::Count(0))
+}
+
+pub(super) fn admin<R: Read>(cx: &mut Context<'_, '_, R>, admin: &Admin) -> Outcome {
+    if !cx.txn.is_new_admin_state(admin)? {
+        return Ok(Reply::Count(0));
+    }
+    cx.txn.put(keys::admin(&admin.name), admin)?;
+    approvals::withdraw(cx, &Actor::Admin(admin.name.clone()))?;
+    Ok(Reply::Count(1))
 }
 
 /// The reply's count is 1 if valid credentials were revoked.

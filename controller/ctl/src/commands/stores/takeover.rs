@@ -87,6 +87,8 @@ pub(crate) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
     );
     parts.push(v1::TakeOverRequest {
         store: bytes_of(store_id.as_bytes()),
+        // Even without audit objects, the final newline shows the controller that this client reads them.
+        audit_part: bytes_of(b"\n"),
         ..v1::TakeOverRequest::default()
     });
     let imported = cluster

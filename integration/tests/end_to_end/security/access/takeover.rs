@@ -177,6 +177,70 @@ fn the_stored_audit_log_is_signed_and_repaired() {
     assert_eq!(admin(&cluster, "audit logs -o json").ok().rows().len(), 2);
 }
 
+/// Restarts the controller without its catalog, after the store has received the whole log, which bob reads.
+fn lose_catalog(cluster: &mut Cluster) {
+    wait::until("the copy of the audit log", || {
+        let log = as_user(cluster, "bob", "audit export").ok().text();
+        (offline(cluster, &cluster.store_dir(), "export").text() == log).then_some(())
+    });
+    cluster.stop_controller();
+    fs::remove_dir_all(cluster.data_dir()).unwrap();
+    cluster.start_controller(None);
+    cluster.wait_ready();
+}
+
+#[test]
+fn revoked_administrators_and_disabled_rules_do_not_return_after_a_lost_catalog() {
+    let mut cluster = start(Options::default());
+    let store = cluster.store_dir();
+    let takeover = format!("takeover --from {} --kit kit.txt -o json", store.display());
+    let renew = format!(
+        "admin renew --kit kit.txt --address {} --admin lap",
+        cluster.address()
+    );
+    let _ = as_user(&cluster, "old", &renew).ok();
+    let _ = admin(&cluster, "approve --enable --reads").ok();
+    wait_for_copy(&cluster, &store);
+    let _ = as_user(&cluster, "bob", &renew).ok();
+
+    lose_catalog(&mut cluster);
+    assert_eq!(admin(&cluster, &takeover).ok().json()["approvals_enabled"], true);
+    let _ = as_user(&cluster, "old", "get agents").expect_code(DENIED);
+    run_with_approval(&cluster, "approve --disable");
+
+    // A caller whose certificate the takeover revokes can renew it, and a repeated import does not undo that.
+    let _ = as_user(&cluster, "new", &renew.replace("--admin lap", "--admin admin")).ok();
+    lose_catalog(&mut cluster);
+    let _ = admin(&cluster, &takeover);
+    let refusal = admin(&cluster, "get agents").expect_code(DENIED);
+    assert!(refusal.stderr.contains("admin renew"), "{refusal:?}");
+    let _ = admin(&cluster, "admin renew --kit kit.txt").ok();
+    let _ = admin(&cluster, &takeover).ok();
+    for revoked in ["old", "new"] {
+        let _ = as_user(&cluster, revoked, "get agents").expect_code(DENIED);
+    }
+    let rules = admin(&cluster, "approve -o json").ok().json();
+    assert!(
+        rules["required"] == false && rules["reads_required"] == false,
+        "{rules}"
+    );
+
+    // An unwritable audit directory is reported, and does not stop a takeover.
+    cluster.stop_controller();
+    fs::remove_dir_all(store.join("audit")).unwrap();
+    fs::write(store.join("audit"), "").unwrap();
+    cluster.start_controller(None);
+    cluster.wait_ready();
+    assert!(!admin(&cluster, &takeover).ok().stderr.contains("upgrade"));
+    let status = || admin(&cluster, "status -o json").ok().text();
+    assert!(status().contains("users cannot be copied") && !status().contains("cannot write the keys"));
+    fs::remove_file(store.join("audit")).unwrap();
+    create_user(&cluster, "ann", "--role operator");
+    wait::until("the repair", || {
+        (!status().contains("users cannot be copied")).then_some(())
+    });
+}
+
 #[test]
 fn users_rules_and_logs_survive_takeovers_from_stores_of_different_ages() {
     let mut cluster = start(Options::default());

@@ -194,6 +194,14 @@ fn a_bucket_is_added_in_one_step_and_entered_again_after_takeover() {
         &id,
     );
 
+    for line in [
+        "notify add spare --webhook generic --url-file in/other",
+        "policy set ours --notify ops",
+        "user create bob --role admin --out old-bob",
+        "approve --enable",
+    ] {
+        let _ = ctl(cluster, line).ok();
+    }
     // `doctor` brings the catalog backup up to date.
     let _ = ctl(cluster, "doctor --kit kit.txt");
     let old_kit = reinit_cluster(&mut scenario.cluster);
@@ -203,11 +211,22 @@ fn a_bucket_is_added_in_one_step_and_entered_again_after_takeover() {
         report.contains("store credentials cloud") && report.contains("notify add ops"),
         "{report}"
     );
+
+    // A lost channel is a problem until it is entered again or removed. Neither needs approval.
+    expect(cluster, "status --check", 4, "notify add ops");
+    let _ = ctl(cluster, "policy set ours --keep-daily 40").ok();
+    expect(cluster, ADD_CHANNEL, 0, "created");
+    expect(cluster, "status --check", 4, "notify remove spare");
+    let _ = ctl(cluster, "notify remove spare").ok();
+    assert!(!status(cluster).contains("receives no alerts"));
+
+    // The exemption covers the credentials, but no other change to the store.
+    let _ = ctl(cluster, &(add("key") + " --capacity 1GiB --no-copy")).expect_code(14);
     let _ = ctl(cluster, &replace(bucket.port, "key")).ok();
     let _ = ctl(cluster, "store claim cloud").ok();
     wait_for_state(cluster, "cloud", "ok");
 
-    let _ = ctl(cluster, "user create bob --role admin --out bob").ok();
+    let _ = ctl(cluster, "user reissue bob --out bob").ok();
     let _ = ctl(cluster, "approve --enable").ok();
     let proxy = bucket.faulty_proxy(0, Default::default());
     approve(cluster, &replace(proxy, "key"), &format!("127.0.0.1:{proxy}"));

@@ -85,7 +85,7 @@ impl Report {
             text += &format!("  holdfastctl user reissue {name} --out {name}\n");
         }
         if self.approvals_enabled {
-            text += "Two-person approval is enabled, as it was before. `holdfastctl status` shows whether you are exempt for the recovery.\n";
+            text += "Two-person approval is enabled, because the store's copy of the rules requires it. `holdfastctl status` shows whether you are exempt for the recovery.\n";
         }
         text
     }
