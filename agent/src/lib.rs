@@ -34,7 +34,6 @@ mod lease;
 pub mod limits;
 mod on_change;
 mod protect;
-pub mod registration;
 pub mod remote;
 pub mod restore;
 mod running;

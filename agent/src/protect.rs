@@ -11,6 +11,7 @@ mod plan;
 mod postgres;
 mod record;
 mod redis;
+mod registrar;
 mod selector;
 mod server_file;
 mod source;

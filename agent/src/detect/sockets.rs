@@ -76,3 +76,28 @@ fn parse_unix(line: &str) -> Option<(u64, PathBuf)> {
     let (inode, path) = rest.trim_start().split_once(' ')?;
     Some((inode.parse().ok()?, path.into()))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::{prelude::*, test_runner::RngSeed};
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn only_listeners_with_a_valid_address_are_accepted(ip: [u8; 4], port: u16, junk in "\\S{0,7}") {
+            let line = |ip: &str, state| format!(" 0: {ip}:{port:04X} 0:0 {state} 0:0 0:0 0 104 0 77 1");
+            let word = format!("{:08X}", u32::from_ne_bytes(ip));
+            prop_assert_eq!(parse_tcp(&line(&word, TCP_LISTENING)), Some(((ip, port).into(), 104, 77)));
+            prop_assert_eq!(parse_tcp(&line(&word, "01")), None);
+            prop_assert_eq!(parse_tcp(&line(&junk, TCP_LISTENING)), None);
+        }
+
+        #[test]
+        fn a_socket_path_may_contain_any_text(path in ".{1,40}") {
+            let line = format!("0: 00000002 00000000 {UNIX_LISTENING} 0001 01    77 {path}");
+            prop_assert_eq!(parse_unix(&line), Some((77, path.into())));
+        }
+    }
+}

@@ -5,6 +5,7 @@ use super::{
     plan::Plan,
     record::{Record, read_password},
     refusal,
+    registrar::Registrar,
 };
 use crate::{
     config::{
@@ -12,7 +13,6 @@ use crate::{
         drop_in::{self, Update},
     },
     error::{AgentError, Result},
-    registration::Registrar,
     running::RunningAgent,
 };
 use holdfast_core::{ErrorKind, HasKind as _, Name};

@@ -3,13 +3,13 @@
 use super::{
     host::{Host, real_path},
     plan::Plan,
+    registrar::SourceData,
     selector, source,
 };
 use crate::{
     config::drop_in::{path_list, path_text},
     detect,
     error::{AgentError, Result},
-    registration::SourceData,
     selection::Selection,
     sources::git::find_problems,
 };

@@ -11,7 +11,9 @@ use super::{
     host::{Host, real_path, section},
     plan::Plan,
     record::{Record, saved_or_new_password},
-    refusal, selector, source,
+    refusal,
+    registrar::SourceData,
+    selector, source,
 };
 use crate::{
     config::{
@@ -20,7 +22,6 @@ use crate::{
     },
     detect::{self, PostgresServer},
     error::{AgentError, Result},
-    registration::SourceData,
     sources::postgres::{DEFAULT_PORT, test_login},
 };
 use admin::Admin;

@@ -12,7 +12,9 @@ use super::{
     host::{Host, real_path, section},
     plan::Plan,
     record::{Record, RedisFiles, saved_or_new_password},
-    refusal, selector,
+    refusal,
+    registrar::SourceData,
+    selector,
     server_file::ServerFile,
     source,
 };
@@ -20,7 +22,6 @@ use crate::{
     config::drop_in::path_text,
     detect::{self, RedisServer},
     error::{AgentError, Result},
-    registration::SourceData,
 };
 use admin::{Admin, tcp_address, url};
 use holdfast_core::ErrorKind;

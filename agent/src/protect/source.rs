@@ -5,12 +5,9 @@ use super::{
     plan::{Plan, print},
     record::Record,
     refusal,
+    registrar::{Registered, SourceData},
 };
-use crate::{
-    config::drop_in,
-    error::Result,
-    registration::{Registered, SourceData},
-};
+use crate::{config::drop_in, error::Result};
 use holdfast_core::{ErrorKind, Name};
 use holdfast_proto::{job_state, v1::GetOwnSourceResponse};
 use std::cell::Cell;

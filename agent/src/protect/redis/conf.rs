@@ -87,3 +87,22 @@ fn unquoted(text: &str) -> Option<Zeroizing<String>> {
     }
     String::from_utf8(value).ok().map(Zeroizing::new)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::{prelude::*, test_runner::RngSeed};
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn quoted_arguments_are_decoded_and_truncated_ones_are_refused(value in ".{0,20}", cut: usize) {
+            let escaped: String = value.bytes().map(|byte| format!("\\x{byte:02x}")).collect();
+            prop_assert_eq!(&*unquoted(&format!("\"{escaped}\"")).unwrap(), &value);
+            let part = &escaped[..cut % (escaped.len() + 1)];
+            let decoded = unquoted(&format!("\"{part}\""));
+            prop_assert!(decoded.is_none_or(|start| value.starts_with(start.as_str())));
+        }
+    }
+}

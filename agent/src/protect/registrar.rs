@@ -24,7 +24,7 @@ const STATE_PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// What a source backs up. A database's section in the configuration has the name of its source.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum SourceData {
+pub(super) enum SourceData {
     Files {
         roots: Vec<String>,
         exclude: Vec<String>,
@@ -43,7 +43,7 @@ pub enum SourceData {
 
 /// The effect of a registration. An existing source keeps its settings and its policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Registered {
+pub(super) enum Registered {
     Created,
     /// The source had been withdrawn.
     Resumed,
@@ -51,7 +51,7 @@ pub enum Registered {
 }
 
 /// A connection to the controllers on behalf of this host.
-pub struct Registrar {
+pub(super) struct Registrar {
     agent: Name,
     client: RegistrationServiceClient<Connection>,
 }
@@ -132,7 +132,7 @@ impl Registrar {
     }
 
     /// Takes the first backup, or waits for a backup that is running. Returns its job, which has succeeded or is
-    /// partial, or `None` if the source already has a restorable backup.
+    /// partial, or `None` if the source already has a current backup.
     pub async fn first_backup(&self, name: &Name) -> Result<Option<v1::Job>> {
         self.run_job(name, "backup").await
     }
