@@ -219,6 +219,16 @@ fn runs_are_judged_by_their_spread_and_survive_the_loss_of_the_controller() {
     }
     let _ = apply(&cluster, "diff", group).ok();
 
+    // The approval rule has survived the takeover.
+    let _ = ctl(&cluster, "user reissue bob --out new-bob").ok();
+    let _ = ctl(&cluster, "delete group shop").expect_code(14);
+    let request = ctl(&cluster, "approve -o json").ok().rows().remove(0);
+    let _ = ctl(
+        &cluster,
+        &format!("--config-dir new-bob approve {} --yes", request["id"]),
+    )
+    .ok();
+
     // Runs outlive their group.
     let _ = ctl(&cluster, "delete group shop").ok();
     let _ = ctl(&cluster, "get groups shop").expect_code(10);
