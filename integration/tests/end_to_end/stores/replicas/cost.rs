@@ -10,6 +10,9 @@ use std::sync::{
 
 /// The number of seconds between two availability probes of a bucket. A day has 144 such intervals.
 const PROBE_INTERVAL: u64 = 600;
+/// Clock steps after which a replication round has finished. After each, the store is `ok` only once it has responded
+/// again: to the start of that round, to the separate copy of the audit log, and to the start of the next round.
+const HOURS_TO_SETTLE: [u64; 3] = [3600; 3];
 
 /// Adds a second host, whose source has no policy. Returns the source's root.
 fn add_host(cluster: &mut Cluster) -> PathBuf {
@@ -60,10 +63,9 @@ fn a_bucket_gets_few_requests_and_needs_no_permission_to_delete() {
     };
     let cluster = &scenario.cluster;
     wait_for_state(cluster, "cloud", "ok");
-    // After an hour, the store is `ok` only once it has responded again. By then, the previous replication round has
-    // finished, so its requests are not counted below.
-    advance_clock(cluster, 3600);
-    advance_clock(cluster, 3600);
+    for seconds in HOURS_TO_SETTLE {
+        advance_clock(cluster, seconds);
+    }
 
     // Backups that are not replicated to the bucket cause no requests, and an idle day needs at most 500.
     for n in 0..3 {
@@ -74,7 +76,7 @@ fn a_bucket_gets_few_requests_and_needs_no_permission_to_delete() {
     let lines: Vec<_> = (0..probes)
         .flat_map(|_| advance_clock(cluster, PROBE_INTERVAL))
         .collect();
-    let daily = [DAY, 3600]
+    let daily = [DAY, 3600, 3600]
         .map(|seconds| advance_clock(cluster, seconds))
         .concat();
     let total = lines.len() * 144 / probes + daily.len();
@@ -97,10 +99,10 @@ fn a_bucket_gets_few_requests_and_needs_no_permission_to_delete() {
     assert!((2..=8).contains(&uploads), "{uploads} uploads");
     let cluster = &scenario.cluster;
     assert!(status(cluster).contains("cannot be deleted"));
-    let postponed = [3600, 3600]
+    let postponed = HOURS_TO_SETTLE
         .map(|seconds| advance_clock(cluster, seconds))
         .concat();
-    assert_eq!(catalog_uploads(&postponed), 2);
+    assert_eq!(catalog_uploads(&postponed), 2, "{postponed:#?}");
     let _ = cluster.ctl(["snapshot", "delete", &first]).ok();
     advance_clock(cluster, 20 * DAY);
     let _ = cluster.ctl(["gc"]).ok();
@@ -111,8 +113,9 @@ fn a_bucket_gets_few_requests_and_needs_no_permission_to_delete() {
         })
         .unwrap();
     wait_for_state(cluster, "cloud", "ok");
-    advance_clock(cluster, 3600);
-    advance_clock(cluster, 3600);
+    for seconds in HOURS_TO_SETTLE {
+        advance_clock(cluster, seconds);
+    }
     let refused = [DAY, 3600]
         .map(|seconds| advance_clock(cluster, seconds))
         .concat();
