@@ -114,7 +114,7 @@ test_interrupted_init() {
         [[ -z $handed_over || $handed_over = "$(cat "$kit")" ]] || fail "the kit changed after step $step"
         cluster=$(sed -n 's/^cluster = "\(.*\)"/\1/p' "$(volume controller)/identity/cluster.toml")
         prints 2 grep -c "${cluster:?}" <(grep -h -m 1 "$cluster" "$kit" "$(volume admin)/context/context.toml")
-        prints context ls -A "$(volume admin)"
+        prints $'.holdfast-keys\ncontext' env LC_ALL=C ls -A "$(volume admin)"
         prints recovery-kit.txt ls -A "$(volume kit)"
     done
     [ $step -gt 5 ] || fail "init was interrupted only $((step - 1)) times"
@@ -215,6 +215,7 @@ test_total_loss() {
     # The procedure of docs/operate/containers.md.
     mv kit/recovery-kit.txt kit/old-kit.txt
     run holdfast-init init --takeover
+    refused "already has a cluster" run holdfast-init init --takeover
     compose up --detach holdfast-controller
     refused "holdfastctl takeover" run holdfast-enroll
     ctl takeover --from /var/lib/holdfast-store --kit /var/lib/holdfast-kit/old-kit.txt

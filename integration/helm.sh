@@ -5,8 +5,9 @@
 # With HOLDFAST_BIN_DIR, it also runs the Pods under podman, with a stand-in for the kubelet. That needs root,
 # kube-scheduler, dnsmasq, socat, and the podman storage that a run of containers.sh leaves.
 #
-# With HOLDFAST_GUEST=PROGRAM too, it uses a real kubelet, which changes kernel settings and therefore needs a virtual
-# machine. `PROGRAM run FILE SECONDS` must boot a disposable one that sees this host's files, and source FILE there as
+# With HOLDFAST_GUEST=PROGRAM too, it runs one controller and the round trip of claims on a real kubelet instead, which
+# changes kernel settings and therefore needs a virtual machine.
+# `PROGRAM run FILE SECONDS` must boot a disposable one that sees this host's files, and source FILE there as
 # root, with a function `mp` that loads a kernel module. That also needs kubelet, containerd, runc and the CNI plugins.
 set -euo pipefail
 
@@ -26,6 +27,7 @@ test_values() {
     refused hostpaths render --set 'agent.hostpaths={/srv}'
     refused hostPaths render --set 'agent.hostPaths={srv}'
     refused "release's namespace" render --set 'agent.namespaces={backup}'
+    refused "needs agent.namespaces" render --set agent.claims.enabled=true
     refused "needs metrics.enabled" render --set metrics.serviceMonitor.enabled=true
 }
 

@@ -2,7 +2,6 @@
 kind: Source
 name: k8s1/shop
 # All settings are optional: `kubernetes: {}` backs up the whole cluster.
-# The contents of volumes need a file or database source.
 kubernetes:
   # The section [kubernetes.NAME] of agent.toml. Defaults to the source's name.
   instance: prod
@@ -12,3 +11,5 @@ kubernetes:
   selector: backup!=skip
   # all, related (the definitions and volumes that these namespaces use) or none.
   cluster_resources: related
+  # Also back up the files of the claims on the agent's node. See docs/sources/kubernetes-claims.md.
+  # claims: {exclude: [shop/cache]}

@@ -108,16 +108,25 @@ publish_cluster() {
 }
 
 init() {
+    local kit
     [[ $# = 0 || $* = --takeover ]] || fail $EXIT_USAGE "usage: init [--takeover]"
     require_mounts "$CONTROLLER" "$STORE" "$ADMIN" "$KIT_DIR"
     umask 077
     exec 9<"$ADMIN"
     flock --nonblock 9 || fail $EXIT_CONFLICT "another init is running"
     rm -rf "$STAGED.tmp"
+    # File backups skip a directory with this file.
+    touch "$ADMIN/.holdfast-keys"
     if [ ! -e "$STAGED" ]; then
         if [ -e "$CONTROLLER/identity" ]; then
+            # A copy of a Compose project's directory has the same project name, and so the same volumes.
+            [ $# = 0 ] ||
+                fail $EXIT_CONFLICT "this controller already has a cluster. If you have just run \`init --takeover\`, continue with" \
+                    "the next command. Otherwise these are the volumes of a working installation; see \"Rehearse\" in $MANUAL"
             log "the cluster exists; no new recovery kit was written"
-            if [ -e "$KIT" ]; then log "warning: $KIT is still on this host; store it offline in two places, then delete it"; fi
+            for kit in "$KIT" "$KIT_DIR/old-kit.txt"; do
+                if [ -e "$kit" ]; then log "warning: $kit is still on this host; store it offline in two places, then delete it"; fi
+            done
             return
         fi
         stage_cluster "$*"

@@ -20,6 +20,8 @@ readonly CONTROLLER=/var/lib/holdfast-controller AGENT=/var/lib/holdfast-agent A
 # Created by a single rename. It contains SEED, the first controller's identity, until that controller has answered.
 readonly CLUSTER=$ADMIN/cluster
 readonly KIT=$CLUSTER/recovery-kit.txt SEED=$CLUSTER/controller NODE_TOKEN=$CLUSTER/node.token
+# File backups skip a directory with this file, such as a local volume within `agent.hostPaths`.
+readonly KEYS_MARKER=.holdfast-keys
 readonly READY=/tmp/ready JOIN_SECRET=/run/holdfast-join SERVICE_ACCOUNT=/var/run/secrets/kubernetes.io/serviceaccount
 # The name of the reusable token, and therefore the prefix of the agents' names.
 readonly TOKEN_NAME=node NAME_LENGTH_MAX=63 NAME_HASH_LENGTH=8
@@ -105,7 +107,8 @@ start_first_controller() {
 
 add_members() {
     local members number missing=()
-    members=$(holdfastctl cluster members -o json)
+    members=$(holdfastctl cluster members -o json) ||
+        fail "the controllers do not answer; if the cluster had three and \`helm rollback\` has left one, set controller.replicas=3"
     for ((number = 1; number <= HOLDFAST_CONTROLLERS; number++)); do
         if grep -q "\"name\": *\"ctl$number\"" <<<"$members"; then continue; fi
         missing+=("ctl$number")
@@ -134,6 +137,7 @@ create_node_token() {
 # One attempt to bring the cluster to the state that the chart describes.
 setup() {
     lock
+    touch $ADMIN/$KEYS_MARKER
     [ -e $CLUSTER ] || create_cluster
     # Some volume drivers make all files accessible to `fsGroup`, and holdfastctl refuses such keys.
     chmod -R go= $CLUSTER
@@ -198,6 +202,7 @@ recover_admin() {
 join_controller() {
     local ordinal=${HOSTNAME##*-} identity=$CONTROLLER/identity
     local token=$JOIN_SECRET/ctl$((ordinal + 1)).token
+    touch $CONTROLLER/$KEYS_MARKER
     until [[ -e $identity/cluster.toml || -e $identity/member.json ]]; do
         [[ ! -e $CONTROLLER/data && ! -e $CONTROLLER/store ]] ||
             fail "this volume has a catalog or a store, but no identity; see docs/runbooks/lost-controller.md"

@@ -3,11 +3,13 @@ image: holdfast
 imagePullSecrets: [{name: registry}]
 controller:
   replicas: 3
+  env: {HTTPS_PROXY: "http://proxy.example.com:3128"}
   nodeSelector: {disk: large}
 agent:
   hostPaths: [/srv, /opt]
   restorePaths: [/srv, /var/restores]
   namespaces: [shop]
+  claims: {enabled: true, volumeDirs: [/opt/local-path-provisioner]}
   secretName: passwords
   tolerations: [{operator: Exists}]
   config: |

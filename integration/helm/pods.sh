@@ -18,6 +18,8 @@ mkdir "$dir"
 . "$repo/integration/helm/cluster.sh"
 # shellcheck source=integration/helm/node.sh
 . "$repo/integration/helm/node.sh"
+# shellcheck source=integration/helm/claims.sh
+. "$repo/integration/helm/claims.sh"
 
 readonly AGENT=node-$NODE VALUES=(--values "$dir/values.yaml")
 
@@ -47,7 +49,7 @@ assert_restores() {
 }
 
 test_install() {
-    mkdir "$dir"/files
+    mkdir -p "$dir"/files "$dir"/kubelet/pods
     head -c 100000 /dev/urandom >"$dir"/files/data
     cat >"$dir"/values.yaml <<TEXT
 image: localhost/holdfast-plain:latest
@@ -56,9 +58,10 @@ controller: {separateNodes: false}
 agent:
   token: {uses: 2}
   stateDir: $dir/nodes
-  hostPaths: [$dir/files]
+  hostPaths: [$dir/files, $dir/volumes]
   restorePaths: [$dir/restores]
   namespaces: [default]
+  claims: {enabled: true, hooks: true, kubeletDir: $dir/kubelet, volumeDirs: [$dir/local-path]}
 TEXT
     release install "${VALUES[@]}"
     wait_ready 3
@@ -70,12 +73,24 @@ files: {roots: [/host$dir/files]}
 ---
 kind: Source
 name: $AGENT/cluster
-kubernetes: {namespaces: [default]}
+kubernetes: {namespaces: [default], claims: {}}
 TEXT
     wait_for ctl backup run "$AGENT/files" --wait
     ctl backup run "$AGENT/cluster" --wait
     assert_restores first
+    kubectl config view --flatten | sed "s|https://127.0.0.1:[0-9]*|https://$API_SERVICE_IP|" | admin_with_input sh -c 'cat >/tmp/kubeconfig'
+    ctl restore "$AGENT/cluster" --into /tmp/kubeconfig --map-namespace default=objects
+    kubectl get serviceaccount default --namespace objects
     prints "" kubectl get secret hf-controller-join --output 'jsonpath={.data}'
+}
+
+# The admin Pod's volume has the recovery kit.
+test_keys_are_skipped() {
+    admin_with_input holdfastctl apply -f - <<<"{kind: Source, name: $AGENT/volumes, files: {roots: [/host$dir/volumes]}}"
+    ctl backup run "$AGENT/volumes" --wait
+    ctl ls -r "$AGENT/volumes" >"$dir"/listing
+    grep -q volumes/5 "$dir"/listing
+    if grep -E 'recovery-kit|identity' "$dir"/listing; then fail "the backup has Holdfast's keys"; fi
 }
 
 test_three_controllers() {
@@ -154,12 +169,22 @@ if [ "$runtime" = kubelet ]; then
 else
     ip link set lo up
 fi
-start_control_plane --controllers statefulset,daemonset,garbagecollector,persistentvolume-binder,pvc-protection,root-ca-cert-publisher
+start_control_plane --controllers statefulset,daemonset,garbagecollector,persistentvolume-binder,pvc-protection,serviceaccount,root-ca-cert-publisher
 start_node_services
 if [ "$runtime" = kubelet ]; then start_kubelet; else start_podman_node; fi
 create_volumes 6
 section "Install with one controller"
 test_install
+section "Back up a local-path volume"
+test_local_path
+if [ "$runtime" = kubelet ]; then
+    section "The round trip of a StatefulSet with its claims"
+    test_round_trip
+    # Three controllers are too slow on an emulated machine.
+    section "The Pods passed"
+    exit
+fi
+test_keys_are_skipped
 section "Upgrade to three controllers"
 test_three_controllers
 section "A rolling upgrade"

@@ -34,7 +34,7 @@ impl Selection {
                 return Some(LeftOut::Pseudo);
             }
         }
-        let is_own = self.own_dirs.contains(&(stat.st_dev, stat.st_ino)) || is_store(parent, name);
+        let is_own = self.own_dirs.contains(&(stat.st_dev, stat.st_ino)) || holds_own_data(parent, name);
         is_own.then_some(LeftOut::Own)
     }
 }
@@ -55,11 +55,12 @@ fn is_mount_point(parent: &OwnedFd, name: &[u8]) -> bool {
 /// The inode number of the top directory of every Btrfs subvolume (`BTRFS_FIRST_FREE_OBJECTID`).
 const SUBVOLUME_INODE: u64 = 256;
 
-/// Whether a directory is a Holdfast store, whose packs would otherwise be backed up into that same store.
-fn is_store(parent: &OwnedFd, name: &[u8]) -> bool {
+/// Whether a directory is a Holdfast store, whose packs would otherwise be backed up into that same store, or a
+/// volume that the container image has marked because it has the keys to all vaults.
+fn holds_own_data(parent: &OwnedFd, name: &[u8]) -> bool {
     let contains = |file: &[u8]| {
         let path = [name, file].concat();
         accessat(parent, path, Access::EXISTS, AtFlags::empty()).is_ok()
     };
-    contains(b"/holdfast-store.toml") && contains(b"/packs")
+    (contains(b"/holdfast-store.toml") && contains(b"/packs")) || contains(b"/.holdfast-keys")
 }

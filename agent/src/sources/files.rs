@@ -45,6 +45,11 @@ impl Capture for FilesCapture {
         ancestors::record_ancestors(&mut outcome.trees);
         Ok(outcome)
     }
+
+    /// The accounts of Holdfast's image have nothing to do with the files that are mounted in it.
+    fn has_host_owners(&self) -> bool {
+        std::env::var_os(holdfast_restore::CONTAINER_VARIABLE).is_none()
+    }
 }
 
 /// Stores the selection, and reports the roots that have lost most of their files.

@@ -1,8 +1,13 @@
-//! The source kind `kubernetes`, which backs up the API objects of a Kubernetes cluster as one YAML file each.
+//! The source kind `kubernetes`, which backs up the API objects of a Kubernetes cluster as one YAML file each, and
+//! the contents of the claims on the agent's node.
+
+mod claims;
+mod directory;
+pub(crate) mod drill;
 
 use super::{
     interface::{Capture, SourceKind},
-    writer::SnapshotWriter,
+    writer::{Pass, SnapshotWriter},
 };
 use crate::{
     blocking::blocking,
@@ -12,16 +17,21 @@ use crate::{
     job_context::JobContext,
 };
 use async_trait::async_trait;
+use claims::Claims;
 use holdfast_core::{Name, SourceRef, limits::LISTED_PROBLEMS_MAX};
 use holdfast_kubernetes::{
     Client, ClusterConfig, KubeError, Settings,
     backup::{self, Sink, Summary},
+    claims::Records,
     layout::ROOT,
     restore::{Audience, Options},
 };
 use holdfast_proto::v1::CheckFinding;
 use holdfast_restore::kubernetes::KubernetesRestorer;
-use std::sync::{Arc, atomic::AtomicBool};
+use std::{
+    path::PathBuf,
+    sync::{Arc, atomic::AtomicBool},
+};
 
 pub(super) struct Kubernetes(pub Settings);
 
@@ -33,7 +43,9 @@ impl Kubernetes {
             cluster: section(&context.config, name.as_str())?.clone(),
             settings: self.0.clone(),
             cancel: Arc::clone(&context.cancel),
+            state_dir: context.state.dir().into(),
             notes: Vec::new(),
+            warnings: Vec::new(),
         })
     }
 }
@@ -46,13 +58,44 @@ impl SourceKind for Kubernetes {
 
     async fn check(&self, context: &JobContext, source: &SourceRef) -> Result<Vec<CheckFinding>> {
         let job = self.backup(context, source)?;
+        let claims = job.open_claims().await?;
         let summary = blocking(move || Ok(backup::check(&job.connect()?, &job.settings)?)).await?;
-        let findings = summary.gaps.into_iter().map(|gap| CheckFinding {
-            what: gap.subject,
-            why: gap.reason,
-            fix: "grant the permission, repair the API, or correct the source's filters".into(),
-        });
-        Ok(findings.take(LISTED_PROBLEMS_MAX).collect())
+        let mut findings = Vec::new();
+        let mut add = |what: &str, why: &str, fix: &str| {
+            findings.push(CheckFinding {
+                what: what.into(),
+                why: why.into(),
+                fix: fix.into(),
+            });
+        };
+        for gap in summary.gaps {
+            add(
+                &gap.subject,
+                &gap.reason,
+                "grant the permission, repair the API, or correct the source's filters",
+            );
+        }
+        if let Some(claims) = claims {
+            for gap in claims.gaps() {
+                let (why, fix) = gap.reason.split_once("; ").unwrap_or((&gap.reason, ""));
+                add(
+                    &format!("claim {}", holdfast_core::escape(&gap.subject)),
+                    why,
+                    fix,
+                );
+            }
+            claims
+                .warnings
+                .iter()
+                .for_each(|(why, fix)| add("claims", why, fix));
+            add(
+                "note",
+                "not tried: reading the files of the claims, and running hooks",
+                "",
+            );
+        }
+        findings.truncate(LISTED_PROBLEMS_MAX);
+        Ok(findings)
     }
 }
 
@@ -61,7 +104,9 @@ struct Backup {
     cluster: ClusterConfig,
     settings: Settings,
     cancel: Arc<AtomicBool>,
+    state_dir: PathBuf,
     notes: Vec<String>,
+    warnings: Vec<String>,
 }
 
 impl Backup {
@@ -69,12 +114,29 @@ impl Backup {
         Ok(Client::connect(&self.cluster, Arc::clone(&self.cancel))?)
     }
 
-    fn write(&self, streams: &mut StreamWriter<'_>) -> Result<Summary> {
+    /// Returns `None` if the source does not back up claims.
+    async fn open_claims(&self) -> Result<Option<Claims>> {
+        let job = self.clone();
+        blocking(move || {
+            let open = |claims| {
+                Claims::open(
+                    &job.connect()?,
+                    &job.cluster,
+                    (&job.settings, claims),
+                    &job.state_dir,
+                )
+            };
+            job.settings.claims.as_ref().map(open).transpose()
+        })
+        .await
+    }
+
+    fn write(&self, streams: &mut StreamWriter<'_>, claims: Option<Records>) -> Result<Summary> {
         let mut sink = TreeSink {
             tree: TreeWriter::new(streams),
             error: None,
         };
-        let summary = backup::run(&self.connect()?, &self.settings, &mut sink);
+        let summary = backup::run_with_claims(&self.connect()?, &self.settings, &mut sink, claims);
         let summary = summary.map_err(|error| sink.error.take().unwrap_or_else(|| error.into()))?;
         sink.tree.finish(ROOT)?;
         Ok(summary)
@@ -106,8 +168,35 @@ impl Sink for TreeSink<'_, '_> {
 #[async_trait]
 impl Capture for Backup {
     async fn read(&mut self, writer: &SnapshotWriter<'_>) -> Result<Outcome> {
-        let backup = self.clone();
-        let (mut outcome, summary) = writer.streams(move |streams| backup.write(streams)).await?;
+        let (contents, findings) = match self.open_claims().await? {
+            Some(claims) => claims
+                .read(writer)
+                .await
+                .map(|(contents, findings)| (contents, Some(findings)))?,
+            None => (None, None),
+        };
+        let (backup, records) = (
+            self.clone(),
+            findings.as_ref().map(|findings| findings.records.clone()),
+        );
+        let pass = if contents.is_some() {
+            Pass::Additional
+        } else {
+            Pass::First
+        };
+        let (mut outcome, mut summary) = writer
+            .streams_in(pass, move |streams| backup.write(streams, records))
+            .await?;
+        if let Some(mut contents) = contents {
+            contents.trees.append(&mut outcome.trees);
+            outcome = contents;
+        }
+        if let Some(findings) = findings {
+            summary.gaps.extend(findings.gaps);
+            summary.notes.extend(findings.notes);
+            self.warnings = findings.warnings;
+            self.warnings.truncate(LISTED_PROBLEMS_MAX);
+        }
         for gap in summary.gaps {
             outcome.left_out += 1;
             engine::record_problem(
@@ -124,6 +213,14 @@ impl Capture for Backup {
     fn notes(&self) -> Vec<String> {
         self.notes.clone()
     }
+
+    fn warnings(&self) -> Vec<String> {
+        self.warnings.clone()
+    }
+
+    fn has_host_owners(&self) -> bool {
+        self.settings.claims.is_none()
+    }
 }
 
 /// Builds the restorer for a Kubernetes snapshot. `cluster` names the target's section in `agent.toml`. The address and
@@ -134,25 +231,36 @@ pub(super) fn restorer(
     cluster: Option<&str>,
     options: Options,
 ) -> Result<KubernetesRestorer> {
-    // Restored objects run code and grant privileges, so a controller must not be able to choose arbitrary snapshots.
-    let accepts = |section: &ClusterConfig| match &section.restore_from {
-        Some(sources) => sources.contains(source),
-        None => source.agent == context.state.membership.name,
-    };
     let into = cluster.map(|name| match section(&context.config, name)? {
         section if !section.allow_restore => Err(AgentError::NotAllowed(format!(
             "restores into [kubernetes.{name}] are not allowed; set `allow_restore = true` in that section of agent.toml and reload the agent"
         ))),
-        section if !accepts(section) => Err(AgentError::NotAllowed(format!(
-            "[kubernetes.{name}] does not accept snapshots of {source}; add it to `restore_from` in agent.toml and reload the agent"
-        ))),
-        section => Ok(section.clone()),
+        section => check_accepts(context, source, name, section).map(|()| section.clone()),
     });
     Ok(KubernetesRestorer {
         options,
         into: into.transpose()?,
         audience: Audience::Controller,
     })
+}
+
+/// Restored objects run code and grant privileges, so a controller must not be able to choose arbitrary snapshots.
+fn check_accepts(
+    context: &JobContext,
+    source: &SourceRef,
+    name: &str,
+    section: &ClusterConfig,
+) -> Result<()> {
+    let is_accepted = match &section.restore_from {
+        Some(sources) => sources.contains(source),
+        None => source.agent == context.state.membership.name,
+    };
+    if is_accepted {
+        return Ok(());
+    }
+    Err(AgentError::NotAllowed(format!(
+        "[kubernetes.{name}] does not accept snapshots of {source}; add it to `restore_from` in agent.toml and reload the agent"
+    )))
 }
 
 fn section<'c>(config: &'c Config, name: &str) -> Result<&'c ClusterConfig> {

@@ -11,11 +11,11 @@ mod suspension;
 use super::{
     files,
     interface::{Capture, SourceKind},
+    suspended,
     writer::{Pass, SnapshotWriter},
 };
 use crate::{
     blocking::blocking,
-    cancel::CANCEL_POLL_INTERVAL,
     config::{Config, default_scratch, volumes::VolumesConfig},
     engine::{Outcome, StreamProducer},
     error::{AgentError, Result},
@@ -24,17 +24,14 @@ use crate::{
 };
 use async_trait::async_trait;
 use client::{Engine, Volume, failure};
-use holdfast_core::{ErrorKind, HasKind as _, Name, SourceRef, limits::LISTED_PROBLEMS_MAX};
+use holdfast_core::{ErrorKind, Name, SourceRef, limits::LISTED_PROBLEMS_MAX};
 use holdfast_proto::v1::{CheckFinding, FilesSpec};
 use holdfast_restore::{
     shown,
     volumes::{MANIFEST_LEN_MAX, MANIFEST_PATH, Manifest, RecordedVolume, Settings, tree_path},
 };
 use pending::Pending;
-use std::{
-    pin::pin,
-    sync::{Arc, atomic::Ordering},
-};
+use std::sync::Arc;
 use survey::Survey;
 use suspension::Suspension;
 
@@ -131,8 +128,7 @@ impl Capture for Backup {
         let context = writer.context;
         let mut pending = None;
         if self.config.suspends() {
-            // What an earlier backup left suspended comes first. A failure is reported after the next attempt, below.
-            pending.insert(lock(context).await?).resume().await;
+            pending = Some(suspended::lock(context).await?);
         }
         let (survey, selection) = self.open(context).await?;
         let manifest = manifest(&survey.volumes)?;
@@ -216,66 +212,19 @@ impl Backup {
         selection: &Arc<Selection>,
         mut pending: Pending,
     ) -> Result<(Outcome, Vec<String>)> {
-        let (context, limit) = (writer.context, self.config.backup_timeout());
+        let context = writer.context;
         let suspension =
             Suspension::plan(&self.engine, &self.config, &survey.volumes, &survey.containers).await?;
-        let mut deadline = pin!(tokio::time::sleep(limit));
-        let mut is_late = false;
-        let mut cancel_for_limit = || {
-            is_late = true;
-            context.cancel.store(true, Ordering::Relaxed);
+        let suspend = async {
+            let applied = suspension.apply(&mut pending, &context.cancel).await;
+            (pending, applied)
         };
-        let applied = {
-            let mut applying = pin!(suspension.apply(&mut pending, &context.cancel));
-            tokio::select! {
-                applied = &mut applying => applied,
-                () = &mut deadline => {
-                    cancel_for_limit();
-                    applying.await
-                }
-            }
-        };
-        let mut reading = pin!(async {
-            let mut warnings = applied?;
+        let read = async {
             survey.check_not_empty().await?;
             let outcome = files::read_trees(writer, selection).await?;
-            warnings.extend(self.find_writers(&survey.volumes).await);
-            Ok((outcome, warnings))
-        });
-        // A read that hangs, on a disk or on the controllers, must not delay the resumption.
-        let finished: Option<Result<(Outcome, Vec<String>)>> = tokio::select! {
-            biased;
-            result = &mut reading => Some(result),
-            () = context.cancelled() => None,
-            () = &mut deadline => {
-                cancel_for_limit();
-                None
-            }
+            Ok((outcome, self.find_writers(&survey.volumes).await))
         };
-        let failures = pending.resume().await;
-        drop(pending);
-        let result = match finished {
-            Some(result) => result,
-            // The last files may have been read after the resumption.
-            None => reading
-                .await
-                .and(Err(AgentError::Interrupted("the job was cancelled".into()))),
-        };
-        let result = result.map_err(|error| match is_late {
-            true => failure(ErrorKind::Timeout, format!(
-                "the backup was stopped after {} s to resume the containers; raise `backup_timeout` in agent.toml if they can wait longer",
-                limit.as_secs_f64()
-            )),
-            false => error,
-        });
-        match result {
-            Ok((outcome, warnings)) => Ok((outcome, [failures, warnings].concat())),
-            Err(error) if failures.is_empty() => Err(error),
-            Err(error) => Err(failure(
-                error.kind(),
-                format!("{}; in addition, {error}", failures.join("; ")),
-            )),
-        }
+        suspended::read(context, self.config.backup_timeout(), suspend, read).await
     }
 
     /// Returns a warning for each container that was started or resumed while the volumes were read.
@@ -297,17 +246,6 @@ impl Backup {
             .map(|container| format!("container {} was started or resumed during the backup, so the snapshot may be inconsistent", container.name))
             .collect()
     }
-}
-
-/// Waits until no other job has suspended containers.
-async fn lock(context: &JobContext) -> Result<Pending> {
-    while !context.is_cancelled() {
-        if let Some(pending) = Pending::try_lock(context.state.dir())? {
-            return Ok(pending);
-        }
-        tokio::time::sleep(CANCEL_POLL_INTERVAL).await;
-    }
-    Err(AgentError::Interrupted("the job was cancelled".into()))
 }
 
 fn manifest(volumes: &[Volume]) -> Result<Vec<u8>> {

@@ -51,6 +51,14 @@ impl SnapshotWriter<'_> {
         &self,
         producer: impl FnOnce(&mut StreamWriter<'_>) -> Result<T> + Send + 'static,
     ) -> Result<(Outcome, T)> {
+        self.streams_in(Pass::First, producer).await
+    }
+
+    pub(super) async fn streams_in<T: Send + 'static>(
+        &self,
+        pass: Pass,
+        producer: impl FnOnce(&mut StreamWriter<'_>) -> Result<T> + Send + 'static,
+    ) -> Result<(Outcome, T)> {
         let (sender, receiver) = tokio::sync::oneshot::channel();
         let producer: StreamProducer = Box::new(move |streams| {
             // The receiver is gone only if the job was abandoned.
@@ -58,7 +66,7 @@ impl SnapshotWriter<'_> {
             Ok(())
         });
         let no_files = Arc::new(Selection::of_roots(Vec::new(), &[]));
-        let outcome = self.run(Pass::First, no_files, Some(producer)).await?;
+        let outcome = self.run(pass, no_files, Some(producer)).await?;
         let result = receiver
             .await
             .map_err(|error| AgentError::Internal(error.to_string()))?;

@@ -9,7 +9,7 @@ use serde_json::Value;
 use std::collections::BTreeSet;
 
 /// The keys of a source document that select its kind.
-const KINDS: [&str; 9] = [
+const KINDS: [&str; 10] = [
     "files",
     "postgres",
     "postgres_dump",
@@ -17,11 +17,12 @@ const KINDS: [&str; 9] = [
     "git",
     "kubernetes",
     "volumes",
+    "bucket",
     "logs",
     "command",
 ];
 /// Settings that list the data to back up, as `(key, empty_means_all)`.
-const SELECTIONS: [(&str, bool); 8] = [
+const SELECTIONS: [(&str, bool); 9] = [
     ("roots", false),
     ("files", false),
     ("remotes", false),
@@ -30,9 +31,11 @@ const SELECTIONS: [(&str, bool); 8] = [
     ("namespaces", true),
     ("resources", true),
     ("units", true),
+    ("prefixes", true),
 ];
 /// Settings that protect data, with what happens when they are removed or disabled.
-const FEATURES: [(&str, &str); 7] = [
+const FEATURES: [(&str, &str); 8] = [
+    ("claims", "the contents of claims are no longer backed up"),
     (
         "cross_mounts",
         "mounted file systems below the roots are no longer backed up",
@@ -115,9 +118,17 @@ pub(crate) fn of_source(old: Coverage<'_>, new: Coverage<'_>) -> Vec<String> {
     if old.settings["method"] != "scan" && new.settings["method"] == "scan" {
         effects.push("`scan` reads keys at different times, so its snapshots are not atomic".into());
     }
+    if old.settings["skip_archived"] != true && new.settings["skip_archived"] == true {
+        effects.push("archived objects are omitted without making a snapshot partial".into());
+    }
+    if old.settings["allow_empty"] != true && new.settings["allow_empty"] == true {
+        effects.push("a backup that finds no objects succeeds".into());
+    }
     add_coverage_losses(old.settings, new.settings, &mut effects);
-    if old.settings["journald"].is_object() && new.settings["journald"].is_object() {
-        add_coverage_losses(&old.settings["journald"], &new.settings["journald"], &mut effects);
+    for section in ["journald", "claims"] {
+        if old.settings[section].is_object() && new.settings[section].is_object() {
+            add_coverage_losses(&old.settings[section], &new.settings[section], &mut effects);
+        }
     }
     effects
 }

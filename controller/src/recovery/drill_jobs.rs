@@ -7,7 +7,7 @@ use crate::{
     },
     cluster::mirror::tail_spans::TailSpans,
     error::{Error, Result},
-    recovery::restore::{ResolvedRestore, redis, resolve_with_tails},
+    recovery::restore::{ResolvedRestore, kubernetes_drill_options, redis, resolve_with_tails},
 };
 use holdfast_core::{ErrorKind, Name, SourceRef, UnixMillis};
 use holdfast_recovery::{Operation, RecoveryPlan, Run, drill_directory};
@@ -36,6 +36,7 @@ pub(super) fn resolve(
     // Controllers with a lower feature level would store the job without its `options`, so their catalogs would differ
     // from the leader's.
     let supports_options = level::in_force(view)? >= level::DRILL_OPTIONS;
+    let real_step = real_step(plan, name).filter(|_| supports_options);
     for order in &mut resolved.jobs {
         let (snapshot, replay, paths, strip_prefix) = match order.work.clone() {
             JobWork::Restore(spec) => {
@@ -60,6 +61,12 @@ pub(super) fn resolve(
                 ));
             }
         };
+        let options = real_step
+            .as_ref()
+            .zip(view.source(&order.source)?)
+            .and_then(|(real, source)| {
+                kubernetes_drill_options(&source, real).or_else(|| dump_options(real, &order.source))
+            });
         order.work = JobWork::DrillRestore(DrillRestoreSpec {
             plan: plan.name.clone(),
             directory: drill_directory(name, step.group.as_ref().map(|_| &order.source)),
@@ -67,21 +74,24 @@ pub(super) fn resolve(
             recovery: replay,
             paths,
             strip_prefix,
-            options: (dump_options(plan, name, &order.source).filter(|_| supports_options))
-                .unwrap_or_default(),
+            options: options.unwrap_or_default(),
             store: store.clone(),
         });
     }
     Ok(resolved)
 }
 
+/// The restore that a real recovery performs in place of the drill's step.
+fn real_step(plan: &RecoveryPlan, step: &str) -> Option<RestoreStep> {
+    match plan.tasks().into_iter().find(|task| task.name == step)?.operation {
+        Operation::Restore(real) => Some(RestoreStep::clone(&real)),
+        _ => None,
+    }
+}
+
 /// Returns, as JSON, the database that the real step loads from a dump and its new name; `None` if the step loads all
 /// databases.
-fn dump_options(plan: &RecoveryPlan, step: &str, source: &SourceRef) -> Option<String> {
-    let task = plan.tasks().into_iter().find(|task| task.name == step)?;
-    let Operation::Restore(real) = task.operation else {
-        return None;
-    };
+fn dump_options(real: &RestoreStep, source: &SourceRef) -> Option<String> {
     let target = (real.targets().into_iter()).find(|target| target.source.as_ref() == Some(source))?;
     Some(json!({"database": target.database?, "rename": target.rename}).to_string())
 }

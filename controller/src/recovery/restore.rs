@@ -15,6 +15,7 @@ mod tests;
 mod work;
 
 pub(crate) use replay_limit::{ReplayLimit, replay_limit};
+pub(crate) use work::kubernetes_drill_options;
 
 use crate::{
     catalog::{
@@ -151,7 +152,8 @@ pub(crate) fn resolve_with_tails(
             }
             work::cluster_restore(settings, snapshot.id, recovery)
         } else {
-            work::with_replay(work::source_restore(kind, settings, snapshot.id), stream_replay)
+            let work = work::with_replay(work::source_restore(kind, settings, snapshot.id), stream_replay);
+            work::with_companions(work, &source, step)
         };
         resolved.jobs.push(RestoreOrder {
             source: name.clone(),

@@ -33,6 +33,8 @@ services:
     # The limit keeps the replication slot from filling the disk while the agent is down.
     command: [postgres, -c, max_slot_wal_keep_size=10GB]
     restart: unless-stopped
+    # While the controller is down, the shutdown waits 10 seconds for the agent's stream.
+    stop_grace_period: 60s
     environment:
       # The default of the images before version 18.
       PGDATA: /var/lib/postgresql/data
@@ -48,6 +50,7 @@ services:
     image: ${REDIS_IMAGE:-docker.io/library/redis:8.0}
     entrypoint: [bash, /redis.sh]
     restart: unless-stopped
+    stop_grace_period: 60s
     secrets: [app-password, backup-password]
     volumes:
       - ./redis.sh:/redis.sh:ro,z

@@ -15,6 +15,8 @@ controller:
   storageClass: ""
   # Whether three controllers must run on different nodes.
   separateNodes: true
+  # Environment variables, such as HTTPS_PROXY for buckets.
+  env: {}
   resources:
     requests: {cpu: 100m, memory: 256Mi}
   nodeSelector: {}
@@ -41,6 +43,16 @@ agent:
   restorePaths: []
   # Namespaces whose objects may be backed up. The agent of every node can read their Secrets.
   namespaces: []
+  # Allows backups of the contents of the claims in those namespaces.
+  claims:
+    enabled: false
+    # The kubelet's root directory, for all volumes other than hostPath ones. It also has the Secrets of the node's Pods.
+    # Set it to "" if `volumeDirs` covers all volumes.
+    kubeletDir: /var/lib/kubelet
+    # The directories of hostPath and local volumes, such as /opt/local-path-provisioner or /var/lib/rancher/k3s/storage.
+    volumeDirs: []
+    # Runs the hooks in the annotations of Pods. The agents may then run any command in those namespaces' Pods.
+    hooks: false
   # Additional sections of agent.toml, such as [postgres.NAME].
   config: ""
   # An existing Secret with the passwords that `config` refers to. It is mounted at /run/holdfast-secrets.

@@ -23,6 +23,19 @@ impl ControlPlane {
     /// Starts an empty cluster.
     #[must_use]
     pub fn start() -> Self {
+        Self::start_with("", "")
+    }
+
+    /// Starts a cluster for nodes that send no heartbeats, and that accept commands over a WebSocket instead of SPDY.
+    #[must_use]
+    pub fn start_for_stand_in_nodes() -> Self {
+        Self::start_with(
+            "--feature-gates=TranslateStreamCloseWebsocketRequests=false --kubelet-preferred-address-types=InternalIP",
+            "--controllers=*,-nodelifecycle,-attachdetach --pvclaimbinder-sync-period=1s",
+        )
+    }
+
+    fn start_with(server_options: &str, manager_options: &str) -> Self {
         let mut plane = Self {
             processes: Vec::new(),
             port: free_port(),
@@ -49,15 +62,17 @@ impl ControlPlane {
              --cert-dir=. --token-auth-file=tokens.csv --authorization-mode=RBAC \
              --enable-aggregator-routing --endpoint-reconciler-type=none --service-cluster-ip-range=127.96.0.0/16 \
              --service-account-issuer=https://127.0.0.1 --service-account-key-file=accounts.key \
-             --service-account-signing-key-file=accounts.key",
+             --service-account-signing-key-file=accounts.key {server_options}",
             plane.port
         );
         plane.spawn("kube-apiserver", &arguments);
         plane.wait_for("get --raw /readyz");
         plane.spawn(
             "kube-controller-manager",
-            "--kubeconfig=kubeconfig --secure-port=0 --leader-elect=false --root-ca-file=apiserver.crt \
-             --service-account-private-key-file=accounts.key --flex-volume-plugin-dir=flex",
+            &format!(
+                "--kubeconfig=kubeconfig --secure-port=0 --leader-elect=false --root-ca-file=apiserver.crt \
+             --service-account-private-key-file=accounts.key --flex-volume-plugin-dir=flex {manager_options}"
+            ),
         );
         plane.wait_for("get serviceaccount default");
         plane

@@ -1,6 +1,6 @@
-//! Runs the restore steps of a recovery drill. A step writes only below the drill's scratch directory, and leaves the
-//! restored data there for the drill's checks. A restored PostgreSQL server does not archive WAL, and is isolated as
-//! `isolation` describes.
+//! Runs the restore steps of a recovery drill. A step writes only to the drill's scratch directory or Kubernetes
+//! namespaces, and leaves the restored data there for the drill's checks. A restored PostgreSQL server does not archive
+//! WAL, and is isolated as `isolation` describes.
 
 pub(crate) mod access;
 pub(crate) mod directory;
@@ -99,8 +99,10 @@ pub(crate) async fn clean_up(context: &JobContext, plan: &str) -> Result<JobResu
     context.set_phase(Phase::Clean);
     let plan = plan_name(plan)?;
     if let Some(root) = context.config.scratch.clone() {
+        let plan = plan.clone();
         blocking(move || directory::remove(&root, &plan)).await?;
     }
+    sources::kubernetes::drill::clean_up(context, &plan).await?;
     Ok(JobResult {
         state: "succeeded".into(),
         findings: sources::findings("result", vec!["removed the scratch data".into()]).collect(),
@@ -224,7 +226,16 @@ async fn restore_files(
     scratch: &Scratch,
 ) -> Result<JobResult> {
     let snapshot = &opened.snapshot;
-    if work.paths.is_empty() {
+    let (kind, mut notes) = (snapshot.root().sealed.source_kind().map(Name::as_str), Vec::new());
+    let into_cluster = match kind {
+        Some(holdfast_kubernetes::KIND) => {
+            let (source, plan) = (&snapshot.root().clear.source, plan_name(&work.plan)?);
+            sources::kubernetes::drill::restorer(context, source, &plan, &work.options).await?
+        }
+        _ => None,
+    };
+    let is_into_cluster = into_cluster.is_some();
+    if work.paths.is_empty() && !is_into_cluster {
         check_space(snapshot, scratch)?;
     }
     let target = make_target(scratch)?;
@@ -233,15 +244,13 @@ async fn restore_files(
         allowed: Some(AllowedTargets::new(&[scratch.real_path()?])),
         ..job::options(context, &progress, false)
     };
-    let (kind, mut notes) = (snapshot.root().sealed.source_kind().map(Name::as_str), Vec::new());
-    // Only Redis and Git use their own restorers. Those of the other kinds need a server or a command, so their
-    // snapshots are restored as plain files.
+    // The restorers of the other kinds need a server or a command, so their snapshots are restored as plain files.
     let restorer = match kind {
         Some(holdfast_redis::KIND) => {
             servers::redis_restorer(context, opened, work, scratch, &mut notes).await?
         }
         Some(holdfast_restore::git::KIND) => sources::restorer(context, snapshot, None, "{}")?,
-        _ => None,
+        _ => into_cluster.map(|restorer| Box::new(restorer) as _),
     };
     let mut recovery_point = None;
     let restoring = async {
@@ -254,6 +263,9 @@ async fn restore_files(
             };
             let report = report.map_err(error_with_hint)?;
             recovery_point = replay::recovery_point(&report);
+            if is_into_cluster {
+                notes.extend(report.notes);
+            }
             return Ok::<_, AgentError>((stats, report.summary));
         }
         restore_plain_files(context, snapshot, work, &target, options).await

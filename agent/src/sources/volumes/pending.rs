@@ -12,13 +12,14 @@ use crate::{
     error::{AgentError, Result},
 };
 use holdfast_core::{ErrorKind, HasKind as _};
+use holdfast_kubernetes::{Client, ClusterConfig, claims::Hook};
 use holdfast_net::durable;
 use serde::{Deserialize, Serialize};
 use std::{
     os::fd::OwnedFd,
     path::{Path, PathBuf},
-    sync::atomic::AtomicBool,
-    time::{Duration, Instant},
+    sync::{Arc, atomic::AtomicBool},
+    time::{Duration, Instant, SystemTime},
 };
 
 const FILE: &str = "suspended-containers.json";
@@ -37,7 +38,7 @@ const POST_ATTEMPTS_MAX: u32 = 30;
 
 /// What must be done to resume one container.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Entry {
+pub(crate) struct Entry {
     pub socket: PathBuf,
     pub id: String,
     pub name: String,
@@ -49,7 +50,7 @@ pub(super) struct Entry {
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(super) enum Action {
+pub(crate) enum Action {
     Unpause,
     Start {
         /// Whether another container needs this one to be healthy before it starts.
@@ -62,6 +63,46 @@ pub(super) enum Action {
         pre: Option<String>,
         failures: u32,
     },
+    /// The same in a Kubernetes Pod.
+    PodPost {
+        /// `None` for the service account of the agent's own Pod.
+        kubeconfig: Option<PathBuf>,
+        context: Option<String>,
+        hook: Hook,
+        /// Until when the `pre` command may still take effect, if its exit was not seen.
+        pre_may_run_until: Option<SystemTime>,
+        failures: u32,
+    },
+}
+
+impl Entry {
+    /// The entry for the hook that follows the backup of a Pod's claims.
+    pub fn of_pod(cluster: &ClusterConfig, hook: &Hook, timeout: Duration) -> Self {
+        Self {
+            socket: PathBuf::new(),
+            id: hook.pod.uid.clone(),
+            name: format!("in Pod {}", hook.pod),
+            started_at: String::new(),
+            timeout,
+            action: Action::PodPost {
+                kubeconfig: cluster.kubeconfig.clone(),
+                context: cluster.context.clone(),
+                hook: hook.clone(),
+                pre_may_run_until: Some(holdfast_core::now() + 2 * timeout),
+                failures: 0,
+            },
+        }
+    }
+}
+
+impl Action {
+    /// The number of failed attempts, if this is a command.
+    fn failures(&self) -> Option<u32> {
+        match self {
+            Self::Post { failures, .. } | Self::PodPost { failures, .. } => Some(*failures),
+            Self::Unpause | Self::Start { .. } => None,
+        }
+    }
 }
 
 /// The list, with its lock.
@@ -109,7 +150,7 @@ impl Pending {
     }
 
     /// Adds an entry durably. After an error, the container must not be touched.
-    pub(super) async fn push(&mut self, entry: Entry) -> Result<()> {
+    pub async fn push(&mut self, entry: Entry) -> Result<()> {
         self.entries.push(entry);
         let saved = self.save().await;
         if saved.is_err() {
@@ -127,6 +168,17 @@ impl Pending {
         self.save().await
     }
 
+    /// Records that the `pre` command of the last entry, which is that of a Pod, has ended.
+    pub async fn confirm_pre(&mut self) -> Result<()> {
+        if let Some(Action::PodPost {
+            pre_may_run_until, ..
+        }) = self.entries.last_mut().map(|entry| &mut entry.action)
+        {
+            *pre_may_run_until = None;
+        }
+        self.save().await
+    }
+
     /// Removes the last entry, whose container turned out to be suspended by another program.
     pub(super) async fn pop(&mut self) -> Result<()> {
         self.entries.pop();
@@ -134,15 +186,14 @@ impl Pending {
     }
 
     /// Resumes the containers in reverse order, and describes each failure. A failed entry is retained for a retry.
-    pub(super) async fn resume(&mut self) -> Vec<String> {
+    pub async fn resume(&mut self) -> Vec<String> {
         let (mut failures, mut started) = (Vec::new(), Vec::new());
         for index in (0..self.entries.len()).rev() {
             let Some((entry, retained)) = self.entries[index..].split_first_mut() else {
                 continue;
             };
             // A command cannot run until its container has been unpaused or started.
-            let is_suspended =
-                |later: &Entry| later.id == entry.id && !matches!(later.action, Action::Post { .. });
+            let is_suspended = |later: &Entry| later.id == entry.id && later.action.failures().is_none();
             if retained.iter().any(is_suspended) {
                 continue;
             }
@@ -158,13 +209,7 @@ impl Pending {
                 }
                 Ok(Resumed::Done) | Err(_) => {}
             }
-            let is_abandoned = matches!(
-                entry.action,
-                Action::Post {
-                    failures: POST_ATTEMPTS_MAX..,
-                    ..
-                }
-            );
+            let is_abandoned = entry.action.failures() >= Some(POST_ATTEMPTS_MAX);
             if let Err(error) = &result {
                 let (state, next) = match (&entry.action, is_abandoned) {
                     (Action::Unpause, _) => {
@@ -173,12 +218,8 @@ impl Pending {
                     (Action::Start { .. }, _) => {
                         ("may still be STOPPED", "start it; the agent also keeps trying")
                     }
-                    (Action::Post { .. }, false) => {
-                        ("has not completed its `post` command", "the agent runs it again")
-                    }
-                    (Action::Post { .. }, true) => {
-                        ("has not completed its `post` command", "run it manually")
-                    }
+                    (_, false) => ("has not completed its `post` command", "the agent runs it again"),
+                    (_, true) => ("has not completed its `post` command", "run it manually"),
                 };
                 let text = format!("container {} {state} after a backup: {error}; {next}", entry.name);
                 tracing::error!("{text}");
@@ -260,6 +301,37 @@ enum Resumed {
 }
 
 async fn resume_entry(entry: &mut Entry) -> Result<Resumed> {
+    if let Action::PodPost {
+        kubeconfig,
+        context,
+        hook,
+        pre_may_run_until,
+        failures,
+    } = &mut entry.action
+    {
+        let cluster = ClusterConfig {
+            kubeconfig: kubeconfig.clone(),
+            context: context.clone(),
+            in_cluster: kubeconfig.is_none(),
+            ..ClusterConfig::default()
+        };
+        let (hook, timeout) = (hook.clone(), entry.timeout);
+        let result =
+            blocking(move || Ok(hook.run_post(&Client::connect(&cluster, Arc::default())?, timeout)?)).await;
+        match result.as_ref().map_err(AgentError::kind) {
+            Err(ErrorKind::NotFound) => *failures = POST_ATTEMPTS_MAX,
+            Err(ErrorKind::Io | ErrorKind::Timeout | ErrorKind::Denied) => *failures += 1,
+            Ok(()) if pre_may_run_until.is_some_and(|end| holdfast_core::now() < end) => {
+                return Err(failure(
+                    ErrorKind::Conflict,
+                    "the `pre` command may still be running",
+                ));
+            }
+            // An outage of the API server does not count.
+            _ => {}
+        }
+        return result.map(|()| Resumed::Done);
+    }
     let engine = Engine::connect(&entry.socket).await?;
     let (now, name) = (engine.inspect(&entry.id).await?, &entry.name);
     let is_same_run = now.as_ref().is_some_and(|now| now.started_at == entry.started_at);
@@ -282,7 +354,7 @@ async fn resume_entry(entry: &mut Entry) -> Result<Resumed> {
         (Action::Start { .. }, None) => Resumed::Warning(format!(
             "container {name} was removed while it was stopped for a backup; check that its application is running"
         )),
-        (Action::Unpause | Action::Start { .. }, _) => Resumed::Done,
+        (Action::Unpause | Action::Start { .. } | Action::PodPost { .. }, _) => Resumed::Done,
         (Action::Post { failures, .. }, None) => {
             *failures = POST_ATTEMPTS_MAX;
             return Err(failure(ErrorKind::NotFound, "the container was removed"));

@@ -1,4 +1,4 @@
-//! Restores a Kubernetes snapshot into a cluster. The objects are read from the snapshot and never written to disk.
+//! Restores a Kubernetes snapshot into a cluster. The objects and files are read from the snapshot and never written to disk.
 
 use crate::{
     RestoreError, Result,
@@ -11,11 +11,20 @@ use holdfast_kubernetes::{
     layout::{FILE_MAX, OBJECTS_MAX, ROOT},
     restore::{self, Audience, Files, Options},
 };
-use holdfast_repo::{ChunkRef, Content, EntryKind};
-use std::sync::{Arc, atomic::Ordering};
+use holdfast_repo::{ChunkRef, Content, Entry, EntryKind};
+use std::{
+    collections::VecDeque,
+    io::Write,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
 
 /// The deepest directories are `namespaces/NAMESPACE/RESOURCE`.
 const DEPTH_MAX: usize = 3;
+/// Maximum number of directories of a claim that are searched for an owner other than root.
+const OWNER_SEARCH_DIRS_MAX: usize = 1000;
 
 /// The [`Restorer`] for Kubernetes snapshots. `into` must come from the local host.
 pub struct KubernetesRestorer {
@@ -37,7 +46,7 @@ impl KubernetesRestorer {
         Ok(convert(restore::run(
             &client,
             &mut files,
-            &self.options,
+            &self.options.with_defaults_of(cluster),
             dry_run,
             self.audience,
         )?))
@@ -142,10 +151,7 @@ impl Files for SnapshotFiles<'_, '_> {
             self.job
                 .opener
                 .open_data(chunk, None, &mut raw)
-                .map_err(|error| {
-                    let error = error.at(self.paths[index].as_bytes());
-                    KubeError::new(error.kind(), error.to_string())
-                })?;
+                .map_err(|error| pass_on(error.at(self.paths[index].as_bytes())))?;
             content.extend_from_slice(&raw);
         }
         if !std::mem::replace(is_counted, true) {
@@ -153,5 +159,70 @@ impl Files for SnapshotFiles<'_, '_> {
             self.job.options.progress.add_bytes(content.len() as u64);
         }
         Ok(content)
+    }
+
+    fn snapshot_id(&self) -> String {
+        self.job.snapshot.root().clear.snapshot.to_string()
+    }
+
+    fn inspect_tree(&mut self, path: &str) -> holdfast_kubernetes::Result<Option<(u32, u32)>> {
+        let job = &mut *self.job;
+        let top = job
+            .snapshot
+            .lookup_blocking(job.opener, path.as_bytes())
+            .map_err(pass_on)?
+            .entry;
+        let EntryKind::Dir { node, files, bytes } = top.kind else {
+            return Err(pass_on(RestoreError::BadTree("a claim is not a directory")));
+        };
+        job.check_stored(&[path.into()]).map_err(pass_on)?;
+        job.options.progress.add_totals(files, bytes);
+        // Root often owns the directories near the top, for example those of `subPath` mounts.
+        let owner_of = |entry: &Entry| (entry.uid != 0).then_some((entry.uid, entry.gid));
+        let (mut owner, mut pending) = (None, VecDeque::from([node]));
+        for _ in 0..OWNER_SEARCH_DIRS_MAX {
+            let Some(node) = pending.pop_front().filter(|_| owner.is_none()) else {
+                break;
+            };
+            let mut visit = |entry: Entry| {
+                owner = owner.or(owner_of(&entry));
+                if let (EntryKind::Dir { node, .. }, true) =
+                    (entry.kind, pending.len() < OWNER_SEARCH_DIRS_MAX)
+                {
+                    pending.push_back(node);
+                }
+            };
+            entries(job.opener, node, 1, &mut visit).map_err(pass_on)?;
+        }
+        Ok(owner.or(owner_of(&top)))
+    }
+
+    fn write_archive(&mut self, path: &str, out: &mut dyn Write) -> holdfast_kubernetes::Result<()> {
+        let (snapshot, options) = (&self.job.snapshot, &self.job.options);
+        let mut out = UntilCancelled(out, &options.cancel);
+        match snapshot.write_exact_tar(self.job.opener, path.as_bytes(), &options.progress, &mut out) {
+            Err(_) if options.cancel.load(Ordering::Relaxed) => Err(KubeError::cancelled()),
+            written => written.map_err(pass_on),
+        }
+    }
+}
+
+fn pass_on(error: RestoreError) -> KubeError {
+    KubeError::new(error.kind(), error.to_string())
+}
+
+/// Fails once the flag is set.
+struct UntilCancelled<'u>(&'u mut dyn Write, &'u AtomicBool);
+
+impl Write for UntilCancelled<'_> {
+    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+        match self.1.load(Ordering::Relaxed) {
+            true => Err(std::io::Error::other("the operation was cancelled")),
+            false => self.0.write(bytes),
+        }
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        self.0.flush()
     }
 }

@@ -5,10 +5,11 @@
 
 use crate::{
     Client, ClusterResources, KubeError, Result, Settings,
+    claims::Records,
     client::{self, RESPONSE_MAX},
     discovery::{self, Discovery, Resource},
     error::{Failure, Outcome},
-    layout::{self, FORMAT, Gap, MANIFEST, Manifest, OBJECTS_MAX},
+    layout::{self, FORMAT, FORMAT_WITH_CLAIMS, Gap, MANIFEST, Manifest, OBJECTS_MAX},
     object::{self, CLAIMS, DEFINITIONS, Identity, NAMESPACES, VOLUMES, encode, text},
     references,
     settings::{matches, matches_any},
@@ -72,7 +73,20 @@ pub struct Summary {
 /// # Errors
 /// If the connection fails, or no list can be read.
 pub fn run(client: &Client, settings: &Settings, sink: &mut dyn Sink) -> Result<Summary> {
-    Reader::new(client, settings, Some(sink)).read_all()
+    run_with_claims(client, settings, sink, None)
+}
+
+/// Like [`run`], for a snapshot that also has the contents of the claims in `claims`.
+///
+/// # Errors
+/// As [`run`].
+pub fn run_with_claims(
+    client: &Client,
+    settings: &Settings,
+    sink: &mut dyn Sink,
+    claims: Option<Records>,
+) -> Result<Summary> {
+    Reader::new(client, settings, Some(sink)).read_all(claims)
 }
 
 /// Requests one object of each list that a backup would read.
@@ -80,7 +94,7 @@ pub fn run(client: &Client, settings: &Settings, sink: &mut dyn Sink) -> Result<
 /// # Errors
 /// As [`run`].
 pub fn check(client: &Client, settings: &Settings) -> Result<Summary> {
-    Reader::new(client, settings, None).read_all()
+    Reader::new(client, settings, None).read_all(None)
 }
 
 /// The state of one backup or check.
@@ -118,7 +132,7 @@ impl<'r> Reader<'r> {
         }
     }
 
-    fn read_all(mut self) -> Result<Summary> {
+    fn read_all(mut self, claims: Option<Records>) -> Result<Summary> {
         let settings = self.settings;
         settings.check()?;
         let server_version = self.client.server_version()?;
@@ -158,11 +172,16 @@ impl<'r> Reader<'r> {
         }
         if let Some(sink) = self.sink {
             let manifest = Manifest {
-                format: FORMAT,
+                format: if claims.is_some() {
+                    FORMAT_WITH_CLAIMS
+                } else {
+                    FORMAT
+                },
                 server_version,
                 objects: self.object_count,
                 selects_namespaces: !settings.namespaces.is_empty(),
                 gaps: self.summary.gaps.iter().take(GAPS_MAX).cloned().collect(),
+                claims,
             };
             let content = serde_json::to_vec_pretty(&manifest);
             let content = content.map_err(|error| KubeError::new(ErrorKind::Internal, error.to_string()))?;
@@ -387,9 +406,9 @@ impl<'r> Reader<'r> {
         }
         self.related
             .extend(id.namespace.clone().map(|name| (NAMESPACES, name)));
-        if id.resource == CLAIMS {
+        if id.resource == CLAIMS && self.settings.claims.is_none() {
             self.note_once(
-                "the contents of persistent volumes are not backed up; use a file or database source for them",
+                "the contents of persistent volumes are not backed up; set `claims` in the source, or use a database source",
             );
         }
         if self.settings.cluster_scope() == ClusterResources::None {

@@ -6,10 +6,12 @@ mod connection;
 use crate::{
     ClusterConfig, KubeError, Result,
     error::{Failure, Outcome, Refusal},
+    object::{Identity, encode, text},
 };
 use holdfast_core::{ErrorKind, HasKind as _};
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::{
+    io::Write,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -28,16 +30,48 @@ const THROTTLED_ATTEMPTS_MAX: u32 = 8;
 /// The pause before the second attempt. It doubles each time.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
+/// Number of objects in a page of [`Client::list`].
+const PAGE_LEN: usize = 100;
+/// Maximum number of such pages.
+const PAGES_MAX: usize = 10_000;
+
+/// Runs its arguments as a shell command, and exits with [`SUCCEEDED`] instead of 0.
+const CONFIRM_SUCCESS: &str = r#"sh -c "$@" && exit 243; status=$?; exit $((status == 243 ? 1 : status))"#;
+const SUCCEEDED: i32 = 243;
+
+/// Writes the standard input of a [`Command`].
+pub(crate) type Input<'i> = &'i mut dyn FnMut(&mut dyn Write) -> Result<()>;
+
+/// A program to run in a container.
+pub(crate) struct Command<'c> {
+    pub pod: &'c Identity,
+    pub container: &'c str,
+    pub arguments: &'c [String],
+    /// The limit for the time in which it neither accepts input nor exits.
+    pub timeout: Duration,
+}
+
+/// How a [`Command`] ended.
+pub(crate) struct Exit {
+    pub code: i32,
+    /// The start of its standard error.
+    pub stderr: String,
+}
+
 /// Sends one request.
 pub(crate) trait Transport {
     /// Returns the status and the body, or an error of kind `TooLarge` if the body exceeds `max`.
     fn send(&self, method: &str, url: &str, body: Vec<u8>, max: usize) -> Result<(u16, Vec<u8>)>;
+
+    /// Runs the command that `url` describes.
+    fn exec(&self, url: &str, input: Option<Input<'_>>, timeout: Duration) -> Result<Exit>;
 }
 
 /// A connection to one cluster. It must not be used on a thread that runs async tasks.
 pub struct Client {
     pub(crate) transport: Box<dyn Transport>,
     pub(crate) cancel: Arc<AtomicBool>,
+    config: ClusterConfig,
 }
 
 #[cfg(feature = "client")]
@@ -59,7 +93,19 @@ impl Client {
     pub fn connect(config: &ClusterConfig, cancel: Arc<AtomicBool>) -> Result<Self> {
         config.check()?;
         let transport = open(config, Arc::clone(&cancel))?;
-        Ok(Self { transport, cancel })
+        Ok(Self {
+            transport,
+            cancel,
+            config: config.clone(),
+        })
+    }
+
+    /// Runs a clean-up, through a new connection if this one was cancelled.
+    pub(crate) fn uncancelled(&self, work: impl FnOnce(&Self) -> Result<()>) -> Result<()> {
+        match self.cancel.load(Ordering::Relaxed) {
+            true => work(&Self::connect(&self.config, Arc::default())?),
+            false => work(self),
+        }
     }
 
     pub(crate) fn server_version(&self) -> Result<String> {
@@ -87,6 +133,95 @@ impl Client {
     /// Sends an object, or a merge patch with `PATCH`, and returns the stored object.
     pub(crate) fn write(&self, method: &str, url: &str, body: &Value) -> Outcome<Value> {
         parse(&self.request(method, url, body.to_string().as_bytes(), RESPONSE_MAX)?)
+    }
+
+    /// Calls `each` for the objects of a resource that is served as `v1`. `query` holds encoded selectors.
+    pub(crate) fn list(
+        &self,
+        resource: &str,
+        namespace: Option<&str>,
+        query: &str,
+        each: &mut dyn FnMut(Value),
+    ) -> Result<()> {
+        let (url, mut token) = (
+            Identity {
+                namespace: namespace.map(String::from),
+                ..Identity::cluster_scoped(resource, "")
+            }
+            .collection_url(),
+            String::new(),
+        );
+        let failed = |failure: Failure| {
+            let scope = namespace
+                .map(|name| format!(" in namespace {name}"))
+                .unwrap_or_default();
+            failure.into_error(&format!("list {resource}{scope}"))
+        };
+        for _ in 0..PAGES_MAX {
+            let mut page = self
+                .get(&format!("{url}?limit={PAGE_LEN}&continue={token}&{query}"))
+                .map_err(failed)?;
+            match page.get_mut("items").map(Value::take) {
+                Some(Value::Array(objects)) => objects.into_iter().for_each(&mut *each),
+                Some(Value::Null) => {}
+                _ => return Err(failed(Failure::refused("the response is not a list"))),
+            }
+            token = encode(text(&page, "/metadata/continue"));
+            if token.is_empty() {
+                return Ok(());
+            }
+        }
+        Err(failed(Failure::refused("the list does not end")))
+    }
+
+    /// Deletes the object `live`, unless it is gone or another one has taken its name.
+    pub(crate) fn delete(&self, id: &Identity, live: &Value) -> Result<()> {
+        match self.write(
+            "DELETE",
+            &id.url(),
+            &json!({"preconditions": {"uid": live["metadata"]["uid"]}}),
+        ) {
+            Err(Failure::Refused(refusal)) if matches!(refusal.code, 404 | 409) => Ok(()),
+            deleted => deleted
+                .map(drop)
+                .map_err(|failure| failure.into_error(&format!("delete {id}"))),
+        }
+    }
+
+    /// Runs a shell script, which is the first of the command's arguments. Unlike [`Self::exec`], it never takes a lost
+    /// command for a successful one.
+    pub(crate) fn exec_script(&self, command: &Command<'_>, input: Option<Input<'_>>) -> Result<Exit> {
+        let mut arguments = ["sh", "-c", CONFIRM_SUCCESS, "sh"].map(String::from).to_vec();
+        arguments.extend_from_slice(command.arguments);
+        let exit = self.exec(
+            &Command {
+                arguments: &arguments,
+                ..*command
+            },
+            input,
+        )?;
+        match exit.code {
+            0 => Err(KubeError::new(
+                ErrorKind::Io,
+                "the API server lost its connection to the node before the command ended",
+            )),
+            SUCCEEDED => Ok(Exit { code: 0, ..exit }),
+            _ => Ok(exit),
+        }
+    }
+
+    /// Runs a command once, without its standard output. The API server also reports status 0 if it loses its connection
+    /// to the node.
+    pub(crate) fn exec(&self, command: &Command<'_>, input: Option<Input<'_>>) -> Result<Exit> {
+        let (container, has_input) = (encode(command.container), input.is_some());
+        let mut url = format!(
+            "{}/exec?container={container}&stderr=true&stdin={has_input}",
+            command.pod.url()
+        );
+        for argument in command.arguments {
+            url += &format!("&command={}", encode(argument));
+        }
+        self.transport.exec(&url, input, command.timeout)
     }
 
     /// Sends a request with retries, and returns the body. A response larger than `max` is reported as status 413.

@@ -1,9 +1,9 @@
 //! A `[kubernetes.NAME]` section of `agent.toml`: how to reach one cluster.
 
-use crate::{KubeError, Result};
+use crate::{KubeError, Result, claims::NodeConfig};
 use holdfast_core::SourceRef;
 use serde::Deserialize;
-use std::path::PathBuf;
+use std::{collections::BTreeMap, path::PathBuf};
 
 /// The connection to a cluster. `KUBECONFIG` and `~/.kube/config` are never used implicitly.
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -19,14 +19,27 @@ pub struct ClusterConfig {
     pub allow_restore: bool,
     /// The sources whose snapshots such jobs may restore. Defaults to the agent's own.
     pub restore_from: Option<Vec<SourceRef>>,
+    /// Whether drills may restore into namespaces of their own in this cluster.
+    pub drill: bool,
+    /// The image of the Pods through which restores fill claims.
+    pub helper_image: Option<String>,
+    /// Whether those Pods never run as root.
+    pub unprivileged_helper: bool,
+    /// The storage classes that restores use instead of the saved ones, by saved name.
+    pub map_storage_classes: BTreeMap<String, String>,
+    /// The nodes on which restores create volumes, by the name of the original node.
+    pub map_nodes: BTreeMap<String, String>,
+    /// Allows backups of the volumes on the agent's node.
+    pub claims: Option<NodeConfig>,
 }
 
 impl ClusterConfig {
     /// Checks that exactly one way to connect is set.
     ///
     /// # Errors
-    /// `Invalid` if none or both are set, or the kubeconfig path is relative.
+    /// `Invalid` if none or both are set, a path is relative, or a timeout is malformed.
     pub fn check(&self) -> Result<()> {
+        self.claims.as_ref().map_or(Ok(()), NodeConfig::check)?;
         match (&self.kubeconfig, self.in_cluster, &self.context) {
             (Some(path), false, _) if path.is_absolute() => Ok(()),
             (Some(_), false, _) => Err(KubeError::invalid("`kubeconfig` is not an absolute path")),

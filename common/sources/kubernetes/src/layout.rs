@@ -6,11 +6,11 @@
 //! namespaces/NAMESPACE/RESOURCE/NAME.yaml
 //! ```
 
-use crate::object::Identity;
+use crate::{claims::Records, object::Identity};
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 
-/// The snapshot's only tree.
+/// The snapshot's tree of objects. The contents of claims are separate trees below [`crate::claims::ROOT`].
 pub const ROOT: &str = "/kubernetes";
 /// Maximum number of objects in a snapshot. Their paths are held in memory.
 pub const OBJECTS_MAX: usize = 200_000;
@@ -19,6 +19,8 @@ pub const FILE_MAX: usize = 32 << 20;
 
 pub(crate) const MANIFEST: &str = "manifest.json";
 pub(crate) const FORMAT: u32 = 1;
+/// The format of a snapshot with claims. Earlier programs refuse it, because they would leave the volumes empty.
+pub(crate) const FORMAT_WITH_CLAIMS: u32 = 2;
 
 /// Maximum length of an object name in a file name. With `.yaml`, it reaches the limit of common file systems.
 const NAME_MAX: usize = 250;
@@ -37,6 +39,9 @@ pub(crate) struct Manifest {
     pub selects_namespaces: bool,
     /// The lists, APIs and objects that could not be read.
     pub gaps: Vec<Gap>,
+    /// Present if the source backs up the contents of claims.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub claims: Option<Records>,
 }
 
 /// A list, API or object that could not be read.

@@ -1,4 +1,4 @@
-//! Backup and restore of Kubernetes API objects, as untyped JSON. All calls block.
+//! Backup and restore of Kubernetes API objects, as untyped JSON, and of the contents of claims. All calls block.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(
@@ -12,6 +12,7 @@
 )]
 
 pub mod backup;
+pub mod claims;
 mod client;
 mod config;
 mod discovery;

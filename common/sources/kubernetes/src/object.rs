@@ -9,6 +9,7 @@ pub(crate) const NAMESPACES: &str = "namespaces";
 pub(crate) const DEFINITIONS: &str = "customresourcedefinitions.apiextensions.k8s.io";
 pub(crate) const VOLUMES: &str = "persistentvolumes";
 pub(crate) const CLAIMS: &str = "persistentvolumeclaims";
+pub(crate) const PODS: &str = "pods";
 
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
 
@@ -44,6 +45,14 @@ impl Identity {
             },
             namespace: None,
             name: name.into(),
+        }
+    }
+
+    /// An object of a namespaced resource that is served as `v1`.
+    pub(crate) fn namespaced(resource: &str, namespace: &str, name: &str) -> Self {
+        Self {
+            namespace: Some(namespace.into()),
+            ..Self::cluster_scoped(resource, name)
         }
     }
 

@@ -1,6 +1,6 @@
 //! The `kubernetes` section of a Source document. `holdfastctl` and the agent validate it with this type.
 
-use crate::{KubeError, Result};
+use crate::{KubeError, Result, claims::ClaimSettings, object::CLAIMS};
 use holdfast_core::Name;
 use serde::{Deserialize, Serialize};
 
@@ -35,6 +35,9 @@ pub struct Settings {
     /// otherwise.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster_resources: Option<ClusterResources>,
+    /// Backs up the contents of the selected claims too.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub claims: Option<ClaimSettings>,
 }
 
 /// The cluster-scoped objects that are backed up in addition to the Namespace objects.
@@ -57,6 +60,16 @@ impl Settings {
     pub fn check(&self) -> Result<()> {
         for namespace in self.namespaces.iter().chain(&self.exclude_namespaces) {
             check_namespace(namespace)?;
+        }
+        if let Some(claims) = &self.claims {
+            claims.check()?;
+            if matches_any(&self.exclude_resources, CLAIMS)
+                || !(self.resources.is_empty() || matches_any(&self.resources, CLAIMS))
+            {
+                return Err(KubeError::invalid(format!(
+                    "`claims` needs the resource {CLAIMS}, which the source omits"
+                )));
+            }
         }
         (self.resources.iter().chain(&self.exclude_resources)).try_for_each(|pattern| check_pattern(pattern))
     }

@@ -40,21 +40,54 @@ pub(crate) struct KubernetesArgs {
         help_heading = "Kubernetes"
     )]
     pub(crate) exclude_resources: Vec<String>,
-    /// The policy for objects that already exist [default: skip].
+    /// The policy for objects that already exist [default: skip for Kubernetes, fail for a bucket].
     #[arg(long, value_name = "POLICY", conflicts_with_all = ["to", "replace"], help_heading = "Kubernetes")]
     pub(crate) existing: Option<ExistingPolicy>,
     /// Also restore the status of custom resources.
     #[arg(long, conflicts_with = "to", help_heading = "Kubernetes")]
     pub(crate) restore_status: bool,
+    /// Use another storage class for claims. May be repeated.
+    #[arg(
+        long = "map-storage-class",
+        value_name = "OLD=NEW",
+        conflicts_with = "to",
+        help_heading = "Kubernetes"
+    )]
+    pub(crate) map_storage_classes: Vec<String>,
+    /// Create the volumes that were on one node on another. May be repeated.
+    #[arg(
+        long = "map-node",
+        value_name = "OLD=NEW",
+        conflicts_with = "to",
+        help_heading = "Kubernetes"
+    )]
+    pub(crate) map_nodes: Vec<String>,
+    /// Do not restore the contents of claims. Claims are bound to their original volumes if possible.
+    #[arg(long, conflicts_with = "to", help_heading = "Kubernetes")]
+    pub(crate) no_claim_contents: bool,
+    /// The image of the temporary Pods that fill claims. It needs GNU tar and coreutils [default: debian:stable-slim].
+    #[arg(
+        long,
+        value_name = "IMAGE",
+        conflicts_with = "to",
+        help_heading = "Kubernetes"
+    )]
+    pub(crate) helper_image: Option<String>,
+    /// Do not run those Pods as root, for example on NFS with root_squash. One user then owns all files of a claim.
+    #[arg(long, conflicts_with = "to", help_heading = "Kubernetes")]
+    pub(crate) unprivileged_helper: bool,
+    /// The members that the dry run of a group has already covered.
+    #[arg(skip)]
+    pub(crate) with_sources: Vec<holdfast_core::SourceRef>,
 }
 
-/// The policy for existing Kubernetes objects.
+/// The policy for existing objects in Kubernetes or in a bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum ExistingPolicy {
     /// Keep them.
     Skip,
     /// Update them to the state in the snapshot.
     Replace,
-    /// Restore nothing if a namespaced object exists.
+    /// Restore nothing if a namespaced Kubernetes object exists, or an object in a bucket differs.
     Fail,
 }

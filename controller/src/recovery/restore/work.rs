@@ -19,6 +19,7 @@ pub(super) enum Kind {
     Git,
     Dump,
     Kubernetes,
+    Bucket,
     Command,
 }
 
@@ -32,6 +33,7 @@ impl Kind {
             Some("git") => Self::Git,
             Some("postgres_dump") => Self::Dump,
             Some("kubernetes") => Self::Kubernetes,
+            Some("bucket") => Self::Bucket,
             Some("command") => Self::Command,
             Some(kind) => {
                 return Err(Error::refused(
@@ -50,7 +52,7 @@ impl Kind {
                     "this kind of source is restored to a directory; use `to` instead of `into`".into(),
                 );
             }
-            (Self::Files | Self::Dump | Self::Kubernetes | Self::Command, false) => {
+            (Self::Files | Self::Dump | Self::Kubernetes | Self::Bucket | Self::Command, false) => {
                 ("a restore of files", &["in_place", "paths", "strip_prefix"])
             }
             (Self::Postgres, false) => (
@@ -81,6 +83,7 @@ impl Kind {
                     "replace",
                 ],
             ),
+            (Self::Bucket, true) => ("a bucket", &["existing", "replace"]),
             (Self::Command, true) => ("a command", &[]),
         };
         // `accept_loss` is not listed: it only grants a permission, so it is harmless for kinds that ignore it.
@@ -154,17 +157,8 @@ pub(super) fn source_restore(kind: Kind, step: &RestoreStep, snapshot: SnapshotI
             "no_owner": step.no_owner,
             "replace": step.replace,
         }),
-        // By default an existing object fails the restore. Skipping it would leave data that is older than the reported
-        // recovery point.
-        (Kind::Kubernetes, true) => json!({
-            "namespaces": step.namespaces,
-            "map_namespaces": step.map_namespaces,
-            "exclude_resources": step.exclude_resources,
-            "existing": match step.existing {
-                Some(existing) => json!(existing),
-                None => json!(if step.replace { "replace" } else { "fail" }),
-            },
-        }),
+        (Kind::Kubernetes, true) => kubernetes_options(step),
+        (Kind::Bucket, true) => json!({"existing": existing(step)}),
         (Kind::Command, true) => json!({}),
         _ => return file_restore(step, snapshot),
     };
@@ -179,17 +173,73 @@ pub(super) fn source_restore(kind: Kind, step: &RestoreStep, snapshot: SnapshotI
     })
 }
 
+/// By default an existing object fails the restore. Skipping it would leave data that is older than the reported
+/// recovery point.
+fn existing(step: &RestoreStep) -> Value {
+    match step.existing {
+        Some(existing) => json!(existing),
+        None => json!(if step.replace { "replace" } else { "fail" }),
+    }
+}
+
+fn kubernetes_options(step: &RestoreStep) -> Value {
+    json!({
+        "namespaces": step.namespaces,
+        "map_namespaces": step.map_namespaces,
+        "exclude_resources": step.exclude_resources,
+        "existing": existing(step),
+    })
+}
+
+/// The sources that store a Kubernetes source's claims on other nodes, and that `step` restores too.
+fn companions(source: &Source, step: &RestoreStep) -> Option<Value> {
+    let spec = source
+        .spec
+        .as_ref()
+        .filter(|spec| spec.kind.as_str() == "kubernetes")?;
+    let settings: Value = serde_json::from_str(&spec.settings).ok()?;
+    let others = settings["claims"]["other_nodes"].as_object()?;
+    let members = step.members.iter().filter(|member| member.into.is_some());
+    let names = members.filter_map(|member| Some(json!(member.source.as_ref()?)));
+    Some(
+        names
+            .filter(|name| others.values().any(|other| other == name))
+            .collect(),
+    )
+}
+
+/// Tells a Kubernetes restore which claims the other members of its step fill.
+pub(super) fn with_companions(work: JobWork, source: &Source, step: &RestoreStep) -> JobWork {
+    with_option(work, "with_sources", companions(source, step))
+}
+
+/// The options of a drill's job for a Kubernetes source that the real `step` restores into a cluster.
+pub(crate) fn kubernetes_drill_options(source: &Source, step: &RestoreStep) -> Option<String> {
+    Kind::of(source).ok().filter(|kind| *kind == Kind::Kubernetes)?;
+    let target =
+        (step.targets().into_iter()).find(|target| target.source.as_ref() == Some(&source.source))?;
+    let mut options = kubernetes_options(&target);
+    if let Some(companions) = companions(source, step) {
+        options["with_sources"] = companions;
+    }
+    Some(json!({"into": target.into?, "options": options}).to_string())
+}
+
 /// Adds the `replay` option to the restore of a Redis snapshot.
-pub(super) fn with_replay(mut work: JobWork, replay: Option<Value>) -> JobWork {
-    if let (JobWork::RestoreSource(spec), Some(replay)) = (&mut work, replay) {
+pub(super) fn with_replay(work: JobWork, replay: Option<Value>) -> JobWork {
+    with_option(work, "replay", replay)
+}
+
+fn with_option(mut work: JobWork, name: &str, value: Option<Value>) -> JobWork {
+    if let (JobWork::RestoreSource(spec), Some(value)) = (&mut work, value) {
         let mut options: Map<String, Value> = serde_json::from_str(&spec.options).unwrap_or_default();
-        options.insert("replay".into(), replay);
+        options.insert(name.into(), value);
         spec.options = Value::Object(options).to_string();
     }
     work
 }
 
-/// Makes a Kubernetes restore skip existing objects instead of failing on them. Other restores are unchanged.
+/// Makes a restore into Kubernetes or a bucket skip existing objects instead of failing on them. Other restores are unchanged.
 pub(super) fn keep_existing_objects(spec: &mut SourceRestoreSpec) {
     let mut options: Map<String, Value> = serde_json::from_str(&spec.options).unwrap_or_default();
     if let Some(existing) = options.get_mut("existing").filter(|existing| *existing == "fail") {

@@ -129,6 +129,18 @@ discovery = false
 
 [kubernetes.cluster]
 in_cluster = true
+{{- with .Values.agent.claims }}
+{{- if .enabled }}
+
+[kubernetes.cluster.claims]
+host_root = "/node"
+{{- with .kubeletDir }}
+kubelet_dir = {{ quote . }}
+{{- end }}
+volume_dirs = {{ toJson .volumeDirs }}
+hooks = {{ .hooks }}
+{{- end }}
+{{- end }}
 {{- end }}
 
 [telemetry]

@@ -55,5 +55,7 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/holdfast-admin}
             - {name: tmp, mountPath: /tmp}
+            - {name: var-tmp, mountPath: /var/tmp}
       volumes:
         - {name: tmp, emptyDir: {}}
+        - {name: var-tmp, emptyDir: {}}

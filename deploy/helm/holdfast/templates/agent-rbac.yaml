@@ -24,6 +24,9 @@ metadata: {name: {{ quote $name }}, namespace: {{ quote . }}, labels: {{ $labels
 rules:
   # Do not add "get": it would include subresources such as pods/exec.
   - {apiGroups: ["*"], resources: ["*"], verbs: [list]}
+  {{- if and $.Values.agent.claims.enabled $.Values.agent.claims.hooks }}
+  - {apiGroups: [""], resources: [pods/exec], verbs: [get, create]}
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

@@ -1,5 +1,11 @@
 {{- if .Values.agent.enabled }}
 {{- $agent := list . "agent" }}
+{{- $claimDirs := list }}
+{{- with .Values.agent.claims }}
+{{- if .enabled }}
+{{- $claimDirs = .kubeletDir | empty | ternary .volumeDirs (append .volumeDirs (print .kubeletDir "/pods")) }}
+{{- end }}
+{{- end }}
 {{- $stateDir := printf "%s/%s/%s" .Values.agent.stateDir .Release.Namespace .Release.Name -}}
 apiVersion: v1
 kind: ServiceAccount
@@ -47,6 +53,8 @@ spec:
         - name: agent
           {{- include "holdfast.container" $agent | nindent 10 }}
           args: [holdfast-agent, run]
+          env:
+            - {name: HOLDFAST_NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
           ports:
             - {name: health, containerPort: 7480}
           {{- include "holdfast.probes" 0 | nindent 10 }}
@@ -67,6 +75,10 @@ spec:
             {{- range $index, $path := .Values.agent.restorePaths }}
             - {name: restore-{{ $index }}, mountPath: {{ print "/host" $path | quote }}, mountPropagation: HostToContainer}
             {{- end }}
+            {{- /* These are not below /host, so that a file source cannot read them. */}}
+            {{- range $index, $path := $claimDirs }}
+            - {name: claims-{{ $index }}, mountPath: {{ print "/node" $path | quote }}, readOnly: true, mountPropagation: HostToContainer}
+            {{- end }}
       volumes:
         - {name: state, hostPath: {path: {{ print $stateDir "/state" | quote }}, type: DirectoryOrCreate}}
         - {name: scratch, hostPath: {path: {{ print $stateDir "/scratch" | quote }}, type: DirectoryOrCreate}}
@@ -83,5 +95,8 @@ spec:
         {{- end }}
         {{- range $index, $path := .Values.agent.restorePaths }}
         - {name: restore-{{ $index }}, hostPath: {path: {{ quote $path }}, type: {{ has $path $.Values.agent.hostPaths | ternary "Directory" "DirectoryOrCreate" }}}}
+        {{- end }}
+        {{- range $index, $path := $claimDirs }}
+        - {name: claims-{{ $index }}, hostPath: {path: {{ quote $path }}, type: {{ has $path $.Values.agent.claims.volumeDirs | ternary "DirectoryOrCreate" "Directory" }}}}
         {{- end }}
 {{- end }}

@@ -6,12 +6,15 @@
 {{- range list 1 2 }}
 {{- $claim := printf "data-%s-controller-%d" $.Release.Name . }}
 {{- if lookup "v1" "PersistentVolumeClaim" $.Release.Namespace $claim }}
-{{- fail (printf "claim %s belongs to a cluster of three controllers, and one alone has no quorum; set controller.replicas=3" $claim) }}
+{{- fail (printf "claim %s belongs to a cluster of three controllers, and one alone has no quorum; set controller.replicas=3, or delete the claim if `holdfastctl cluster members` lists only ctl1" $claim) }}
 {{- end }}
 {{- end }}
 {{- end }}
 {{- if has .Release.Namespace .Values.agent.namespaces }}
 {{- fail "agent.namespaces must not contain the release's namespace, because its Secrets let a host join as a controller" }}
+{{- end }}
+{{- if and .Values.agent.claims.enabled (not .Values.agent.namespaces) }}
+{{- fail "agent.claims.enabled needs agent.namespaces" }}
 {{- end }}
 {{- if and .Values.metrics.serviceMonitor.enabled (not .Values.metrics.enabled) }}
 {{- fail "metrics.serviceMonitor.enabled needs metrics.enabled" }}

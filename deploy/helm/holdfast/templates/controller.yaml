@@ -70,6 +70,9 @@ spec:
           args: [holdfast-controller, run, --config, /etc/holdfast/$(POD_NAME).toml]
           env:
             - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            {{- range $name, $value := .Values.controller.env }}
+            - {name: {{ quote $name }}, value: {{ quote $value }}}
+            {{- end }}
           ports:
             - {name: api, containerPort: 7443}
             - {name: health, containerPort: 7480}

@@ -1,6 +1,7 @@
 //! Kubernetes sources. The tests with a real control plane are ignored by default; `integration/run.sh --long` runs them.
 
 mod adjustments;
+mod claims;
 mod drift;
 mod helm;
 mod lists;

@@ -1,9 +1,10 @@
 //! Writes a directory of a snapshot as a tar archive in the GNU format.
 
 use super::{Snapshot, TreeEntry, ordered, write_content, write_error};
-use crate::{BlobOpener, RestoreError, Result, names};
+use crate::{BlobOpener, Progress, RestoreError, Result, names};
 use holdfast_repo::{Entry, EntryKind};
 use std::{
+    collections::HashMap,
     io::{self, Write},
     ops::ControlFlow,
 };
@@ -11,6 +12,39 @@ use std::{
 const BLOCK_LEN: usize = 512;
 /// Length of a header's fields for the name and the link target.
 const NAME_LEN: usize = 100;
+/// Maximum number of files whose other hard links are still expected. Further links become copies.
+const OPEN_LINKS_MAX: usize = 1_000_000;
+/// The prefixes of the extended attributes that an exact archive has. Others belong to the host, or need privileges.
+const PORTABLE_XATTRS: [&[u8]; 2] = [b"user.", b"system.posix_acl_"];
+
+/// The state of an archive that keeps hard links and extended attributes.
+struct Exact<'p> {
+    /// The first name of each file with several, and the number of its other names, by device and inode.
+    links: HashMap<(u64, u64), (Vec<u8>, u64)>,
+    progress: &'p Progress,
+}
+
+impl Exact<'_> {
+    /// The name under which the archive already has this file.
+    fn earlier_name(&mut self, entry: &Entry, name: &[u8]) -> Option<Vec<u8>> {
+        let link = entry.attributes.as_ref()?.hard_link.as_ref()?;
+        let key = (link.device, entry.inode);
+        match self.links.remove(&key) {
+            Some((first, others)) => {
+                if others > 1 {
+                    self.links.insert(key, (first.clone(), others - 1));
+                }
+                Some(first)
+            }
+            None if self.links.len() < OPEN_LINKS_MAX => {
+                self.links
+                    .insert(key, (name.to_vec(), link.names.saturating_sub(1)));
+                None
+            }
+            None => None,
+        }
+    }
+}
 
 impl Snapshot {
     /// Writes the entries at and below an absolute path to `out`, and returns `out` without flushing it. Names in the
@@ -21,11 +55,32 @@ impl Snapshot {
     pub async fn write_tar<W: Write + Send + 'static>(&self, path: &[u8], mut out: W) -> Result<W> {
         let (this, path) = (self.clone(), path.to_vec());
         self.reader
-            .blocking(move |opener| this.write_tar_blocking(opener, &path, &mut out).map(|()| out))
+            .blocking(move |opener| {
+                this.write_tar_blocking(opener, &path, None, &mut out)
+                    .map(|()| out)
+            })
             .await
     }
 
-    fn write_tar_blocking(&self, opener: &mut BlobOpener, path: &[u8], out: &mut dyn Write) -> Result<()> {
+    /// Like [`Self::write_tar`], but keeps hard links, access control lists and the attributes `user.*`.
+    pub(crate) fn write_exact_tar(
+        &self,
+        opener: &mut BlobOpener,
+        path: &[u8],
+        progress: &Progress,
+        out: &mut dyn Write,
+    ) -> Result<()> {
+        let links = HashMap::new();
+        self.write_tar_blocking(opener, path, Some(Exact { links, progress }), out)
+    }
+
+    fn write_tar_blocking(
+        &self,
+        opener: &mut BlobOpener,
+        path: &[u8],
+        mut exact: Option<Exact<'_>>,
+        out: &mut dyn Write,
+    ) -> Result<()> {
         let trees = self.trees_below(path);
         let starts = match self.lookup_blocking(opener, path) {
             Err(RestoreError::NoSuchPath(_)) if !trees.is_empty() => trees,
@@ -47,7 +102,7 @@ impl Snapshot {
         for start in starts {
             let mut written = Ok(());
             let _ = ordered::walk(opener, start, &mut |found| {
-                written = write_entry(&mut contents, &found, parents, out);
+                written = write_entry(&mut contents, &found, parents, exact.as_mut(), out);
                 if written.is_ok() {
                     ControlFlow::Continue(())
                 } else {
@@ -66,6 +121,7 @@ fn write_entry(
     opener: &mut BlobOpener,
     found: &TreeEntry,
     parents: usize,
+    exact: Option<&mut Exact<'_>>,
     out: &mut dyn Write,
 ) -> Result<()> {
     let TreeEntry { path, entry } = found;
@@ -75,7 +131,17 @@ fn write_entry(
     if name.is_empty() {
         return Ok(());
     }
-    write_headers(entry, &name, out).map_err(failed)?;
+    if let Some(exact) = exact {
+        exact
+            .progress
+            .add_files(matches!(entry.kind, EntryKind::File { .. }).into());
+        exact.progress.add_bytes(entry.size());
+        if let Some(first) = exact.earlier_name(entry, &name) {
+            return write_headers(entry, &name, Some(&first), out).map_err(failed);
+        }
+        write_xattrs(entry, out).map_err(failed)?;
+    }
+    write_headers(entry, &name, None, out).map_err(failed)?;
     if let EntryKind::File { size, content, .. } = &entry.kind {
         write_content(opener, content, *size, path, out)?;
         pad(*size, out).map_err(failed)?;
@@ -83,8 +149,43 @@ fn write_entry(
     Ok(())
 }
 
-fn write_headers(entry: &Entry, name: &[u8], out: &mut dyn Write) -> io::Result<()> {
+/// Writes the entry's portable extended attributes, if any, as a pax header.
+fn write_xattrs(entry: &Entry, out: &mut dyn Write) -> io::Result<()> {
+    let mut records = Vec::new();
+    for (name, value) in entry
+        .attributes
+        .iter()
+        .flat_map(|attributes| attributes.xattrs.iter())
+    {
+        if !PORTABLE_XATTRS.iter().any(|prefix| name.starts_with(prefix)) {
+            continue;
+        }
+        let mut record = b" SCHILY.xattr.".to_vec();
+        for &byte in name {
+            match byte {
+                b'%' | b'=' => record.extend(format!("%{byte:02X}").bytes()),
+                _ => record.push(byte),
+            }
+        }
+        record.extend([b"=", value, b"\n"].concat());
+        // The length counts its own digits.
+        let with_digits = |len: usize| record.len() + len.to_string().len();
+        records.extend(with_digits(with_digits(record.len())).to_string().bytes());
+        records.extend(record);
+    }
+    if records.is_empty() {
+        return Ok(());
+    }
+    let len = records.len() as u64;
+    out.write_all(&header(entry, b'x', b"././@PaxHeader", b"", len))?;
+    out.write_all(&records)?;
+    pad(len, out)
+}
+
+/// With `same_as`, the entry is a hard link to that name.
+fn write_headers(entry: &Entry, name: &[u8], same_as: Option<&[u8]>, out: &mut dyn Write) -> io::Result<()> {
     let (flag, link): (u8, &[u8]) = match &entry.kind {
+        _ if same_as.is_some() => (b'1', same_as.unwrap_or_default()),
         EntryKind::File { .. } => (b'0', b""),
         EntryKind::Symlink { target } => (b'2', target),
         EntryKind::CharDevice { .. } => (b'3', b""),
@@ -102,7 +203,8 @@ fn write_headers(entry: &Entry, name: &[u8], out: &mut dyn Write) -> io::Result<
             pad(len, out)?;
         }
     }
-    out.write_all(&header(entry, flag, name, link, entry.size()))
+    let size = if same_as.is_some() { 0 } else { entry.size() };
+    out.write_all(&header(entry, flag, name, link, size))
 }
 
 fn header(entry: &Entry, flag: u8, name: &[u8], link: &[u8], size: u64) -> [u8; BLOCK_LEN] {

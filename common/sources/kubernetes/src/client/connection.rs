@@ -3,7 +3,9 @@
 //!
 //! The library's errors and logs can quote a kubeconfig or the output of a credential plugin, so neither is passed on.
 
-use super::{POLL_INTERVAL, Transport};
+mod exec;
+
+use super::{Exit, Input, POLL_INTERVAL, Transport};
 use crate::{ClusterConfig, KubeError, Result};
 use holdfast_core::ErrorKind;
 use http_body::Body as _;
@@ -130,10 +132,28 @@ impl Transport for Connection {
             Ok((code, bytes))
         })
     }
+
+    fn exec(&self, url: &str, input: Option<Input<'_>>, timeout: Duration) -> Result<Exit> {
+        exec::run(self, url, input, timeout)
+    }
 }
 
 impl Executor {
     fn run<T>(&self, future: impl Future<Output = Result<T>>) -> Result<T> {
+        let message = "the Kubernetes API server or the credential plugin did not respond in time";
+        self.run_within(
+            REQUEST_TIMEOUT,
+            || KubeError::new(ErrorKind::Timeout, message),
+            future,
+        )
+    }
+
+    fn run_within<T>(
+        &self,
+        timeout: Duration,
+        too_slow: impl FnOnce() -> KubeError,
+        future: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
         let runtime = self.runtime.as_ref().ok_or_else(KubeError::cancelled)?;
         let guarded = async {
             let (mut future, started) = (pin!(future), Instant::now());
@@ -141,10 +161,8 @@ impl Executor {
                 if let Ok(result) = tokio::time::timeout(POLL_INTERVAL, &mut future).await {
                     return result;
                 }
-                if started.elapsed() > REQUEST_TIMEOUT {
-                    let message =
-                        "the Kubernetes API server or the credential plugin did not respond in time";
-                    return Err(KubeError::new(ErrorKind::Timeout, message));
+                if started.elapsed() > timeout {
+                    return Err(too_slow());
                 }
             }
             Err(KubeError::cancelled())

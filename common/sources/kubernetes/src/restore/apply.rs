@@ -4,11 +4,14 @@
 
 use super::{
     caveats,
+    contents::Filler,
+    files::Files,
     options::{Existing, Options},
     order,
     owners::{Owners, ServedResources},
-    plan::{self, Files, Item, Plan},
+    plan::{self, Item, Plan},
     report::{Audience, Report},
+    scratch,
     writer::{Action, Writer, is_default_account},
 };
 use crate::{
@@ -34,7 +37,8 @@ const ESTABLISH_INTERVAL: Duration = Duration::from_millis(200);
 /// How long the Kubernetes controllers get to delete a restored object before it is read back.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
 
-/// Restores the selected objects or, with `dry_run`, only compares them with the cluster. It deletes nothing.
+/// Restores the selected objects or, with `dry_run`, only compares them with the cluster. It deletes nothing but its
+/// own helper Pods, and overwrites no volume.
 ///
 /// # Errors
 /// `Partial` if some objects could not be restored; its message includes the report.
@@ -46,13 +50,21 @@ pub fn run(
     audience: Audience,
 ) -> Result<Report> {
     client.server_version()?;
+    let options = &match &options.drill {
+        Some(_) if dry_run => return Err(KubeError::invalid("a drill has no dry run")),
+        Some(drill) => drill.prepare(client, files, options)?,
+        None => options.clone(),
+    };
     let Plan {
         items,
         omitted,
-        notes,
+        mut notes,
         required,
+        foreign,
+        has_contents,
         ..
     } = Plan::new(files, options, audience)?;
+    let filler = Filler::plan((client, options, audience), files, (&items, &foreign), &mut notes)?;
     // An unreadable webhook that is not selected must not prevent the restore.
     let mutators = plan::pod_mutators(files).unwrap_or_default();
     let volumes = items.iter().filter(|item| item.id.resource == VOLUMES);
@@ -67,6 +79,7 @@ pub fn run(
             notes,
         },
         items: &items,
+        filler,
         audience,
         actions: vec![None; items.len()],
         failures: BTreeMap::new(),
@@ -95,13 +108,14 @@ pub fn run(
         })?;
     }
     run.note_mutators(&mutators);
-    run.report(dry_run, omitted)
+    run.report(dry_run, omitted, has_contents)
 }
 
 /// The state of one restore or dry run.
 struct RestoreRun<'r> {
     writer: Writer<'r>,
     items: &'r [Item],
+    filler: Filler<'r>,
     audience: Audience,
     /// The action taken for each item.
     actions: Vec<Option<Action>>,
@@ -180,7 +194,7 @@ impl RestoreRun<'_> {
             .filter(|item| !item.is_built_in)
             .map(|item| &item.id)
             .filter(|id| id.namespace.is_some());
-        for id in namespaced.filter(|id| !is_default_account(id)) {
+        for id in namespaced.filter(|id| !is_default_account(id) && !self.filler.fills(id)) {
             let live = self.writer.client.find(&id.url());
             if live
                 .map_err(|failure| failure.into_error(&format!("read {id}")))?
@@ -197,6 +211,7 @@ impl RestoreRun<'_> {
     }
 
     fn preview(&mut self) -> Result<()> {
+        self.filler.preview(&mut self.writer.notes);
         (0..self.items.len()).try_for_each(|index| {
             let outcome = self.preview_item(index);
             self.record_outcome(index, outcome).map(drop)
@@ -240,6 +255,7 @@ impl RestoreRun<'_> {
         self.run_with_retries((0..definitions_end).collect(), Self::write)?;
         self.await_definitions(definitions_end)?;
         self.run_with_retries((definitions_end..workloads_start).collect(), Self::write)?;
+        self.fill_claims()?;
         self.run_with_retries((workloads_start..restrictions_start).collect(), Self::write)?;
         self.run_with_retries(self.written_items(0..restrictions_start), Self::complete)?;
         // Restrictions such as admission webhooks come last, because a webhook whose backend is not running refuses all
@@ -250,6 +266,25 @@ impl RestoreRun<'_> {
             Self::complete,
         )?;
         self.read_back()
+    }
+
+    /// Fills the new claims. After a failure no workload may be created, because it would start on incomplete data.
+    fn fill_claims(&mut self) -> Result<()> {
+        let mut failures = self
+            .failures
+            .iter()
+            .map(|(index, reason)| (&self.items[*index].id, reason));
+        let filled = match failures.find(|(id, _)| self.filler.fills(id)) {
+            Some((id, reason)) => Err(KubeError::invalid(format!("cannot create {id}: {reason}"))),
+            None => self.filler.fill(self.writer.files, &mut self.writer.notes),
+        };
+        filled.map_err(|error| {
+            let kind = match error.kind() {
+                kind @ (ErrorKind::Interrupted | ErrorKind::Corrupt) => kind,
+                _ => ErrorKind::Partial,
+            };
+            KubeError::new(kind, format!("{error}; no workload was created"))
+        })
     }
 
     /// The items that were changed and have not failed.
@@ -342,7 +377,7 @@ impl RestoreRun<'_> {
     }
 
     /// Builds the report, or a `Partial` error that contains it if any item failed.
-    fn report(mut self, dry_run: bool, mut omitted: u64) -> Result<Report> {
+    fn report(mut self, dry_run: bool, mut omitted: u64, has_contents: bool) -> Result<Report> {
         let (mut created, mut updated, mut kept, mut has_claims) = (0, 0, 0, false);
         for (index, item) in self.items.iter().enumerate() {
             has_claims |= item.id.resource == CLAIMS;
@@ -369,14 +404,29 @@ impl RestoreRun<'_> {
             }
         }
         let objects = count_of(created, "object");
-        let summary = if dry_run {
+        let mut summary = if dry_run {
             format!("would create {objects}, update {updated}, keep {kept} and omit {omitted}")
         } else {
             format!("created {objects}, updated {updated}, kept {kept} and omitted {omitted}")
         };
+        let (filled, options) = (self.filler.len() as u64, self.writer.options);
+        if has_claims && has_contents {
+            let verb = if dry_run { "would fill" } else { "filled" };
+            summary += &format!("; {verb} {}", count_of(filled, "claim"));
+        }
         let mut notes = self.writer.notes.lines();
-        if has_claims {
+        if has_claims && options.no_claim_contents {
+            notes.push("the contents of persistent volumes were not restored".into());
+        } else if has_claims && !has_contents {
             notes.push("the contents of persistent volumes are not part of this snapshot".into());
+        }
+        if options.drill.is_some()
+            && self
+                .items
+                .iter()
+                .any(|item| caveats::is_workload(&item.id.resource))
+        {
+            notes.push(scratch::NOT_STARTED.into());
         }
         if self.failures.is_empty() {
             let counts = [
@@ -388,7 +438,10 @@ impl RestoreRun<'_> {
             return Ok(Report {
                 summary,
                 notes,
-                counts: counts.into(),
+                counts: counts
+                    .into_iter()
+                    .chain(has_contents.then_some(("filled", filled)))
+                    .collect(),
             });
         }
         let failures = self

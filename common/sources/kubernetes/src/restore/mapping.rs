@@ -1,11 +1,34 @@
-//! Renames namespaces in the fields that Kubernetes and Helm define. Other text is not changed.
+//! Renames namespaces and storage classes in the fields that Kubernetes and Helm define. Other text is not changed.
 
-use crate::object::items_mut;
+use crate::object::{CLAIMS, VOLUMES, items_mut, remove};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
 /// New names by old name.
 pub(super) type Mapping = BTreeMap<String, String>;
+
+/// Renames the storage class of a claim, of a volume, or of the claim templates of a StatefulSet.
+pub(super) fn apply_to_classes(mapping: &Mapping, resource: &str, object: &mut Value) {
+    let rename = |object: &mut Value| {
+        for pointer in [
+            "/spec/storageClassName",
+            "/metadata/annotations/volume.beta.kubernetes.io~1storage-class",
+        ] {
+            if let Some(Value::String(name)) = object.pointer_mut(pointer)
+                && let Some(new) = mapping.get(name.as_str())
+            {
+                name.clone_from(new);
+                // These belong to the volumes of the old class.
+                remove(object, "/spec", &["selector", "volumeAttributesClassName"]);
+            }
+        }
+    };
+    match resource {
+        CLAIMS | VOLUMES => rename(object),
+        "statefulsets.apps" => items_mut(object, "/spec/volumeClaimTemplates").for_each(rename),
+        _ => {}
+    }
+}
 
 /// Renames the namespaces that `object` belongs to or refers to.
 pub(super) fn apply(mapping: &Mapping, object: &mut Value) {

@@ -1,12 +1,14 @@
-//! The options of a restore. A job may pass all of them to an agent.
+//! The options of a restore. A job may pass all of them to an agent, except those that are not serialised.
 
+use super::Drill;
 use crate::{
-    Result,
+    ClusterConfig, Result,
     object::Identity,
     settings::{check_namespace, check_pattern, matches},
 };
+use holdfast_core::SourceRef;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::Not};
 
 /// What to restore, and how.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,6 +26,27 @@ pub struct Options {
     pub existing: Existing,
     /// Whether the status of custom resources is restored.
     pub status: bool,
+    /// New storage classes, by saved name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub map_storage_classes: BTreeMap<String, String>,
+    /// The nodes on which new volumes are created, by the name of the original node.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub map_nodes: BTreeMap<String, String>,
+    /// Whether claims are restored as in a snapshot without their contents.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub no_claim_contents: bool,
+    /// Whether helper Pods never run as root.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub unprivileged_helper: bool,
+    /// The sources that the same operation restores. Workloads wait for their claims.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub with_sources: Vec<SourceRef>,
+    /// The image of helper Pods. It sees the restored files, so a controller must not choose it.
+    #[serde(skip)]
+    pub helper_image: Option<String>,
+    /// Confines the restore to the namespaces of this drill.
+    #[serde(skip)]
+    pub drill: Option<Drill>,
 }
 
 /// The policy for objects that already exist.
@@ -53,6 +76,21 @@ impl Options {
         included
             .chain(self.exclude_resources.iter().map(String::as_str))
             .try_for_each(check_pattern)
+    }
+
+    /// Adds the settings of the target cluster's section, which the options override.
+    #[must_use]
+    pub fn with_defaults_of(&self, cluster: &ClusterConfig) -> Self {
+        let merge = |defaults: &BTreeMap<String, String>, own: &BTreeMap<String, String>| {
+            defaults.clone().into_iter().chain(own.clone()).collect()
+        };
+        Self {
+            map_storage_classes: merge(&cluster.map_storage_classes, &self.map_storage_classes),
+            map_nodes: merge(&cluster.map_nodes, &self.map_nodes),
+            unprivileged_helper: self.unprivileged_helper || cluster.unprivileged_helper,
+            helper_image: self.helper_image.clone().or_else(|| cluster.helper_image.clone()),
+            ..self.clone()
+        }
     }
 
     /// Whether a filter selects the object by its name.

@@ -3,35 +3,26 @@
 //! Only the identity of each object is kept in memory. Its content is read again when it is restored.
 
 use super::{
-    caveats, helm, mapping,
+    caveats, claim_plan,
+    contents::Contents,
+    files::{Files, read_manifest, read_object},
+    helm, mapping,
     options::{Options, split_filter},
     order,
     report::{Audience, Notes, Report},
-    sanitise,
+    sanitise, scratch,
 };
 use crate::{
     KubeError, Result,
-    layout::{self, FORMAT, MANIFEST, Manifest},
+    claims::{Record, tree_path},
+    layout,
     object::{CLAIMS, DEFINITIONS, Identity, NAMESPACES, VOLUMES, items, text},
     references,
     settings::{matches, matches_any},
-    yaml,
 };
 use holdfast_core::{ErrorKind, count_of, escape};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// The files of a snapshot.
-pub trait Files {
-    /// The files' paths, relative to [`layout::ROOT`].
-    fn paths(&self) -> &[String];
-
-    /// The content of the file with that index in [`Self::paths`].
-    ///
-    /// # Errors
-    /// Any error ends the restore.
-    fn read(&mut self, index: usize) -> Result<Vec<u8>>;
-}
 
 /// An object to restore.
 pub(super) struct Item {
@@ -45,6 +36,10 @@ pub(super) struct Item {
     pub is_shared: bool,
     /// Whether this is one of the API server's own roles or bindings, which are only compared with the target.
     pub is_built_in: bool,
+    /// For a claim, its `NAMESPACE/NAME` in the snapshot.
+    pub saved_claim: Option<String>,
+    /// For a claim that gets a new volume, its contents.
+    pub contents: Option<Contents>,
 }
 
 /// The restore plan: the objects to create and the notes about them.
@@ -55,19 +50,23 @@ pub(super) struct Plan {
     pub notes: Notes,
     /// The objects that the items need and that are not among them.
     pub required: BTreeSet<Identity>,
+    /// The claims that the items need from the snapshots of other nodes.
+    pub foreign: Vec<(Identity, Record)>,
+    /// Whether the contents of claims are restored.
+    pub has_contents: bool,
     server_version: String,
     /// The index of each Service's file, by path.
     services: BTreeMap<String, usize>,
 }
 
 impl Item {
-    /// The saved object, with its namespaces renamed.
+    /// The saved object, with its namespaces and storage classes renamed.
     pub(super) fn load(&self, files: &mut dyn Files, options: &Options) -> Result<Value> {
         let Some(file) = self.file else {
             return Ok(json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": self.id.name}}));
         };
         let (id, object) = read_object(files, file)?;
-        Ok(map_namespaces(options, &id, object)?.1)
+        Ok(adapt(options, &id, object)?.1)
     }
 }
 
@@ -83,11 +82,20 @@ pub fn test(files: &mut dyn Files) -> Result<Report> {
     }
     // Every file except the manifest is an object.
     let objects = files.paths().len() as u64 - 1;
+    let mut claims = 0;
+    for contents in plan.items.iter().filter_map(|item| item.contents.as_ref()) {
+        files.write_archive(&tree_path(&contents.name), &mut std::io::sink())?;
+        claims += 1;
+    }
+    let contents = match claims {
+        0 => String::new(),
+        count => format!(", and the contents of {}", count_of(count, "claim")),
+    };
     let mut notes = plan.notes.lines();
     notes.push("the objects were not sent to a cluster".into());
     Ok(Report {
         summary: format!(
-            "read and validated {} from Kubernetes {}",
+            "read and validated {} from Kubernetes {}{contents}",
             count_of(objects, "object"),
             escape(&plan.server_version)
         ),
@@ -120,6 +128,8 @@ impl Plan {
             required: BTreeSet::new(),
             services: services.map(|(file, path)| (path.clone(), file)).collect(),
             items: Vec::new(),
+            foreign: Vec::new(),
+            has_contents: manifest.claims.is_some() && !options.no_claim_contents,
             omitted: 0,
             notes: Notes::new(audience),
             server_version: manifest.server_version,
@@ -189,6 +199,13 @@ impl Plan {
                 ..Identity::cluster_scoped(&id.resource, &id.name)
             });
         }
+        let (records, is_drill) = (
+            manifest.claims.filter(|_| plan.has_contents),
+            options.drill.is_some(),
+        );
+        if records.is_some() || is_drill {
+            claim_plan::assign(&mut plan, &records.unwrap_or_default(), is_drill);
+        }
         Ok(plan)
     }
 
@@ -256,7 +273,16 @@ impl Plan {
             self.notes.add(reason, id);
             return Ok(());
         }
-        let (id, object) = map_namespaces(options, id, object)?;
+        if options.drill.is_some() && !scratch::allows(id) {
+            self.omitted += 1;
+            if id.namespace.is_some() {
+                self.notes.add(scratch::OMITTED, id);
+            }
+            return Ok(());
+        }
+        let namespace = id.namespace.as_ref().filter(|_| id.resource == CLAIMS);
+        let saved_claim = namespace.map(|namespace| format!("{namespace}/{}", id.name));
+        let (id, object) = adapt(options, id, object)?;
         let is_built_in = sanitise::is_built_in(&id, &object) && !options.selects_by_name(&id);
         if !is_built_in {
             self.required.extend(references::of(&id, &object));
@@ -267,6 +293,8 @@ impl Plan {
             uid: text(&object, "/metadata/uid").into(),
             is_shared,
             is_built_in,
+            saved_claim,
+            contents: None,
         });
         Ok(())
     }
@@ -287,6 +315,8 @@ impl Plan {
             uid: String::new(),
             is_shared: true,
             is_built_in: false,
+            saved_claim: None,
+            contents: None,
         }));
     }
 
@@ -402,51 +432,13 @@ impl Selection<'_> {
     }
 }
 
-fn read_manifest(files: &mut dyn Files) -> Result<Manifest> {
-    let invalid = || KubeError::corrupt("the snapshot's manifest is missing or invalid");
-    let index = files
-        .paths()
-        .iter()
-        .position(|path| path == MANIFEST)
-        .ok_or_else(invalid)?;
-    let manifest: Value = serde_json::from_slice(&files.read(index)?).map_err(|_| invalid())?;
-    if manifest["format"].as_u64().ok_or_else(invalid)? > u64::from(FORMAT) {
-        let message = "the snapshot was written by a newer version; upgrade this program";
-        return Err(KubeError::new(ErrorKind::Unsupported, message));
-    }
-    let manifest: Manifest = serde_json::from_value(manifest).map_err(|_| invalid())?;
-    let objects = files
-        .paths()
-        .iter()
-        .filter_map(|path| layout::parse(path))
-        .count();
-    if objects != manifest.objects {
-        let message = format!(
-            "the snapshot has {objects} objects, but its manifest lists {}",
-            manifest.objects
-        );
-        return Err(KubeError::corrupt(message));
-    }
-    Ok(manifest)
-}
-
-/// Reads an object, and checks that its identity matches the path of its file.
-fn read_object(files: &mut dyn Files, file: usize) -> Result<(Identity, Value)> {
-    let object = yaml::parse(&files.read(file)?).unwrap_or_default();
-    let path = &files.paths()[file];
-    let id = layout::parse(path).and_then(|(_, resource)| Identity::of(resource, &object));
-    match id.filter(|id| layout::path_of(id) == *path && object["kind"].is_string()) {
-        Some(id) => Ok((id, object)),
-        None => Err(KubeError::corrupt(format!(
-            "{} does not contain the expected object",
-            escape(path)
-        ))),
-    }
-}
-
-/// Applies the namespace mapping to an object, and returns it with its identity in the target.
-fn map_namespaces(options: &Options, id: &Identity, mut object: Value) -> Result<(Identity, Value)> {
+/// Applies the mappings and the limits of a drill to an object, and returns it with its identity in the target.
+fn adapt(options: &Options, id: &Identity, mut object: Value) -> Result<(Identity, Value)> {
     mapping::apply(&options.map_namespaces, &mut object);
+    mapping::apply_to_classes(&options.map_storage_classes, &id.resource, &mut object);
+    if options.drill.is_some() {
+        scratch::confine(&id.resource, &mut object);
+    }
     let id = helm::rename(&options.map_namespaces, &id.resource, &mut object)
         .and_then(|()| Identity::of(&id.resource, &object))
         .ok_or_else(|| {
@@ -460,6 +452,7 @@ fn map_namespaces(options: &Options, id: &Identity, mut object: Value) -> Result
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{layout::MANIFEST, yaml};
     use holdfast_core::HasKind as _;
 
     /// The paths of a snapshot's files, and their contents.

@@ -25,7 +25,7 @@ pub(super) fn prepare_claim(
     let url = Identity::cluster_scoped(VOLUMES, name).url();
     let volume = match client.find(&url)? {
         None if restored.contains(name) => return Err(Failure::refused("its volume could not be restored")),
-        volume => volume.filter(|volume| is_available(volume, id)),
+        volume => volume.filter(|volume| is_available(volume, id) && has_class_of(volume, claim)),
     };
     let Some(volume) = volume else {
         object::remove(claim, "/spec", &["volumeName"]);
@@ -53,4 +53,10 @@ fn is_available(volume: &Value, claim: &Identity) -> bool {
     let is_erased =
         !text(reference, "/uid").is_empty() && volume["spec"]["persistentVolumeReclaimPolicy"] != "Retain";
     (reference.is_null() || is_ours) && !is_erased && !object::is_terminating(volume)
+}
+
+/// A claim is never bound to a volume of another storage class.
+fn has_class_of(volume: &Value, claim: &Value) -> bool {
+    let wanted = claim["spec"]["storageClassName"].as_str();
+    wanted.is_none_or(|class| class == text(volume, "/spec/storageClassName"))
 }

@@ -3,10 +3,12 @@
 //! `saved` is the object in the snapshot, and `live` is the object of the same name in the target cluster.
 
 use super::{
-    caveats, helm,
+    caveats, contents,
+    files::Files,
+    helm,
     options::{Existing, Options},
     owners::{self, Owners, ServedResources},
-    plan::{Files, Item},
+    plan::Item,
     report::Notes,
     sanitise, volumes,
 };
@@ -20,7 +22,7 @@ use std::collections::HashSet;
 
 /// The field manager of a restore's writes. `complete` removes it, so an object that still has it comes from an
 /// interrupted restore.
-const MANAGER: &str = "holdfast-restore";
+pub(super) const MANAGER: &str = "holdfast-restore";
 const CLAIM_TEMPLATES: &str = "/spec/volumeClaimTemplates";
 
 /// How a restore treats one object.
@@ -94,10 +96,7 @@ impl Writer<'_> {
             Action::Replace
         } else if is_default_account(id) && sanitise::merge_account(&live, &saved) != live {
             Action::Merge
-        } else if items(&live, "/metadata/managedFields")
-            .iter()
-            .any(|entry| entry["manager"] == MANAGER)
-        {
+        } else if is_unfinished(&live) {
             Action::Resume
         } else {
             Action::Keep
@@ -137,7 +136,10 @@ impl Writer<'_> {
     /// Writes the content of an object, and records its UID in the target for the objects that it owns.
     pub(super) fn write(&mut self, item: &Item) -> Outcome<Action> {
         let id = &item.id;
-        let (action, saved, live) = self.inspect(item)?;
+        let (action, mut saved, live) = self.inspect(item)?;
+        if item.contents.is_some() {
+            contents::request_new_volume(&mut saved);
+        }
         let stored = match action {
             Action::Create => self.create(id, saved)?,
             Action::Replace => self.replace(id, saved, &live)?,
@@ -332,4 +334,11 @@ impl Writer<'_> {
 
 pub(super) fn is_default_account(id: &Identity) -> bool {
     id.resource == "serviceaccounts" && id.name == "default"
+}
+
+/// Whether a restore has written the object, and has not completed it.
+pub(super) fn is_unfinished(live: &Value) -> bool {
+    items(live, "/metadata/managedFields")
+        .iter()
+        .any(|entry| entry["manager"] == MANAGER)
 }

@@ -85,6 +85,26 @@ pub(super) fn channel() -> (OnPlan, mpsc::Receiver<(Plan, oneshot::Sender<bool>)
     (on_plan, receiver)
 }
 
+fn is_in_container() -> bool {
+    std::env::var_os(holdfast_restore::CONTAINER_VARIABLE).is_some()
+}
+
+/// Warns if this runs in a container, and `target` would be lost with it.
+pub(crate) fn warn_if_transient(target: &std::path::Path) {
+    /// The types of tmpfs and overlayfs.
+    const TRANSIENT: [u32; 2] = [0x0102_1994, 0x794c_7630];
+    let target = std::path::absolute(target).unwrap_or_default();
+    let found = target.ancestors().find_map(|dir| rustix::fs::statfs(dir).ok());
+    if is_in_container()
+        && found.is_some_and(|found| u32::try_from(found.f_type).is_ok_and(|kind| TRANSIENT.contains(&kind)))
+    {
+        message!(
+            "warning: {} is not on a volume, so the restored files are lost with this container",
+            target.display()
+        );
+    }
+}
+
 /// Prints the restore plan and returns whether to proceed. Prompts only in an interactive session.
 pub(super) async fn approve(plan: &Plan, origin: &Origin, args: &FilesArgs, format: Format) -> bool {
     let shown_paths = if format == Format::Wide {
@@ -104,7 +124,8 @@ pub(super) async fn approve(plan: &Plan, origin: &Origin, args: &FilesArgs, form
         agent,
         ..
     } = origin;
-    let is_other_host = snapshot_host != host && !plan.is_target_empty;
+    // Every container has a host name of its own.
+    let is_other_host = snapshot_host != host && !plan.is_target_empty && !is_in_container();
     if is_other_host {
         message!(
             "warning: these files are from {snapshot_host} but will be restored to this machine, {host}; use \

@@ -1,4 +1,5 @@
-//! `restore --group`: restores the snapshots of one group run, each into `TARGET/AGENT/SOURCE`.
+//! `restore --group`: restores the snapshots of one group run, each into `TARGET/AGENT/SOURCE`, or those of Kubernetes
+//! sources into a cluster.
 //!
 //! A *run* is one backup of all the sources in a group, which are its *members*.
 
@@ -14,6 +15,8 @@ use crate::{
 use holdfast_client::data::Opener;
 use holdfast_core::{ErrorKind, Name, SnapshotId, SourceRef, UnixMillis, escape, message};
 use holdfast_proto::group_run_state;
+use holdfast_repo::EntryKind;
+use holdfast_restore::Snapshot;
 use serde::Serialize;
 
 /// The outcome in its stable JSON form.
@@ -36,6 +39,13 @@ struct RestoredMember {
     report: Option<serde_json::Value>,
 }
 
+struct Member {
+    source: SourceRef,
+    snapshot: SnapshotId,
+    /// The number of objects, if this is a Kubernetes snapshot.
+    objects: Option<u64>,
+}
+
 pub(crate) async fn run(cluster: &Cluster, mut args: RestoreArgs) -> Result<()> {
     let name: Name = args
         .source
@@ -48,7 +58,10 @@ pub(crate) async fn run(cluster: &Cluster, mut args: RestoreArgs) -> Result<()> 
     };
     let runs = group::runs(cluster, Some(name.as_str()), args.run.is_some()).await?;
     let run = select_run(&name, &runs, args.run, at)?;
-    let snapshots = check_snapshots(cluster, run, args.agent.is_some()).await?;
+    let mut snapshots = check_snapshots(cluster, run, args.agent.is_some()).await?;
+    if args.server.into.is_some() {
+        snapshots = kubernetes_members(&name, snapshots)?;
+    }
     message!(
         "restoring run {} of group {name}, with recovery point {}",
         run.number,
@@ -62,9 +75,14 @@ pub(crate) async fn run(cluster: &Cluster, mut args: RestoreArgs) -> Result<()> 
         args.output.output = Format::Json;
     }
     let (mut members, mut failures) = (Vec::new(), Vec::new());
-    for (source, snapshot) in snapshots {
-        let target = base_dir.join(source.agent.as_str()).join(source.source.as_str());
-        args.to = Some(target.clone());
+    for Member { source, snapshot, .. } in snapshots {
+        let target = match &args.server.into {
+            Some(into) => into.into(),
+            None => args
+                .to
+                .insert(base_dir.join(source.agent.as_str()).join(source.source.as_str()))
+                .clone(),
+        };
         // For PostgreSQL, a snapshot ID restores the state at the end of that backup, without later WAL. That state is
         // consistent with the other members of the run.
         let address = Address {
@@ -78,6 +96,9 @@ pub(crate) async fn run(cluster: &Cluster, mut args: RestoreArgs) -> Result<()> 
             (restoring.await, String::new())
         };
         let failure = outcome.err();
+        if args.files.dry_run && args.server.into.is_some() && failure.is_none() {
+            args.kubernetes.with_sources.push(source.clone());
+        }
         members.push(RestoredMember {
             source: source.clone(),
             snapshot,
@@ -162,13 +183,44 @@ fn select_run<'r>(
     Ok(run)
 }
 
+/// Selects the Kubernetes members. The one with the most objects comes last, because its workloads need the claims of
+/// the others.
+fn kubernetes_members(group: &Name, members: Vec<Member>) -> Result<Vec<Member>> {
+    let (mut selected, others): (Vec<_>, Vec<_>) =
+        members.into_iter().partition(|member| member.objects.is_some());
+    if selected.is_empty() {
+        return Err(invalid(format!(
+            "--into applies only to Kubernetes members, and group {group} has none that you can read"
+        ))
+        .with_hint("use --to DIRECTORY"));
+    }
+    for Member { source, snapshot, .. } in others {
+        message!(
+            "warning: {source} is not a Kubernetes source and is NOT restored; restore it as {source}@{snapshot}"
+        );
+    }
+    selected.sort_by_key(|member| member.objects);
+    Ok(selected)
+}
+
+fn count_objects(snapshot: &Snapshot) -> Option<u64> {
+    let sealed = &snapshot.root().sealed;
+    sealed
+        .source_kind()
+        .filter(|kind| kind.as_str() == holdfast_kubernetes::KIND)?;
+    let tree = sealed
+        .trees
+        .iter()
+        .find(|tree| tree.path == holdfast_kubernetes::layout::ROOT.as_bytes())?;
+    match tree.entry.kind {
+        EntryKind::Dir { files, .. } => Some(files),
+        _ => None,
+    }
+}
+
 /// Opens every snapshot before anything is written, which also verifies its origin. A restore by snapshot ID skips the
 /// origin check, because it trusts the user's choice. Here the controller chose the IDs.
-async fn check_snapshots(
-    cluster: &Cluster,
-    run: &GroupRunRow,
-    is_on_agent: bool,
-) -> Result<Vec<(SourceRef, SnapshotId)>> {
+async fn check_snapshots(cluster: &Cluster, run: &GroupRunRow, is_on_agent: bool) -> Result<Vec<Member>> {
     let (opener, mut snapshots) = (Opener::shared(cluster), Vec::new());
     for member in &run.members {
         let Some(id) = member.snapshot else {
@@ -179,16 +231,22 @@ async fn check_snapshots(
         // A user without the vault's keys cannot open the snapshot, but may still have an agent restore it.
         let is_keyless =
             is_on_agent && cluster.context.is_user() && cluster.context.keys(row.vault)?.is_none();
+        let mut objects = None;
         if !is_keyless {
-            opener.open(&row).await.map_err(|mut failure| {
+            let opened = opener.open(&row).await.map_err(|mut failure| {
                 failure.message = format!(
                     "{}@{id} of run {}: {}",
                     member.source, run.number, failure.message
                 );
                 failure
             })?;
+            objects = count_objects(&opened);
         }
-        snapshots.push((member.source.clone(), id));
+        snapshots.push(Member {
+            source: member.source.clone(),
+            snapshot: id,
+            objects,
+        });
     }
     Ok(snapshots)
 }

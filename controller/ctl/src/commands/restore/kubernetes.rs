@@ -33,10 +33,12 @@ pub(super) fn restorer(
         ));
     };
     let options = options(args, server_args)?;
-    let for_agent = match args.kube_context {
-        Some(_) => Err(invalid("--kube-context cannot be used with --agent")
+    let for_agent = match (&args.kube_context, &args.helper_image) {
+        (_, Some(_)) => Err(invalid("--helper-image cannot be used with --agent")
+            .with_hint("set `helper_image` in agent.toml on that host")),
+        (Some(_), _) => Err(invalid("--kube-context cannot be used with --agent")
             .with_hint("set `context` in agent.toml on that host")),
-        None => serde_json::to_string(&options).map_err(lift_display),
+        (None, None) => serde_json::to_string(&options).map_err(lift_display),
     };
     let restorer = KubernetesRestorer {
         options,
@@ -50,18 +52,23 @@ pub(super) fn restorer(
     Ok((Box::new(restorer), for_agent))
 }
 
-fn options(args: &KubernetesArgs, server_args: &ServerArgs) -> Result<Options> {
-    let mut map_namespaces = BTreeMap::new();
-    for pair in &args.map_namespaces {
-        let (old, new) = (pair.split_once('='))
-            .ok_or_else(|| invalid(format!("--map-namespace takes OLD=NEW, not {pair:?}")))?;
-        if map_namespaces.insert(old.to_owned(), new.to_owned()).is_some() {
-            return Err(invalid(format!("--map-namespace names {old:?} twice")));
+/// Parses the values of an option that takes `OLD=NEW`.
+fn mapping(option: &str, pairs: &[String]) -> Result<BTreeMap<String, String>> {
+    let mut mapping = BTreeMap::new();
+    for pair in pairs {
+        let (old, new) =
+            (pair.split_once('=')).ok_or_else(|| invalid(format!("{option} takes OLD=NEW, not {pair:?}")))?;
+        if mapping.insert(old.to_owned(), new.to_owned()).is_some() {
+            return Err(invalid(format!("{option} names {old:?} twice")));
         }
     }
+    Ok(mapping)
+}
+
+fn options(args: &KubernetesArgs, server_args: &ServerArgs) -> Result<Options> {
     let options = Options {
         namespaces: args.namespaces.clone(),
-        map_namespaces,
+        map_namespaces: mapping("--map-namespace", &args.map_namespaces)?,
         resources: args.resources.clone(),
         exclude_resources: args.exclude_resources.clone(),
         existing: match args.existing {
@@ -71,6 +78,13 @@ fn options(args: &KubernetesArgs, server_args: &ServerArgs) -> Result<Options> {
             Some(ExistingPolicy::Skip) | None => Existing::Skip,
         },
         status: args.restore_status,
+        map_storage_classes: mapping("--map-storage-class", &args.map_storage_classes)?,
+        map_nodes: mapping("--map-node", &args.map_nodes)?,
+        no_claim_contents: args.no_claim_contents,
+        unprivileged_helper: args.unprivileged_helper,
+        with_sources: args.with_sources.clone(),
+        helper_image: args.helper_image.clone(),
+        drill: None,
     };
     options.check().map_err(lift)?;
     Ok(options)

@@ -28,9 +28,6 @@ use std::{
 
 /// Maximum size of `postmaster.pid`. A server writes eight lines, two of which are paths.
 const PID_FILE_MAX: usize = 64 * 1024;
-/// Set in Holdfast's container image. The servers of other containers are invisible there, so every `postmaster.pid`
-/// counts as a running server.
-const CONTAINER_VARIABLE: &str = "HOLDFAST_IN_CONTAINER";
 /// Entries that only a data directory has. A directory without a control file counts as a data directory if it has any
 /// two of them.
 const DATA_DIR_ENTRIES: [&str; 5] = [
@@ -189,7 +186,8 @@ fn running_server(dir: BorrowedFd<'_>, path: &Path) -> Result<Option<i32>> {
         .and_then(|text| text.trim().parse::<i32>().ok());
     // A single-user server writes its process ID as a negative number.
     let pid = pid.and_then(i32::checked_abs).filter(|pid| *pid > 0);
-    let is_in_container = std::env::var_os(CONTAINER_VARIABLE).is_some();
+    // The servers of other containers are invisible, so every `postmaster.pid` counts as a running server.
+    let is_in_container = std::env::var_os(crate::CONTAINER_VARIABLE).is_some();
     if pid
         .and_then(Pid::from_raw)
         .is_some_and(|pid| is_in_container || is_running(pid))

@@ -1,0 +1,103 @@
+//! Commands that the annotations of a Pod request before and after the backup of its claims.
+
+use super::PodRef;
+use crate::{Client, KubeError, Result, client::Command, object::text};
+use holdfast_core::{ErrorKind, HasKind as _, escape};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use std::time::Duration;
+
+const PRE: &str = "holdfast/pre-backup";
+const POST: &str = "holdfast/post-backup";
+/// The annotations that select the container, in order of precedence. The default is the first container.
+const CONTAINER: [&str; 2] = [
+    "holdfast/hook-container",
+    "kubectl.kubernetes.io/default-container",
+];
+
+/// The commands of one Pod.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Hook {
+    /// The Pod.
+    pub pod: PodRef,
+    container: String,
+    pre: Option<String>,
+    post: Option<String>,
+}
+
+impl Hook {
+    pub(super) fn of(pod: &Value, id: &PodRef) -> Option<Self> {
+        let annotation = |key: &str| pod["metadata"]["annotations"][key].as_str().map(String::from);
+        let container = CONTAINER.into_iter().find_map(annotation);
+        let hook = Self {
+            pod: id.clone(),
+            container: container.unwrap_or_else(|| text(pod, "/spec/containers/0/name").into()),
+            pre: annotation(PRE),
+            post: annotation(POST),
+        };
+        (hook.pre.is_some() || hook.post.is_some()).then_some(hook)
+    }
+
+    /// Whether there is a command for the end of the backup.
+    #[must_use]
+    pub fn has_post(&self) -> bool {
+        self.post.is_some()
+    }
+
+    /// Runs the command that precedes the backup, if any.
+    ///
+    /// # Errors
+    /// If it cannot be started or fails; `Timeout` if it may still be running. Its output is discarded, because it may
+    /// contain secrets.
+    pub fn run_pre(&self, client: &Client, timeout: Duration) -> Result<()> {
+        self.run(client, PRE, self.pre.as_deref(), timeout)
+    }
+
+    /// Runs the command that follows the backup, if any.
+    ///
+    /// # Errors
+    /// As [`Self::run_pre`]. `NotFound` if the Pod no longer exists.
+    pub fn run_post(&self, client: &Client, timeout: Duration) -> Result<()> {
+        // A StatefulSet gives the same name to a Pod's replacement.
+        if self.pod.find(client)?.is_none() {
+            return Err(KubeError::new(ErrorKind::NotFound, "the Pod was deleted"));
+        }
+        self.run(client, POST, self.post.as_deref(), timeout)
+    }
+
+    fn run(&self, client: &Client, annotation: &str, text: Option<&str>, timeout: Duration) -> Result<()> {
+        let Some(text) = text else {
+            return Ok(());
+        };
+        // A JSON array is a program with its arguments. Any other text is a shell command.
+        let program = serde_json::from_str::<Vec<String>>(text).ok();
+        let is_script = program.is_none();
+        let command = Command {
+            pod: &self.pod.identity(),
+            container: &self.container,
+            arguments: &program.unwrap_or_else(|| vec![text.into()]),
+            timeout,
+        };
+        let exit = if is_script {
+            client.exec_script(&command, None)
+        } else {
+            client.exec(&command, None)
+        };
+        let (kind, reason) = match exit {
+            Ok(exit) if exit.code == 0 => return Ok(()),
+            Ok(exit) => (ErrorKind::Io, format!("it exited with status {}", exit.code)),
+            Err(error) if matches!(error.kind(), ErrorKind::Io | ErrorKind::Timeout) => {
+                (ErrorKind::Timeout, error.to_string())
+            }
+            Err(error) => (error.kind(), error.to_string()),
+        };
+        let container = escape(&self.container);
+        Err(KubeError::new(
+            kind,
+            format!(
+                "the hook {annotation} failed in container {container} of Pod {}: {reason}",
+                self.pod
+            ),
+        ))
+    }
+}

@@ -1,0 +1,102 @@
+//! Checks that new claims can get volumes, and keeps the deletion of a claim from erasing storage that is not its own.
+
+use super::plan::Item;
+use crate::{
+    Client, KubeError, Result,
+    object::{Identity, VOLUMES, text},
+};
+use holdfast_core::{ErrorKind, escape};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+
+const CLASSES: &str = "storageclasses.storage.k8s.io";
+const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
+const DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
+
+/// The storage that the target offers to new claims.
+pub(super) struct Supply {
+    /// Whether each class has a provisioner, by name.
+    classes: BTreeMap<String, bool>,
+    default_class: String,
+    /// The number of unbound volumes of each class that no earlier claim needs.
+    free: BTreeMap<String, usize>,
+}
+
+impl Supply {
+    /// `restored` yields the saved object of an item. A drill leaves the free volumes to a real recovery.
+    pub(super) fn read(
+        client: &Client,
+        items: &[Item],
+        restored: &mut dyn FnMut(&Item) -> Result<Value>,
+        is_drill: bool,
+    ) -> Result<Self> {
+        let mut supply = Self {
+            classes: BTreeMap::new(),
+            default_class: String::new(),
+            free: BTreeMap::new(),
+        };
+        for item in items.iter().filter(|item| item.id.resource == CLASSES) {
+            supply.add_class(&restored(item)?);
+        }
+        client.list(CLASSES, None, "", &mut |class| supply.add_class(&class))?;
+        if !is_drill {
+            client.list(VOLUMES, None, "", &mut |volume| {
+                if volume["status"]["phase"] == "Available" {
+                    *supply
+                        .free
+                        .entry(text(&volume, "/spec/storageClassName").into())
+                        .or_default() += 1;
+                }
+            })?;
+        }
+        Ok(supply)
+    }
+
+    fn add_class(&mut self, class: &Value) {
+        let name = text(class, "/metadata/name");
+        self.classes
+            .insert(name.into(), class["provisioner"] != NO_PROVISIONER);
+        if class["metadata"]["annotations"][DEFAULT_CLASS] == "true" {
+            self.default_class = name.into();
+        }
+    }
+
+    /// Refuses a claim that would never get a volume.
+    pub(super) fn reserve(&mut self, id: &Identity, claim: &Value) -> Result<()> {
+        let class = claim["spec"]["storageClassName"]
+            .as_str()
+            .unwrap_or(&self.default_class);
+        // Provisioners refuse a claim with a selector.
+        if self.classes.get(class) == Some(&true) && !claim["spec"]["selector"].is_object() {
+            return Ok(());
+        }
+        if let Some(count @ 1..) = self.free.get_mut(class) {
+            *count -= 1;
+            return Ok(());
+        }
+        let message = format!(
+            "the target has no volume for {id} in storage class {class:?}; choose a class with a provisioner with \
+             --map-storage-class {}=NEW or with `map_storage_classes` in agent.toml, or, except for a drill, create an \
+             empty volume",
+            escape(class)
+        );
+        Err(KubeError::new(ErrorKind::Conflict, message))
+    }
+}
+
+/// Makes a claim's volume outlive it. Some provisioners derive a volume's directory from the claim's name alone, so a new
+/// volume that is not known to have been empty may be the original's storage.
+pub(super) fn retain_volume(client: &Client, claim: &Value) -> Result<()> {
+    let volume = Identity::cluster_scoped(VOLUMES, text(claim, "/spec/volumeName"));
+    if volume.name.is_empty() {
+        return Ok(());
+    }
+    let patched = client.write(
+        "PATCH",
+        &volume.url(),
+        &json!({"spec": {"persistentVolumeReclaimPolicy": "Retain"}}),
+    );
+    patched
+        .map(drop)
+        .map_err(|failure| failure.into_error(&format!("retain {volume}")))
+}
