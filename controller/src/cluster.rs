@@ -6,6 +6,7 @@
 //! member accepts no mirrored write until its own tenure has stopped completely. No member deletes objects on another:
 //! in-sync members follow the catalog's tombstones. See `docs/design/cluster.md`.
 
+mod bucket;
 mod failover;
 mod leadership;
 mod member;

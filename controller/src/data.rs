@@ -35,6 +35,7 @@ use crate::{
     storage::{
         ingest::{Announced, Ingest},
         objects::root_object,
+        primary::wait_until_stored,
         replicas::{PendingAcknowledgement, StoreSet},
         root_damage,
     },
@@ -137,6 +138,7 @@ impl Data {
     }
 
     async fn before_acknowledging(&self, pending: PendingAcknowledgement<'_>) -> Result<()> {
+        wait_until_stored(&self.parts.catalog.view(), pending.id).await?;
         match &self.sites {
             Some(sites) => sites.before_acknowledging(pending).await,
             None => Ok(()),

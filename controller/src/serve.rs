@@ -8,7 +8,7 @@ use crate::{
         control::Control,
         standard,
     },
-    catalog::split::Split,
+    catalog::{primary::is_bucket, split::Split},
     cluster::{self, Failover, LocalMember, Services, mirror::tail_spans::TailSpans},
     config::Config,
     data::{
@@ -144,8 +144,17 @@ async fn start_services(
     let secondary_stores = StoreSet::with_keys(catalog.clone(), member.store(), member.settings_keys())?;
     let store = secondary_stores.store();
     // Only a standalone controller syncs its index here. A cluster member has kept its index current as a follower.
+    let uses_bucket = is_bucket(&catalog.view())?;
     if !member.is_clustered() {
-        let report = sync::sync(&index, &catalog.view(), store.as_ref()).await?;
+        let report = match sync::sync(&index, &catalog.view(), store.as_ref()).await {
+            // The index is updated again before backups are accepted.
+            Err(Error::Store(error)) if uses_bucket => {
+                tracing::warn!(%error, "cannot update the index");
+                sync::load_verdicts(&index, &catalog.view()).await?;
+                sync::SyncReport::default()
+            }
+            report => report?,
+        };
         if report != sync::SyncReport::default() {
             tracing::info!(
                 indexed = report.indexed,
@@ -187,27 +196,14 @@ async fn start_services(
     let gc = Gc::new(catalog.clone(), Arc::clone(&store), Arc::clone(&index));
     // Finish a garbage collection that a crash interrupted, because backups are refused until it ends.
     gc.resume().await?;
-    // Import (`take_back`) the objects that are in the store but not in the catalog, but only if this controller is
-    // alone. With other members, the catalog cannot be older than the store, and missing packs are copied from those
-    // members. After a forced failover (`Split`), a separate import adds the objects that only the store has.
-    let is_alone = member.is_alone() && Split::read(&catalog.view())?.is_none();
-    if is_alone {
-        gc.take_back().await?;
-    }
-    gc.check_after_forced_failover().await?;
     let collect = Collect::new(gc.clone());
     let scrub = Scrub::new(verify.clone());
     let catalog_backups =
         CatalogBackupWriter::for_leader(catalog.clone(), Arc::clone(&store), member.identity_source());
-    // Check whether the catalog was rolled back before any duty acts on it. The check is retried with each catalog
-    // backup, and `status` reports its failure.
-    if let Err(error) = catalog_backups.detect_rollback().await {
-        tracing::warn!(%error, "cannot compare the catalog with its backups");
+    if !uses_bucket {
+        reconcile_directory(member, catalog, &gc, &catalog_backups).await?;
     }
-    // This must follow the rollback check, because an import adds audit records.
-    if is_alone {
-        catalog_backups.import_newer_keys().await?;
-    }
+    member.start_bucket(catalog, &gc, &catalog_backups).await?;
 
     // Create the health check and the duties (periodic background tasks), which report their state to `duty_board`.
     let maintenance = StoreMaintenance {
@@ -290,6 +286,7 @@ async fn start_services(
     tokio::spawn(lose_jobs_without_agent(catalog.clone(), hub, stop.clone()));
     tokio::spawn(expire_leases(catalog.clone(), leases, stop.clone()));
     tokio::spawn(ingest.give_up_broken(stop.clone()));
+    tokio::spawn(Arc::clone(member).lead_migrations(catalog.clone(), store, Arc::clone(&catalog_backups)));
     tokio::spawn(catalog_backups.keep(stop.clone()));
     secondary_stores.sign_audit_as(member.identity_source());
     tokio::spawn(secondary_stores.run(verify.clone(), stop.clone()));
@@ -300,6 +297,33 @@ async fn start_services(
         tokio::spawn(duty_task);
     }
     Ok(routes)
+}
+
+/// Compares this member's directory with the catalog, before any client is served.
+async fn reconcile_directory(
+    member: &LocalMember,
+    catalog: &Catalog,
+    gc: &Gc,
+    catalog_backups: &CatalogBackupWriter,
+) -> Result<()> {
+    // Import (`take_back`) the objects that are in the store but not in the catalog, but only if this controller is
+    // alone. With other members, the catalog cannot be older than the store, and missing packs are copied from those
+    // members. After a forced failover (`Split`), a separate import adds the objects that only the store has.
+    let is_alone = member.is_alone() && Split::read(&catalog.view())?.is_none();
+    if is_alone {
+        gc.take_back().await?;
+    }
+    gc.check_after_forced_failover().await?;
+    // Check whether the catalog was rolled back before any duty acts on it. The check is retried with each catalog
+    // backup, and `status` reports its failure.
+    if let Err(error) = catalog_backups.detect_rollback().await {
+        tracing::warn!(%error, "cannot compare the catalog with its backups");
+    }
+    // This must follow the rollback check, because an import adds audit records.
+    if is_alone {
+        catalog_backups.import_newer_keys().await?;
+    }
+    Ok(())
 }
 
 /// Locks the state against a second process. The kernel releases the lock when this process exits for any reason.

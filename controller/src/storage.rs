@@ -9,6 +9,7 @@ pub(crate) mod key_epoch;
 pub mod links;
 pub mod maintenance;
 pub(crate) mod objects;
+pub(crate) mod primary;
 pub mod replicas;
 pub(crate) mod root_damage;
 pub mod store_maintenance;

@@ -7,8 +7,11 @@ mod azure;
 mod client;
 mod credentials;
 mod http;
+mod immutability;
 mod listing;
 mod lock;
+pub mod objects;
+mod primary;
 mod probe;
 mod progress;
 mod request;
@@ -19,6 +22,7 @@ mod xml;
 
 pub use access::CredentialSource;
 pub use client::is_world_accessible;
+pub use primary::Claim;
 
 use crate::{
     Area, Finished, Listed, MARKER, ObjectName, Owner, Space, Store, StoreError, Upload, dir::marker,
@@ -69,6 +73,10 @@ impl BucketStore {
         let client = Client::new(location, credentials.into()).await?;
         let response = client.send(Request::object(Method::GET, MARKER)).await?;
         if response.status == 404 {
+            // Only Azure's management API can create a container with immutability.
+            if object_lock && client.is_azure() {
+                lock::check_enabled(&client).await?;
+            }
             if response.is_missing_bucket() {
                 client.create_bucket(object_lock).await?;
             }
@@ -92,7 +100,7 @@ impl BucketStore {
     ) -> Result<Option<Self>, StoreError> {
         let client = Client::new(location, credentials).await?;
         let response = client.send(Request::object(Method::GET, MARKER)).await?;
-        if response.is_missing_bucket() {
+        if response.is_missing_bucket() && !(object_lock && client.is_azure()) {
             return Ok(None);
         }
         if object_lock {
@@ -393,7 +401,7 @@ impl Store for BucketStore {
                 .objects
                 .into_iter()
                 .map(|object| object.name)
-                .filter(|name| !name.starts_with(probe::PREFIX));
+                .filter(|name| !name.starts_with(probe::PREFIX) && !name.starts_with(primary::PREFIX));
             strays.extend(
                 names.filter(|name| name != MARKER && name != OWNER && name.parse::<ObjectName>().is_err()),
             );
@@ -407,9 +415,8 @@ impl Store for BucketStore {
     }
 
     async fn delete(&self, name: &ObjectName) -> Result<(), StoreError> {
-        self.read(Request::object(Method::DELETE, name.as_str()))
-            .await
-            .map(drop)
+        let response = immutability::delete(&self.client, name.as_str()).await?;
+        self.classify_response(response).await.map(drop)
     }
 
     /// Reports unlimited space, because a bucket's capacity is unknown.

@@ -13,6 +13,7 @@
 
 #[cfg(feature = "buckets")]
 mod bucket;
+mod bucket_address;
 #[cfg(any(test, feature = "testing"))]
 pub mod contract;
 mod dir;
@@ -23,14 +24,21 @@ mod mem;
 mod name;
 mod owner;
 mod read;
+#[cfg(feature = "sftp")]
+mod sftp;
 mod store;
 
 #[cfg(feature = "buckets")]
-pub use bucket::{BucketStore, CredentialSource, is_world_accessible};
+pub use bucket::objects;
+#[cfg(feature = "buckets")]
+pub use bucket::{BucketStore, Claim, CredentialSource, is_world_accessible};
+pub use bucket_address::BucketAddress;
 pub use dir::{DirStore, is_foreign, marker_hint, record_suspect_pack, suspect_packs};
 pub use error::StoreError;
 pub use mem::MemStore;
 pub use name::{Area, MARKER, ObjectKind, ObjectName};
 pub use owner::{Owner, OwnerStamp};
 pub use read::{Location, read_places};
+#[cfg(feature = "sftp")]
+pub use sftp::SftpStore;
 pub use store::{Finished, Listed, Space, Store, Upload};

@@ -34,6 +34,7 @@ use crate::{
     kv::{Read, Txn},
     level,
     model::{GroupChange, ReplicaChange, RosterChange},
+    primary::PrimaryChange,
     query::Queries,
 };
 use access::{admins, approvals, audit, reusable_tokens, tokens, users};
@@ -43,7 +44,7 @@ use journal::{prune, reset, spool_records};
 use members::{roster, split};
 use recovery::drills;
 use snapshots::shortfalls;
-use storage::{damage, gc, reimport, replicas, rotation, takeover};
+use storage::{damage, gc, primary, reimport, replicas, rotation, takeover};
 
 /// The error message for an unusable token, whatever the reason.
 pub const TOKEN_NOT_VALID: &str =
@@ -104,7 +105,8 @@ pub fn apply<R: Read>(txn: &mut Txn<'_, R>, index: u64, proposal: &Proposal) -> 
     let outcome = users::check_actor(&context).and_then(|()| {
         approvals::guard(&mut context, |cx| {
             let reply = run(cx)?;
-            roster::track_objects(cx)?;
+            let phase = primary::track_objects(cx)?;
+            roster::track_objects(cx, phase)?;
             Ok(reply)
         })
     });
@@ -230,6 +232,7 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
         Command::Discovery(change) => discovery::change(cx, change),
         Command::Audit(change) => access::change(cx, change),
         Command::Split(change) => split::change(cx, change),
+        Command::Primary(change) => primary::change(cx, change),
         Command::Replica(change) => replicas::change(cx, change),
         Command::Settings(change) => settings::change(cx, change),
         Command::Group(change) => groups::change(cx, change),
@@ -480,6 +483,9 @@ fn is_audited(proposal: &Proposal, reply: &Reply) -> bool {
     match (&proposal.actor, &proposal.command) {
         (Actor::Admin(_) | Actor::User { .. }, _) | (_, Command::Init { .. } | Command::PauseRetention) => {
             true
+        }
+        (_, Command::Primary(PrimaryChange::Adopt { .. } | PrimaryChange::Finish { .. })) => {
+            !matches!(reply, Reply::Refused(_))
         }
         (_, Command::Roster(RosterChange::Activate { .. } | RosterChange::Fail { .. })) => true,
         (

@@ -471,6 +471,8 @@ pub enum Command {
         site: Name,
         path: String,
     },
+    /// Changes which store is the primary one, or records tombstones for a primary bucket.
+    Primary(crate::primary::PrimaryChange),
     /// Changes the records of secondary stores.
     Replica(ReplicaChange),
     /// Changes stored channels or bucket credentials.

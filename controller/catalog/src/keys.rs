@@ -85,6 +85,7 @@ pub const ROOT_FORGOTTEN: Table = 0x93;
 pub const LAST_FORGOTTEN: Table = 0x94;
 pub const REPLICA_DAMAGE: Table = 0x95;
 pub const PROTECTION: Table = 0x96;
+pub const PRIMARY_BUCKET: Table = 0x97;
 pub const STORE_CREDENTIALS: Table = 0xd4;
 pub const CHANNEL: Table = 0xd5;
 pub const ROSTER: Table = 0x98;

@@ -4,12 +4,13 @@
 use crate::{
     command::{Command, NewPage},
     error::{Refusal, Result},
-    model::{CLUSTER_LEVEL, PostgresSpec, RosterChange, Source},
+    model::{CLUSTER_LEVEL, PostgresSpec, ReplicaChange, RosterChange, Source},
     query::Queries,
     recovery::RecoveryChange,
+    settings::SettingsChange,
 };
 use holdfast_core::{ErrorKind, is_range_entry};
-use holdfast_policy::Policy;
+use holdfast_policy::{Policy, StoreDocument};
 use holdfast_recovery::RecoveryPlan;
 
 /// The level that every controller supports.
@@ -32,6 +33,12 @@ pub const FIRST_DAY: u8 = 4;
 pub const POSTGRES_METHOD: u8 = 5;
 /// The level that adds reusable join tokens.
 pub const REUSABLE_TOKENS: u8 = 5;
+/// The level that adds secondary stores on SSH servers, Azure immutability and locks of several years.
+pub const EXTENDED_STORES: u8 = 6;
+/// The level that adds a bucket as the primary store.
+pub const PRIMARY_BUCKET: u8 = 6;
+/// The level that adds asynchronous members.
+pub const ASYNC_MEMBERS: u8 = 6;
 
 /// Returns the level at which entries are applied. A single controller always uses the highest level that its version
 /// supports.
@@ -46,6 +53,16 @@ pub fn in_force(view: &impl Queries) -> Result<u8> {
 /// would apply such commits differently.
 pub fn detects_anomalies(view: &impl Queries) -> Result<bool> {
     Ok(in_force(view)? >= ANOMALIES)
+}
+
+/// The level that a secondary store needs. An older leader could not open it, or would not lock its objects.
+#[must_use]
+pub fn of_store(store: &StoreDocument) -> u8 {
+    if store.has_extended_features() {
+        EXTENDED_STORES
+    } else {
+        FIRST
+    }
 }
 
 /// Refuses a command that needs a higher level than the one in force.
@@ -88,6 +105,11 @@ impl Command {
             {
                 DRILL_OPTIONS
             }
+            Self::Replica(ReplicaChange::Put { document, .. })
+            | Self::Settings(SettingsChange::PutStore { document, .. }) => {
+                let level = serde_json::from_str(document).map_or(FIRST, |store| of_store(&store));
+                self.field_level().max(level)
+            }
             Self::PutPolicy { document, .. }
                 if Policy::from_json(document).is_ok_and(|policy| policy.ignore_anomalies) =>
             {
@@ -110,6 +132,7 @@ impl Command {
     pub(super) fn field_level(&self) -> u8 {
         let uses_streams = match self {
             Self::Roster(RosterChange::SetAddresses { .. }) => return ADDRESSES,
+            Self::Roster(RosterChange::Add { is_async: true, .. }) => return ASYNC_MEMBERS,
             Self::PutSource { postgres, .. } if has_method(postgres.as_ref()) => return POSTGRES_METHOD,
             Self::TakeOverSource { source, .. } if has_method(source.postgres.as_ref()) => {
                 return POSTGRES_METHOD;
@@ -117,6 +140,7 @@ impl Command {
             Self::PutSource { postgres, .. } => {
                 postgres.as_ref().is_some_and(|spec| spec.streaming.is_some())
             }
+            Self::Primary(_) => return PRIMARY_BUCKET,
             Self::Audit(_) => return FIRST_DAY,
             Self::PutSourceSpec { spec, .. } => spec.journal.is_some(),
             Self::Registration(_) => return FIRST_DAY,
@@ -148,6 +172,27 @@ fn has_stream_fields(source: &Source) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn stores_that_an_older_leader_cannot_use_need_level_6() {
+        for (fields, level) in [
+            (
+                r#""location":"s3://a/b","object_lock":true,"lock_for":"366d""#,
+                FIRST,
+            ),
+            (r#""location":"s3://a/b","object_lock":true,"lock_for":"2y""#, 6),
+            (r#""location":"azure://a/b""#, FIRST),
+            (r#""location":"azure://a/b","object_lock":true"#, 6),
+            (r#""location":"sftp://u@h/a""#, 6),
+        ] {
+            let change = ReplicaChange::Put {
+                name: "a".parse().unwrap(),
+                id: holdfast_core::StoreId([1; 16]),
+                document: format!(r#"{{"kind":"Store","name":"a","site":"b",{fields}}}"#),
+            };
+            assert_eq!(Command::Replica(change).level(), level, "{fields}");
+        }
+    }
 
     #[test]
     fn documents_that_older_members_cannot_read_need_level_3() {

@@ -35,6 +35,7 @@ pub mod kv;
 pub mod level;
 pub mod model;
 mod new_objects;
+pub mod primary;
 pub mod query;
 pub mod raft;
 pub mod recovery;

@@ -28,7 +28,7 @@ mod topics;
 pub(crate) use access::{ApproveArgs, CreateUserArgs, UserCommand};
 pub(crate) use audit::{AuditArgs, AuditCommand, AuditStoreArgs};
 pub(crate) use backup::{BackupCommand, JobCommand, JournalCommand};
-pub(crate) use disaster::{DoctorArgs, TakeoverArgs};
+pub(crate) use disaster::{DoctorArgs, ExportArgs, TakeoverArgs};
 pub(crate) use discover::{DiscoverArgs, DiscoverCommand};
 pub(crate) use drill::{DrillCommand, ReportFormat};
 pub(crate) use dump::DumpArgs;
@@ -44,10 +44,10 @@ pub(crate) use restore::{
     Action, FilesArgs, FindArgs, GitArgs, RecoverArgs, RestoreArgs, RestoreLayout, ServerArgs, TargetArgs,
     Timeline,
 };
-pub(crate) use setup::{CreateBackupArgs, SetupArgs};
+pub(crate) use setup::{CreateBackupArgs, PrimaryStoreArgs, SetupArgs};
 pub(crate) use site::SiteCommand;
 pub(crate) use snapshots::{RetentionCommand, SnapshotCommand};
-pub(crate) use stores::{ProtectArgs, StoreCommand};
+pub(crate) use stores::{MigrateArgs, ProtectArgs, StoreCommand};
 
 use crate::{
     cli::{access::RenewArgs, stores::GcArgs},
@@ -302,6 +302,12 @@ pub(crate) enum Command {
     /// Check, run and control recovery plans.
     #[command(subcommand)]
     Plan(PlanCommand),
+    /// Copy snapshots, with their WAL, into a directory that `recover` reads.
+    ///
+    /// The directory is encrypted, and holds no other snapshots. Repeat an interrupted command to resume it. Exits with
+    /// 4 if some of the WAL is no longer stored.
+    #[command(after_help = examples::EXPORT)]
+    Export(ExportArgs),
     /// Restore from a store and the recovery kit, without a controller.
     #[command(after_help = examples::RECOVER)]
     Recover(RecoverArgs),
@@ -351,6 +357,8 @@ pub(crate) struct InitArgs {
     /// Name of the first controller.
     #[arg(long, default_value = "ctl1")]
     pub(crate) controller: Name,
+    #[command(flatten)]
+    pub(crate) primary: PrimaryStoreArgs,
 }
 
 #[derive(Debug, Subcommand)]

@@ -13,8 +13,8 @@ use crate::{
         backup::{self, check, group, job, journal, retention, snapshot},
         browse::{self, compare, find},
         cluster::{address, members, site},
-        connect, discover, doctor, get, init, logs, manual, notify, plan, policy, recover, restore, setup,
-        status,
+        connect, discover, doctor, export, get, init, logs, manual, notify, plan, policy, recover, restore,
+        setup, status,
         stores::{self, gc, takeover, verify},
     },
     context,
@@ -31,7 +31,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
     } = cli;
     match command {
         // Commands that must work without a cluster.
-        Command::Init(args) => init::run(context::directory(config_dir)?, &args),
+        Command::Init(args) => init::run(context::directory(config_dir)?, &args).await,
         Command::Setup(args) => setup::run(context::directory(config_dir)?, &args).await,
         Command::Admin(AdminCommand::Renew(args)) => {
             admin::renew(context::directory(config_dir)?, &args).await
@@ -237,6 +237,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             plan::drill::verify(config_dir, &file, ca.as_deref(), output.output)
         }
         Command::Plan(command) => plan::run(&connect(config_dir).await?, command).await,
+        Command::Export(args) => export::run(&connect(config_dir).await?, &args).await,
         Command::Takeover(args) => takeover::run(&connect(config_dir).await?, &args).await,
         Command::Key(command) => key::run(&connect(config_dir).await?, command).await,
         Command::Gc(args) => gc::run(&connect(config_dir).await?, &args).await,

@@ -13,6 +13,7 @@ mod lists;
 mod member_sites;
 mod members;
 mod policies;
+mod primary_store;
 mod recovery;
 mod registration;
 mod renewal;
@@ -416,6 +417,8 @@ control_service! {
     delete_store: DeleteStoreRequest -> DeleteStoreResponse;
     prune_store: PruneStoreRequest -> PruneStoreResponse;
     claim_store: ClaimStoreRequest -> ClaimStoreResponse;
+    migrate_store: MigrateStoreRequest -> MigrateStoreResponse;
+    get_primary_store: GetPrimaryStoreRequest -> GetPrimaryStoreResponse;
     protect_snapshot: ProtectSnapshotRequest -> ProtectSnapshotResponse;
     put_address: PutAddressRequest -> PutAddressResponse;
     delete_agent: DeleteAgentRequest -> DeleteAgentResponse;

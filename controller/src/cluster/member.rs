@@ -179,7 +179,8 @@ impl LocalMember {
 
     /// The store for the services of a tenure.
     pub(crate) fn store(&self) -> Arc<dyn Store> {
-        Arc::new(HealingStore::new(Arc::clone(&self.copy)))
+        let directory = Arc::new(HealingStore::new(Arc::clone(&self.copy)));
+        Arc::new(self.copy.primary_with(directory))
     }
 
     pub(crate) fn index(&self) -> Arc<ChunkIndex> {
@@ -419,6 +420,7 @@ impl LocalMember {
         ready.retain(|id, report| {
             report.can_serve
                 && !report.is_behind
+                && !report.has_bucket_failure
                 && voters.iter().all(|set| set.contains(id))
                 && roster.as_ref().is_some_and(|roster| roster.is_in_sync(*id))
         });
@@ -462,6 +464,7 @@ impl LocalMember {
         } = *self.catalog.raft().data_metrics().borrow();
         let confirmed_index = self.leadership().and_then(|known| known.confirmed_index);
         let copy = self.copy.state.lock().clone();
+        let migration = self.bucket().progress();
         let state = self.state.lock();
         let mut problems: Vec<_> = state
             .problems
@@ -529,6 +532,13 @@ impl LocalMember {
                 .count(),
             space: state.space,
             has_stream_tails: true,
+            has_bucket_failure: self.has_bucket_failure(),
+            migrated: if migration.is_caught_up {
+                migration.began
+            } else {
+                0
+            },
+            migration_obstacle: migration.obstacle,
         }
     }
 }

@@ -1,9 +1,11 @@
 //! The active member's side of mirroring: sends new packs and roots to the other members, and reports who holds them.
 
 pub(super) mod catch_up;
+pub(super) mod delays;
 pub(super) mod healing;
 pub(super) mod leftovers;
 pub(super) mod local_copy;
+pub(super) mod refill;
 pub(super) mod stream_copy;
 pub(super) mod stream_mirror;
 pub mod tail_spans;
@@ -16,9 +18,11 @@ use crate::{
     catalog::{
         Command, Queries as _, keys,
         model::{Member, Peer, PendingRoot, Roster, RosterChange},
+        primary::PrimaryBucket,
     },
     error::{Error, Result},
     raft::{Catalog, catalog::Mirror},
+    storage,
 };
 use futures::{StreamExt as _, future::join_all, stream};
 use holdfast_core::{ErrorKind, HasKind as _, limits};
@@ -80,18 +84,27 @@ impl PeerMirror {
         objects: &[ObjectKind],
         holders: &mut BTreeSet<u64>,
     ) -> Vec<(String, Error)> {
-        let mut sends = Vec::new();
-        for member in roster.data_members() {
+        let (mut sends, started) = (Vec::new(), Instant::now());
+        for member in roster.synchronous_members() {
             if !holders.contains(&member.peer.id) && self.is_waited_for(member) {
                 let send = self
                     .copy
                     .peers
                     .while_reachable(member.peer.id, self.send(&member.peer, objects));
-                sends.push(async move { (member, send.await) });
+                sends.push(async move { (member, send.await.map(|()| started.elapsed())) });
             }
         }
         let mut failures = Vec::new();
         let outcomes = join_all(sends).await;
+        if objects.iter().any(|kind| matches!(kind, ObjectKind::Pack(_))) {
+            let times = outcomes
+                .iter()
+                .filter_map(|(member, time)| Some((member.peer.id, *time.as_ref().ok()?)));
+            self.copy
+                .delays
+                .lock()
+                .record(&times.collect::<Vec<_>>(), Instant::now());
+        }
         for (member, outcome) in outcomes {
             let Err(error) = outcome else {
                 holders.insert(member.peer.id);
@@ -164,11 +177,9 @@ impl PeerMirror {
             sleep(REPUBLISH_INTERVAL).await;
         }
     }
-}
 
-#[async_trait::async_trait]
-impl Mirror for PeerMirror {
-    async fn mirror(&self, objects: &[ObjectKind]) -> Result<BTreeSet<u64>> {
+    /// Sends the objects to the other members' directories, and returns the members that hold them.
+    async fn mirror_to_members(&self, objects: &[ObjectKind]) -> Result<BTreeSet<u64>> {
         let mut holders = BTreeSet::from([self.copy.peers.id]);
         let mut backoff = Backoff::within(QUORUM_TIMEOUT).at_most(POLL_INTERVAL * 4);
         while let Some(roster) = self.copy.view.roster()? {
@@ -178,7 +189,7 @@ impl Mirror for PeerMirror {
             }
             // Waiting helps only while some member is returning or catching up.
             let kinds: Vec<ErrorKind> = failures.iter().map(|(_, error)| error.kind()).collect();
-            let is_hopeless = failures.len() + holders.len() == roster.data_members().count()
+            let is_hopeless = failures.len() + holders.len() == roster.synchronous_members().count()
                 && holders.iter().all(|id| roster.is_in_sync(*id))
                 && kinds.iter().all(|kind| !kind.is_transient());
             let permanent = kinds.into_iter().find(|kind| !kind.is_transient());
@@ -199,13 +210,31 @@ impl Mirror for PeerMirror {
         // Without a roster, this is a single controller, which records no holders.
         Ok(BTreeSet::new())
     }
+}
+
+#[async_trait::async_trait]
+impl Mirror for PeerMirror {
+    async fn mirror(&self, objects: &[ObjectKind]) -> Result<BTreeSet<u64>> {
+        let Some(record) = PrimaryBucket::read(&self.copy.view)? else {
+            return self.mirror_to_members(objects).await;
+        };
+        let mut holders = self.copy.confirm(&record, objects).await?;
+        if !record.phase.is_bucket() {
+            holders.extend(self.mirror_to_members(objects).await?);
+        }
+        Ok(holders)
+    }
 
     async fn publish(&self, catalog: &Catalog, root: PendingRoot) {
         let PendingRoot { vault, id, bytes } = root;
         let objects = [ObjectKind::Root(vault, id)];
         let published = async {
-            let ((), holders) =
-                tokio::try_join!(self.copy.restore(objects[0], bytes.into()), self.mirror(&objects))?;
+            let holders = if PrimaryBucket::read(&self.copy.view)?.is_some() {
+                storage::objects::write(&self.copy.primary(), objects[0], bytes.into()).await?;
+                self.mirror(&objects).await?
+            } else {
+                tokio::try_join!(self.copy.restore(objects[0], bytes.into()), self.mirror(&objects))?.1
+            };
             catalog
                 .propose_mirrored(Command::Roster(RosterChange::RootStored { vault, id }), holders)
                 .await

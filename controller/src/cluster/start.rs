@@ -4,6 +4,7 @@
 //! node ID, its store and its peers; a controller that has never been part of a cluster has none.
 
 use super::{
+    bucket,
     leadership::{
         clocks, log_disk, outage, rollback,
         supervisor::{Supervisor, check_not_retired},
@@ -31,6 +32,7 @@ use crate::{
     raft::{Node, NodeOptions, node::SNAPSHOT_LOG_BYTES},
     secrets::SettingsKeys,
     startup::{
+        bucket_file,
         check::identity,
         moved::refuse_if_moved,
         open_store::{create_replacement, is_replacement, open_store},
@@ -104,7 +106,10 @@ pub(crate) async fn open(config: &Config) -> Result<(Node, TcpListener, Arc<Loca
         }
         Some(id) => Arc::new(reopen_member_store(config, &node, &member_file, id)?),
         None if peers.is_clustered() => Arc::new(create_member_store(config, &node, &mut member_file).await?),
-        None => open_store(&catalog, config.served_store()?).await?,
+        None => {
+            bucket_file::adopt(&catalog, dir).await?;
+            open_store(&catalog, config.served_store()?).await?
+        }
     };
     let index = Arc::new(ChunkIndex::open(
         &config.data_dir.join("index"),
@@ -129,6 +134,7 @@ pub(crate) async fn open(config: &Config) -> Result<(Node, TcpListener, Arc<Loca
             Arc::clone(&peers),
             tails,
             reserve,
+            super::mirror::refill::Refill::new(&config.node),
         )),
         catalog,
         peers,
@@ -273,6 +279,7 @@ pub(crate) async fn run(
     let mut tasks = JoinSet::new();
     tasks.spawn(listener::listen(Arc::clone(&member), listener));
     tasks.spawn(member_tasks(Arc::clone(&member)));
+    tasks.spawn(bucket::watch(Arc::clone(&member)));
     tasks.spawn(stream_copy::keep_trimmed(Arc::clone(&member.copy)));
     if member.is_clustered() {
         tracing::info!(name = %member.name, listen = %member.config.node.listen, "the cluster member has started");
@@ -332,6 +339,7 @@ async fn member_tasks(member: Arc<LocalMember>) -> Result<()> {
         tasks.spawn(settings_keys::keep_shared(Arc::clone(&member)));
         tasks.spawn(watch::probe_store(Arc::clone(&member)));
         tasks.spawn(watch::check_secondary_stores(Arc::clone(&member)));
+        tasks.spawn(Arc::clone(&member).follow_migrations());
         tasks.spawn(catch_up::keep_complete(Arc::clone(&member)));
         tasks.spawn(catch_up::keep_tails_current(Arc::clone(&member)));
         tasks.spawn(catch_up::keep_recoverable(Arc::clone(&member)));

@@ -57,6 +57,8 @@ pub struct MemberStatus {
     pub address: String,
     pub site: Name,
     pub is_witness: bool,
+    pub is_async: bool,
+    pub lag_ms: Option<u64>,
     pub is_leader: bool,
     pub is_voter: bool,
     pub state: MemberState,
@@ -101,6 +103,8 @@ impl LocalMember {
             address: self.config.address().into(),
             site,
             is_witness: false,
+            is_async: false,
+            lag_ms: None,
             is_leader: true,
             is_voter: true,
             state: MemberState::InSync,
@@ -128,11 +132,13 @@ impl LocalMember {
         };
         let is_complete = if member.is_witness {
             report.applied_index > 0
+        } else if member.is_async {
+            report.copy.complete_at > 0 && report.copy.filled >= member.missed && report.copy.missing == 0
         } else {
             member.is_in_sync() && report.copy.is_verified && report.copy.missing == 0
         };
         let is_diverged = is_reachable && self.is_diverged(id);
-        let (state, problems) = if member.is_failed {
+        let (state, mut problems) = if member.is_failed {
             (
                 MemberState::Failed,
                 vec!["its disk was rolled back, so it must be replaced".to_owned()],
@@ -148,8 +154,23 @@ impl LocalMember {
         } else {
             (MemberState::CatchingUp, self.problems_of(id, report, own_report))
         };
+        let delay = self.copy.delays.lock().of(id, tokio::time::Instant::now());
+        if let Some(delay) = delay.filter(|_| state == MemberState::InSync && id != self.id()) {
+            problems.push(format!(
+                "it slows backups, because each write waits about {:.1} s for it; check its disk and its link, or make it \
+                 an asynchronous member",
+                delay.as_secs_f64()
+            ));
+        }
+        let lag_ms = match report.copy.complete_at {
+            _ if state == MemberState::InSync => Some(0),
+            0 => None,
+            time => Some(self.catalog.now().saturating_sub(time)),
+        };
         MemberStatus {
             id,
+            is_async: member.is_async,
+            lag_ms: lag_ms.filter(|_| member.is_async),
             name: member.name.clone(),
             address: member.peer.address.clone(),
             site: member.site.clone(),
@@ -236,13 +257,19 @@ impl LocalMember {
         self.copy.state.lock().repaired
     }
 
-    /// Asks every other member to check and repair its store.
+    /// Asks every other member to check and repair its store, except the asynchronous ones, which could take days.
     pub(crate) async fn verify_others(&self, read_data: bool) -> Vec<(Name, Result<ScanOutcome>)> {
-        let Some(roster) = self.roster() else {
+        // With a bucket, they have no objects.
+        let Some(roster) = self
+            .roster()
+            .filter(|_| !self.copy.uses_bucket().unwrap_or(false))
+        else {
             return Vec::new();
         };
         let request = &Request::Verify { read_data };
-        let others = roster.data_members().filter(|member| member.peer.id != self.id());
+        let others = roster
+            .synchronous_members()
+            .filter(|member| member.peer.id != self.id());
         join_all(others.map(|Member { name, peer, .. }| async move {
             (
                 name.clone(),
@@ -325,6 +352,14 @@ impl Collector for MemberGauges {
             if let Some(space) = member.space {
                 let labels = [("member", member.name.to_string())];
                 ConstGauge::new(space.free as f64).encode(family.encode_family(&labels)?)?;
+            }
+        }
+        let help = "Age of the newest state that an asynchronous member has completely";
+        let mut family = encoder.encode_descriptor("member_lag_seconds", help, None, MetricType::Gauge)?;
+        for member in &members {
+            if let Some(lag_ms) = member.lag_ms {
+                let labels = [("member", member.name.to_string())];
+                ConstGauge::new(lag_ms as f64 / 1000.0).encode(family.encode_family(&labels)?)?;
             }
         }
         let Some(ToleranceSample { tolerance, .. }) = self.0.tolerance_sample() else {

@@ -10,9 +10,10 @@ use crate::{
     catalog::{
         CatalogView, Command, NewSnapshot, Queries, Reply,
         model::{RunStats, Session, SessionState, Snapshot},
+        primary::PrimaryBucket,
     },
     error::{Error, Result},
-    storage::{closure, objects::root_object, replicas::PendingAcknowledgement},
+    storage::{closure, objects::root_object, primary::wait_for_bucket, replicas::PendingAcknowledgement},
     wire::{run_stats, stream_position},
 };
 use bytes::Bytes;
@@ -70,6 +71,7 @@ impl Data {
         }
         let mut is_root_stored = false;
         loop {
+            wait_for_bucket(&self.parts.catalog.view(), &*self.parts.store).await?;
             self.parts.leases.check(session.id)?;
             tracing::debug!(target: "holdfast::phase", phase = "commit-check");
             let view = self.parts.catalog.read().await?;
@@ -130,15 +132,17 @@ impl Data {
         Ok(job.is_some_and(|job| !job.state.is_over() && job.attempt == session.attempt))
     }
 
-    /// Whether the session is committed, but its agent is still waiting for the required sites. Lease renewals must
-    /// keep succeeding during that wait, because the agent would otherwise abort.
+    /// Whether the session is committed, but its agent is still waiting for the required sites or the bucket. Lease
+    /// renewals must keep succeeding during that wait, because the agent would otherwise abort.
     pub(super) fn waits_for_sites(&self, session: &Session) -> Result<bool> {
         let job_is_running = self.is_job_running(session)?;
+        if !job_is_running || session.state != SessionState::Committed {
+            return Ok(false);
+        }
         match &self.sites {
-            Some(sites) if job_is_running && session.state == SessionState::Committed => {
-                sites.waits_for_sites(&session.source)
-            }
-            _ => Ok(false),
+            _ if PrimaryBucket::read(&self.parts.catalog.view())?.is_some() => Ok(true),
+            Some(sites) => sites.waits_for_sites(&session.source),
+            None => Ok(false),
         }
     }
 

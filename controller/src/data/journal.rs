@@ -16,7 +16,7 @@ use crate::{
         query::ranges::RangeQueries as _,
     },
     error::{Error, Result},
-    storage::{closure, objects::page_object, replicas::PendingAcknowledgement, root_damage},
+    storage::{closure, objects::page_object, primary, replicas::PendingAcknowledgement, root_damage},
     wire::{wire_expired, wire_postgres},
 };
 use bytes::Bytes;
@@ -102,6 +102,7 @@ impl Data {
         };
         let mut is_root_stored = false;
         loop {
+            primary::wait_for_bucket(&self.parts.catalog.view(), &*self.parts.store).await?;
             let view = self.parts.catalog.read().await?;
             // Take the Raft log index before checking that the page's chunks are stored. The catalog refuses the page
             // if the vault loses data after this index, and the loop then checks again.
@@ -134,6 +135,7 @@ impl Data {
             let proposal =
                 self.propose_page(peer, &session, &root, as_of_index, page.clone(), is_from_follower);
             if let Some(response) = proposal.await? {
+                primary::wait_until_stored(&view, page.id).await?;
                 // Cluster members receive the root object only after its log entry, so their sites can be waited for
                 // only now.
                 if let Some(sites) = &self.sites {
@@ -275,6 +277,12 @@ impl Data {
             }
             Ok::<_, Error>(files)
         };
+        // An archiver treats a file that it finds as acknowledged.
+        for name in request.names.iter().filter(|_| !request.with_tails) {
+            if let Some(file) = view.journal_file(&source, generation, name)? {
+                primary::wait_until_stored(&view, file.page).await?;
+            }
+        }
         let files = find(&view)?;
         // Never report a pruned file as absent: a recovering PostgreSQL server would treat that as the end of its WAL.
         // This matters only to callers that set `with_tails`, which asks whether agents' spools may hold the missing

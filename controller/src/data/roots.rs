@@ -6,6 +6,7 @@ use crate::{
     catalog::{
         Actor, CatalogView, Command, Queries, Reply,
         model::{PendingRoot, Session},
+        primary::PrimaryBucket,
     },
     error::{Error, Result},
     storage::{closure, links::LinkReader},
@@ -62,7 +63,7 @@ impl Data {
     /// Makes a root object durable and proposes the command that records it. The outer error means that nothing was
     /// proposed; the inner result is that of the proposal, with its log index.
     ///
-    /// In a cluster the root travels in the log entry, so no member ever stores a root that was not committed.
+    /// In a cluster, and with a bucket, the root travels in the log entry, so no store gets one that was not committed.
     pub(super) async fn propose_root(
         &self,
         actor: Actor,
@@ -71,7 +72,7 @@ impl Data {
         root: &Bytes,
     ) -> Result<Result<(u64, Reply)>> {
         let catalog = &self.parts.catalog;
-        if catalog.view().roster()?.is_some() {
+        if roots_travel_in_log(&catalog.view())? {
             let root = PendingRoot {
                 vault,
                 id,
@@ -105,13 +106,17 @@ impl Data {
     pub(super) async fn delete_rejected_root(&self, name: &ObjectName) {
         // Only a single controller deletes it. A cluster member stores a root only after it was committed, possibly by
         // a later leader.
-        if !matches!(self.parts.catalog.view().roster(), Ok(None)) {
+        if !matches!(roots_travel_in_log(&self.parts.catalog.view()), Ok(false)) {
             return;
         }
         if let Err(error) = self.parts.store.delete(name).await {
             tracing::warn!(%name, %error, "a rejected root object remains in the store until the next gc");
         }
     }
+}
+
+fn roots_travel_in_log(view: &CatalogView) -> Result<bool> {
+    Ok(view.roster()?.is_some() || PrimaryBucket::read(view)?.is_some())
 }
 
 /// Whether the catalog refused a root only because packs of its vault were lost after `as_of_index`, at which the

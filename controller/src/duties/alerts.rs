@@ -463,10 +463,10 @@ pub(crate) fn report_text(report: &Report, now: UnixMillis) -> String {
     }
     for store in &report.stores {
         let free = store.free_bytes >> 30;
-        text.push_str(&format!(
-            "Store {}: {}, {free} GiB free",
-            store.location, store.state
-        ));
+        text.push_str(&format!("Store {}: {}", store.location, store.state));
+        if !store.is_bucket {
+            text.push_str(&format!(", {free} GiB free"));
+        }
         if store.full_at > now {
             text.push_str(&format!(", full in {}", format_duration(store.full_at - now)));
         }

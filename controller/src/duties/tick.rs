@@ -29,7 +29,9 @@ impl Duty for Tick {
     }
 
     async fn step(&mut self, leader: &LeaderTerm) -> Result<Next> {
-        let free = self.store.space().await.ok().map(|space| space.free);
+        // A bucket reports unlimited space.
+        let space = self.store.space().await.ok();
+        let free = space.map(|space| space.free).filter(|free| *free < u64::MAX);
         leader.propose(Command::Tick { free }).await?;
         Ok(Next::idle(TICK_INTERVAL))
     }

@@ -7,6 +7,7 @@ use crate::{
         access::{ADMIN_YEAR_MS, AccessQueries as _},
         audit::AuditQueries as _,
         level,
+        primary::PrimaryBucket,
         split::Split,
     },
     error::Result,
@@ -45,6 +46,7 @@ impl Health {
         }
         self.check_stores(view, now, report)?;
         let concerns = &mut report.concerns;
+        concerns.extend(self.migration_concern(view)?);
         self.check_recovery_objects(concerns);
         add_retention_pause_concerns(view, concerns)?;
         concerns.extend(unaudited_reads_note(view)?);
@@ -157,6 +159,27 @@ impl Health {
         }
     }
 
+    /// Reports a migration of the primary store.
+    fn migration_concern(&self, view: &CatalogView) -> Result<Option<Concern>> {
+        let Some(record) = PrimaryBucket::read(view)?.filter(|record| record.phase.is_migrating()) else {
+            return Ok(None);
+        };
+        let progress = self.member.bucket().progress().of(&record);
+        let direction = if record.phase.is_bucket() { "from" } else { "to" };
+        let state = match progress.obstacle.as_str() {
+            "" => format!("{} MiB left to copy", progress.bytes_left >> 20),
+            obstacle => format!("waiting: {obstacle}"),
+        };
+        let text = format!(
+            "the primary store is moving {direction} {}; {state}",
+            record.address.location
+        );
+        Ok(Some(Concern {
+            is_quiet: progress.obstacle.is_empty(),
+            ..Concern::new("migration", "", text)
+        }))
+    }
+
     /// Adds the concerns about the primary stores, and fills in when each will be full.
     fn check_stores(&self, view: &CatalogView, now: UnixMillis, report: &mut Report) -> Result<()> {
         if report.stores.is_empty() {
@@ -166,6 +189,14 @@ impl Health {
         for store in &mut report.stores {
             let subject = format!("store {}", store.location);
             let concern = match store.state.as_str() {
+                "ok" if store.is_bucket => self.member.bucket().upload_failure().map(|reason| {
+                    let text = format!("uploads have failed, and are being repeated: {reason}");
+                    Concern::new(subject.clone(), subject, text)
+                }),
+                _ if store.is_bucket => {
+                    let text = format!("backups and WAL archiving wait for the bucket: {}", store.problem);
+                    Some(Concern::new(subject.clone(), subject, text).broken())
+                }
                 "ok" => {
                     // `room` forecasts the milliseconds until this many bytes are used up.
                     let time_to_full = view.room(store.free_bytes.saturating_sub(store.reserve_bytes), now)?;

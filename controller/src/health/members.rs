@@ -2,7 +2,7 @@
 
 use super::{Concern, cluster::FULL_WARNING_MS, protection::Copies};
 use crate::{
-    catalog::{CatalogView, Queries as _},
+    catalog::{CatalogView, Queries as _, primary::is_bucket},
     cluster::{LocalMember, MemberState, MemberStatus, ToleranceSample},
     error::Result,
 };
@@ -15,14 +15,20 @@ const FAULT_GRACE: Duration = Duration::from_secs(10);
 /// A member that is catching up may lower the failure tolerance for this long.
 const CATCH_UP_GRACE: Duration = Duration::from_secs(15 * 60);
 
+/// An asynchronous member may lag by this long before it is reported.
+const ASYNC_LAG_MAX_MS: u64 = 3600 * 1000;
+
 /// Whether a member at `site` holds all data. Returns `Complete` for a site without members, which the caller judges by
 /// its secondary stores instead.
 pub(super) fn copies_at(members: &[MemberStatus], site: &Name) -> Copies {
     let at_site = members
         .iter()
         .filter(|member| member.site == *site && !member.is_witness);
-    let is_catching_up =
-        |member: &MemberStatus| member.state == MemberState::CatchingUp && member.problems.is_empty();
+    let is_catching_up = |member: &MemberStatus| {
+        member.state == MemberState::CatchingUp
+            && member.problems.is_empty()
+            && member.lag_ms < Some(ASYNC_LAG_MAX_MS)
+    };
     if at_site.clone().next().is_none() || at_site.clone().any(|member| member.state == MemberState::InSync) {
         Copies::Complete
     } else if at_site.clone().any(is_catching_up) {
@@ -40,6 +46,9 @@ pub(crate) fn full_in(
     now: UnixMillis,
 ) -> Result<BTreeMap<u64, u64>> {
     let mut full_in = BTreeMap::new();
+    if is_bucket(view)? {
+        return Ok(full_in);
+    }
     for member in members {
         if let Some(space) = member.space
             && let Some(remaining_ms) = view.room(space.usable(), now)?
@@ -131,6 +140,12 @@ fn state_concerns(members: &[MemberStatus], min_copies: usize) -> Vec<Concern> {
         // One key for all states, so that the alert clears only when the member is in sync again.
         let state_concern = match member.state {
             MemberState::InSync => None,
+            MemberState::CatchingUp if member.lag_ms.is_some() => {
+                member.lag_ms.filter(|lag| *lag >= ASYNC_LAG_MAX_MS).map(|lag| {
+                    concern("state", format!("it lacks the backups of the last {}", format_duration(lag)))
+                        .with_remedy("check its link and `node.catch_up_rate`")
+                })
+            }
             MemberState::CatchingUp => Some(concern(
                 "state",
                 format!("catching up, {} MiB left to copy", member.missing_bytes >> 20),
@@ -172,7 +187,7 @@ fn state_concerns(members: &[MemberStatus], min_copies: usize) -> Vec<Concern> {
                 .with_remedy(remedy),
         );
     }
-    if members.len() == 2 {
+    if members.iter().filter(|member| !member.is_async).count() == 2 {
         concerns.push(
             Concern::new("members", "", "a cluster of two controllers cannot fail over")
                 .with_remedy("add a third one"),

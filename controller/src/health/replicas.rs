@@ -8,6 +8,7 @@ use crate::{
     catalog::{
         CatalogView, Queries as _,
         model::{Snapshot, Source},
+        primary::is_bucket,
         query::ranges::RangeQueries as _,
     },
     cluster::MemberStatus,
@@ -76,7 +77,8 @@ impl Storage {
 
     /// Whether the loss of the primary store's disk would destroy all current backups of a source.
     pub fn is_on_one_disk(&self, view: &CatalogView, source: &Source) -> Result<bool> {
-        if self.members.iter().filter(|member| !member.is_witness).count() > 1 {
+        // Members that share a bucket add no copy.
+        if !is_bucket(view)? && self.members.iter().filter(|member| !member.is_witness).count() > 1 {
             return Ok(false);
         }
         for store in &self.stores {

@@ -2,7 +2,7 @@
 //! `replace-store`.
 
 use crate::{
-    catalog::{Actor, CatalogView, Command, Queries as _, model},
+    catalog::{Actor, CatalogView, Command, Queries as _, model, primary},
     config::Store as StoreConfig,
     error::{Error, Result, from_net_error},
     raft::Catalog,
@@ -109,7 +109,9 @@ pub async fn open_store(catalog: &Catalog, config: &StoreConfig) -> Result<Arc<d
     }
     // An empty packs directory means that this store was created but never used, so it is not the one with the
     // catalog's packs. A store that replaces a lost one passes, because it has a marker but no packs directory.
+    let uses_bucket = primary::is_bucket(&view)?;
     if has_packs
+        && !uses_bucket
         && config.path.join(Area::Packs.dir()).is_dir()
         && store.list(Area::Packs, None, 1).await?.is_empty()
     {
@@ -122,7 +124,7 @@ pub async fn open_store(catalog: &Catalog, config: &StoreConfig) -> Result<Arc<d
     };
     catalog.propose(Actor::System, None, command).await?;
     // A store that cannot be written still serves restores, and `status` reports the problem.
-    if let Err(error) = repair_keys(&view, &store).await {
+    if !uses_bucket && let Err(error) = repair_keys(&view, &store).await {
         tracing::warn!(%error, "cannot restore key objects");
     }
     Ok(Arc::new(store))

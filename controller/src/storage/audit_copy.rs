@@ -297,7 +297,10 @@ async fn write(store: &dyn Store, meta: &Meta, id: Id, object: &Object) -> Resul
     upload.write(bytes.clone()).await?;
     upload.replace(&name).await?;
     if store.get(&name, COPY_MAX).await? != bytes {
-        store.delete(&name).await?;
+        // The name is written again, so it must not be deleted from a bucket, where a deletion can arrive late.
+        if store.directory().is_some() {
+            store.delete(&name).await?;
+        }
         return Err(Error::corrupt(
             name.as_str(),
             "the data read back differs from the data written",

@@ -19,7 +19,7 @@ pub use records::CatalogCopy;
 use super::audit_copy::{AuditCopy, IdentitySource};
 use crate::{
     blocking::blocking,
-    catalog::{Actor, Command, Queries as _, model::Meta},
+    catalog::{Actor, CatalogView, Command, Queries as _, model::Meta, primary::PrimaryBucket},
     error::{Error, Result},
     raft::Catalog,
 };
@@ -200,12 +200,12 @@ impl CatalogBackupWriter {
         }
         if is_due {
             *last_backup = LastBackup {
-                names: self.write(catalog_tag(&meta)).await?,
+                names: self.write(catalog_tag(&view, &meta)?).await?,
                 fingerprint: current,
             };
         }
         if is_due || read_back {
-            self.remove_old(catalog_tag(&meta), read_back).await?;
+            self.remove_old(catalog_tag(&view, &meta)?, read_back).await?;
         }
         if let Some(audit) = &self.audit {
             let mut audit = audit.lock().await;
@@ -228,10 +228,11 @@ impl CatalogBackupWriter {
         let (Some(meta), None) = (view.meta()?, view.retention_paused_at()?) else {
             return Ok(());
         };
+        let tag = catalog_tag(&view, &meta)?;
         let newest = list_backups(&*self.store)
             .await?
             .into_iter()
-            .rfind(|(number, _)| tag_of(*number) == catalog_tag(&meta));
+            .rfind(|(number, _)| tag_of(*number) == tag);
         if newest.map_or(0, |(number, _)| audit_sequence_of(number)) > self.last_audit_sequence()? {
             tracing::warn!(
                 "the catalog is older than its copy in the store; retention is paused and all users are revoked"
@@ -334,9 +335,12 @@ pub(crate) async fn list_backups(store: &dyn Store) -> Result<Vec<(u128, ObjectN
 }
 
 /// Returns the value in the low 32 bits of this catalog's backup numbers, which distinguishes its backups from another
-/// catalog's.
-fn catalog_tag(meta: &Meta) -> u32 {
-    (u128::from_be_bytes(*meta.cluster.as_bytes()) as u32) ^ (meta.founded_at as u32)
+/// catalog's. Both sides of a forced failover write to a primary bucket, so each generation has its own value there.
+fn catalog_tag(view: &CatalogView, meta: &Meta) -> Result<u32> {
+    let generation = PrimaryBucket::read(view)?.map_or(0, |_| meta.generation.saturating_sub(1));
+    Ok((u128::from_be_bytes(*meta.cluster.as_bytes()) as u32)
+        ^ (meta.founded_at as u32)
+        ^ (generation as u32))
 }
 
 /// Returns the number (a ULID) of the next backup file: 48 bits of time, 48 bits of the audit log's length, and the

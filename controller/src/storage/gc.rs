@@ -12,6 +12,7 @@
 //! original is deleted. After a crash at any step, [`Gc::resume`] can end the run, and the next run does the remaining
 //! work.
 
+mod bucket;
 mod condemn;
 mod execute;
 mod forced;
@@ -181,6 +182,7 @@ impl Gc {
 
     async fn collect(&self, actor: Actor, options: GcOptions) -> Result<GcReport> {
         Split::refuse_while_open(&self.catalog.view(), "garbage collection")?;
+        self.require_bucket().await?;
         let busy = |_| {
             Error::refused(
                 ErrorKind::Conflict,
@@ -308,13 +310,13 @@ impl Gc {
         }
         // Damaged vaults keep their unregistered packs, because one of them may hold the content of a damaged pack.
         damaged_vaults.extend(view.damaged_packs(None)?.iter().map(|damage| damage.vault));
-        self.remove_roots(&unknown.dead).await?;
+        self.remove_roots(fence, &unknown.dead).await?;
         for roots in forgotten_roots.chunks(BATCH) {
             let roots = roots.to_vec();
             let command = Command::RootsRemoved { roots };
             self.catalog.propose(Actor::System, None, command).await?;
         }
-        self.remove_orphan_packs(&view, &damaged_vaults, options.beside)
+        self.remove_orphan_packs(fence, &view, &damaged_vaults, options.beside)
             .await?;
         report.unknown_roots = self.count_unknown(&view, &unknown.kept).await?;
         if report.unknown_roots == 0 {

@@ -15,6 +15,7 @@ use crate::{
     error::{Error, Result},
     index::{ChunkIndex, sync},
     raft::Catalog,
+    storage::primary::wait_for_bucket,
 };
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
@@ -234,6 +235,7 @@ impl Ingest {
     }
 
     async fn check_space(&self, session: &Session, len: u64) -> Result<()> {
+        wait_for_bucket(&self.view, &*self.store).await?;
         let space = self.store.space().await?;
         let reserve = self.reserve_of(space.total);
         let required = required_free(reserve, session.is_journal);

@@ -31,7 +31,7 @@ mod transfer;
 
 pub(crate) use acknowledge::PendingAcknowledgement;
 pub(crate) use members::stream_sites;
-pub(crate) use placement::{Placement, SiteRequirements};
+pub(crate) use placement::{Placement, SiteRequirements, check_member_sites};
 pub(crate) use report::ReplicaReport;
 
 use crate::{

@@ -60,7 +60,9 @@ async fn is_damaged(store: &dyn Store, root: Object) -> Result<bool> {
     if let Content::Intact(_) = root.read(store).await? {
         return Ok(false);
     }
-    // Fails if the store as a whole is unavailable.
-    store.space().await?;
+    // Fails if the directory as a whole is unavailable. A read from a bucket has already checked that.
+    if store.directory().is_some() {
+        store.space().await?;
+    }
     Ok(matches!(root.read(store).await?, Content::Damaged(_)))
 }

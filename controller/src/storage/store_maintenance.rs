@@ -2,7 +2,7 @@
 //! verification.
 
 use crate::{
-    catalog::{Actor, Queries as _},
+    catalog::{Actor, CatalogView, Queries as _, primary::PrimaryBucket},
     error::{Error, Result},
     index::ChunkIndex,
     raft::Catalog,
@@ -11,6 +11,7 @@ use crate::{
         gc::{Gc, GcOptions, TAKEOVER_HINT, Takeover, UnknownRoots},
         ingest::{Ingest, is_in_reserve},
         maintenance::Maintenance,
+        primary::reason_of,
         replicas::StoreSet,
         verify::Verify,
     },
@@ -54,6 +55,9 @@ impl Maintenance for StoreMaintenance {
     }
 
     async fn stores(&self) -> Vec<v1::StoreStatus> {
+        if let Ok(Some(record)) = PrimaryBucket::in_force(&self.catalog.view()) {
+            return vec![self.bucket_status(record).await];
+        }
         match self.status().await {
             Ok(status) => vec![status],
             Err(error) => {
@@ -203,12 +207,7 @@ impl StoreMaintenance {
             .stores()?
             .into_iter()
             .find(|record| record.id == self.store.id());
-        let (mut packs, mut pack_bytes) = (0, 0);
-        for vault in view.vaults()? {
-            let used = view.vault_use(vault.id)?;
-            packs += used.packs;
-            pack_bytes += used.bytes;
-        }
+        let (packs, pack_bytes) = usage(&view)?;
         Ok(v1::StoreStatus {
             id: self.store.id().as_bytes().to_vec().into(),
             site: record
@@ -227,7 +226,35 @@ impl StoreMaintenance {
             free_bytes: space.free,
             total_bytes: space.total,
             reserve_bytes: reserve,
-            full_at: 0,
+            ..v1::StoreStatus::default()
         })
     }
+
+    /// The state and usage of a primary bucket, which belongs to no site of the controllers.
+    async fn bucket_status(&self, record: PrimaryBucket) -> v1::StoreStatus {
+        let problem = self.store.space().await.err();
+        let (packs, pack_bytes) = usage(&self.catalog.view()).unwrap_or_default();
+        v1::StoreStatus {
+            id: record.address.id.as_bytes().to_vec().into(),
+            site: "bucket".into(),
+            location: record.address.location,
+            state: if problem.is_some() { "unavailable" } else { "ok" }.into(),
+            packs,
+            pack_bytes,
+            is_bucket: true,
+            problem: problem.as_ref().map(reason_of).unwrap_or_default(),
+            ..v1::StoreStatus::default()
+        }
+    }
+}
+
+/// The number and total size of all packs.
+fn usage(view: &CatalogView) -> Result<(u64, u64)> {
+    let (mut packs, mut bytes) = (0, 0);
+    for vault in view.vaults()? {
+        let used = view.vault_use(vault.id)?;
+        packs += used.packs;
+        bytes += used.bytes;
+    }
+    Ok((packs, bytes))
 }

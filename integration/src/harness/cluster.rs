@@ -47,6 +47,8 @@ pub struct Options {
     pub address: Option<String>,
     /// A directory of programs to run instead of those under test, such as an earlier release.
     pub programs: Option<PathBuf>,
+    /// Additional arguments of `holdfastctl init`.
+    pub init_args: Vec<String>,
 }
 
 /// An agent's process and its files.
@@ -114,17 +116,21 @@ impl Cluster {
         let kit = cluster.kit();
         let controller_dir = cluster.controller_dir();
         let _ = cluster
-            .ctl([
-                OsStr::new("init"),
-                OsStr::new("--name"),
-                OsStr::new("test"),
-                OsStr::new("--address"),
-                OsStr::new(&cluster.address),
-                OsStr::new("--recovery-kit"),
-                kit.as_os_str(),
-                OsStr::new("--controller-dir"),
-                controller_dir.as_os_str(),
-            ])
+            .ctl(
+                [
+                    OsStr::new("init"),
+                    OsStr::new("--name"),
+                    OsStr::new("test"),
+                    OsStr::new("--address"),
+                    OsStr::new(&cluster.address),
+                    OsStr::new("--recovery-kit"),
+                    kit.as_os_str(),
+                    OsStr::new("--controller-dir"),
+                    controller_dir.as_os_str(),
+                ]
+                .into_iter()
+                .chain(cluster.options.init_args.iter().map(OsStr::new)),
+            )
             .ok();
         cluster
     }

@@ -70,7 +70,12 @@ impl Request {
 
 /// Starts a server that runs until the test ends, and returns its port. The handler returns the raw response.
 pub fn serve(handler: impl Fn(Request) -> Vec<u8> + Send + Sync + 'static) -> u16 {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    serve_at("127.0.0.1", handler)
+}
+
+/// Like [`serve`], at another address of this host, such as that of a test's private network.
+pub fn serve_at(host: &str, handler: impl Fn(Request) -> Vec<u8> + Send + Sync + 'static) -> u16 {
+    let listener = TcpListener::bind((host, 0)).unwrap();
     let (port, handler) = (listener.local_addr().unwrap().port(), Arc::new(handler));
     thread::spawn(move || {
         for mut client in listener.incoming().flatten() {

@@ -1,6 +1,8 @@
 //! Tests of clusters of three and five controllers, and the helpers that they share.
 
 mod addresses;
+mod bucket;
+mod distant;
 mod failover;
 mod fleet;
 mod forced;

@@ -4,6 +4,7 @@ mod damaged_packs;
 mod flipped_bits;
 mod garbage_collection;
 mod offline_restore;
+pub(super) mod primary_bucket;
 #[cfg(debug_assertions)]
 mod replicas;
 pub(super) mod takeover;

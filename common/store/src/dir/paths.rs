@@ -127,10 +127,11 @@ impl Paths {
     /// Creates an object's directory and makes it durable, before any object in it is acknowledged.
     pub(super) fn ensure_dir(&self, name: &ObjectName) -> Result<(), StoreError> {
         let parent = name.parent();
-        if self.synced_dirs.lock().contains(parent) {
+        let path = self.root.join(parent);
+        // An operator removes the directories after a migration to a bucket, and may later migrate back.
+        if self.synced_dirs.lock().contains(parent) && path.is_dir() {
             return Ok(());
         }
-        let path = self.root.join(parent);
         let failed = |e| StoreError::io("creating a directory", &path, e);
         if !path.is_dir() {
             self.check_online()?;
@@ -312,7 +313,7 @@ impl Paths {
 }
 
 /// Whether the relative `path` is a directory of the store's layout: an area, a pack shard or a vault's directory.
-fn is_layout_dir(path: &str) -> bool {
+pub(crate) fn is_layout_dir(path: &str) -> bool {
     let mut parts = path.split('/');
     let area = parts
         .next()

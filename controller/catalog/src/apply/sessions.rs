@@ -11,6 +11,7 @@ use crate::{
     keys,
     kv::Read,
     model::{JobState, JobWork, Pack, Session, SessionState, Source, VaultUse},
+    primary::PrimaryBucket,
     query::{PackPlace, Queries},
 };
 use holdfast_core::{ErrorKind, JobId, Name, PackId, SessionId, SnapshotId, SourceRef, VaultId, limits};
@@ -302,7 +303,8 @@ pub(super) fn add_pack<R: Read>(
             ),
         );
     }
-    if cx.txn.pack_deleted_at(pack.id)?.is_some() {
+    let is_doomed = PrimaryBucket::read(&*cx.txn)?.is_some_and(|record| record.doomed.contains(&pack.id));
+    if is_doomed || cx.txn.pack_deleted_at(pack.id)?.is_some() {
         return Ok(PackOutcome::Refused(Refusal::new(
             ErrorKind::Conflict,
             format!(

@@ -24,6 +24,7 @@ mod journal;
 mod members;
 mod policies;
 mod postgres_sources;
+mod primary;
 mod requests;
 mod restores;
 mod reusable_tokens;

@@ -8,7 +8,7 @@ use crate::{
     model::Pack,
     paged,
 };
-use holdfast_core::{HasKind as _, PackId, VaultId, limits};
+use holdfast_core::{PackId, VaultId, limits};
 use holdfast_repo::{
     PackDirectory, RepoError,
     pack::{HEADER_LEN, TRAILER_LEN, Trailer, pack_vault},
@@ -95,9 +95,7 @@ async fn add_missing(
         for (pack, _) in page.iter().zip(is_indexed).filter(|(_, is_indexed)| !is_indexed) {
             match read_pack(store, pack.id, pack.vault, pack.len).await {
                 Ok(indexed_pack) => batch.push(indexed_pack),
-                Err(Error::Store(error)) if error.kind() == holdfast_core::ErrorKind::Unavailable => {
-                    return Err(error.into());
-                }
+                Err(Error::Store(error)) if error.is_outage() => return Err(error.into()),
                 Err(error) => {
                     tracing::error!(pack = %pack.id, %error, "cannot index a registered pack");
                     // Queue the pack for verification.

@@ -31,6 +31,9 @@ pub(crate) struct FormerMemberArgs {
     /// The recovery kit, which opens the imported stores. It is not sent anywhere.
     #[arg(long, requires = "import")]
     pub(crate) kit: Option<PathBuf>,
+    /// If the primary store is a bucket: its credentials file. For a member whose directory is lost, STORE is the bucket.
+    #[arg(long, value_name = "FILE", requires = "import")]
+    pub(crate) credentials: Option<PathBuf>,
     /// Also import members that were already imported or declared lost.
     #[arg(long, requires = "import")]
     pub(crate) again: bool,

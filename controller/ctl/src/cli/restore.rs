@@ -14,10 +14,11 @@ pub(crate) struct RestoreArgs {
     /// Snapshot to restore: SOURCE, SOURCE@latest, SOURCE@SNAPSHOT or SOURCE@TIME (with a time zone).
     pub(crate) source: String,
     /// Treat SOURCE as the name of a group, and restore its newest good run, or the newest that had finished by --at.
-    /// Each member is restored to AGENT/SOURCE below --to.
+    /// Each member is restored to AGENT/SOURCE below --to. With --into, the Kubernetes members are restored
+    /// into that cluster.
     #[arg(long, conflicts_with_all = [
         "paths", "tablespaces", "strip_prefix", "keep_newer", "only_missing", "overwrite", "numeric_owner", "delete",
-        "into", "into_command", "server_program", "repository", "xid", "lsn", "name", "immediate", "latest", "standby",
+        "into_command", "server_program", "repository", "xid", "lsn", "name", "immediate", "latest", "standby",
         "start", "timeline", "action", "exclusive",
     ])]
     pub(crate) group: bool,
@@ -61,8 +62,8 @@ impl RestoreArgs {
 /// Options for restores into a running server, and for Redis and Valkey snapshots.
 #[derive(Debug, Args)]
 pub(crate) struct ServerArgs {
-    /// Restore into a running server instead of a directory. Takes redis://HOST:PORT, postgresql://USER@HOST:PORT/DATABASE or
-    /// a kubeconfig file, or with --agent the name of a section in agent.toml.
+    /// Restore into a running server instead of a directory. Takes redis://HOST:PORT, postgresql://USER@HOST:PORT/DATABASE,
+    /// a kubeconfig file, s3://BUCKET/PREFIX or azure://CONTAINER/PREFIX, or with --agent the name of a section in agent.toml.
     #[arg(long, value_name = "SERVER", conflicts_with_all = ["to", "start", "in_place"])]
     pub(crate) into: Option<String>,
     /// Pass the data of a command snapshot to the standard input of this bash command, on this machine. The command starts after
@@ -75,7 +76,7 @@ pub(crate) struct ServerArgs {
     /// With --into: restore only this database (a name for PostgreSQL, a number for Redis).
     #[arg(long, conflicts_with = "to")]
     pub(crate) database: Option<String>,
-    /// With --into: overwrite keys, rows, Kubernetes objects or volumes that already exist. An existing PostgreSQL database is renamed and kept.
+    /// With --into: overwrite keys, rows, objects or volumes that already exist. An existing PostgreSQL database is renamed and kept.
     #[arg(long, conflicts_with = "to")]
     pub(crate) replace: bool,
     /// With --into: a file that contains the server's password.
@@ -96,6 +97,17 @@ pub(crate) struct ServerArgs {
         help_heading = "Volumes"
     )]
     pub(crate) volumes: Vec<String>,
+    /// With --into: the file with the endpoint and credentials of the target bucket.
+    #[arg(long, value_name = "FILE", conflicts_with = "to", help_heading = "Buckets")]
+    pub(crate) into_credentials: Option<PathBuf>,
+    /// With --into: restore only the objects whose keys begin with this prefix. May be repeated.
+    #[arg(
+        long = "key-prefix",
+        value_name = "PREFIX",
+        conflicts_with = "to",
+        help_heading = "Buckets"
+    )]
+    pub(crate) key_prefixes: Vec<String>,
 }
 
 /// Options for Git snapshots.
@@ -282,15 +294,18 @@ fn timeline(text: &str) -> Result<Timeline, String> {
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("destination").args(["to", "into", "into_command"]))]
 pub(crate) struct RecoverArgs {
-    /// Store to read: a directory, file:// URL, s3://BUCKET/PREFIX or azure://CONTAINER/PREFIX.
+    /// Store to read: a directory, file:// URL, s3://BUCKET/PREFIX, azure://CONTAINER/PREFIX or sftp://USER@HOST/PATH.
     #[arg(long)]
     pub(crate) from: String,
-    /// For a bucket: the file with its endpoint and credentials.
+    /// For a bucket or SSH server: the credentials file.
     #[arg(long, value_name = "FILE")]
     pub(crate) credentials: Option<PathBuf>,
-    /// For a bucket with Object Lock: read the locked versions, even of objects that were deleted or overwritten.
+    /// For a bucket with locks: read the locked versions, even of objects that were deleted or overwritten.
     #[arg(long, requires = "credentials")]
     pub(crate) locked: bool,
+    /// For a primary bucket: a controller's store directory, which has the last seconds of streamed data.
+    #[arg(long, value_name = "DIR", requires = "credentials")]
+    pub(crate) tails: Option<String>,
     /// Recovery kit file.
     #[arg(long)]
     pub(crate) kit: PathBuf,

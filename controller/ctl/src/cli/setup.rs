@@ -26,6 +26,22 @@ pub(crate) struct SetupArgs {
     /// Your administrator name, as recorded in the audit log.
     #[arg(long, value_name = "NAME", default_value = "admin")]
     pub(crate) admin: Name,
+    #[command(flatten)]
+    pub(crate) primary: PrimaryStoreArgs,
+}
+
+/// The choice of a bucket as the primary store.
+#[derive(Debug, Clone, Default, Args)]
+pub(crate) struct PrimaryStoreArgs {
+    /// Keep the backups in a bucket instead of a directory: s3://BUCKET/PREFIX or azure://CONTAINER/PREFIX.
+    #[arg(long, value_name = "URL", requires = "credentials")]
+    pub(crate) store: Option<String>,
+    /// Credentials file of the bucket. Every controller needs it at the same path.
+    #[arg(long, value_name = "FILE", requires = "store")]
+    pub(crate) credentials: Option<PathBuf>,
+    /// Use the bucket of a lost cluster, whose controllers can then no longer write to it.
+    #[arg(long, requires = "store")]
+    pub(crate) take_over: bool,
 }
 
 impl SetupArgs {

@@ -9,17 +9,25 @@ use holdfast_core::Name;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum StoreCommand {
-    /// Add a directory or a bucket as a secondary store.
+    /// Add a directory, a bucket or an SSH server as a secondary store.
     ///
-    /// Tests the location, adds the store, and offers to copy all sources to it. A bucket's credentials are stored
+    /// Tests the location, adds the store, and offers to copy all sources to it. Credentials are stored
     /// encrypted for all controllers. Repeating the command changes only the settings that it names.
     #[command(after_help = examples::STORE_ADD)]
     Add(Box<AddStoreArgs>),
-    /// Replace the credentials of a bucket.
+    /// Replace the credentials of a bucket or SSH server.
     ///
     /// Replaces all bucket options, so repeat those that still apply, such as --region. If the test fails, the old
     /// credentials remain in use.
     Credentials(Box<StoreCredentialsArgs>),
+    /// Move the primary store to a bucket, or back to the controllers' directories.
+    ///
+    /// Backups continue meanwhile. Every object is read back before the cluster switches, and nothing is deleted from the
+    /// old store. To cancel, name the current store. Without --to, shows the progress.
+    #[command(after_help = "Examples:
+  holdfastctl store migrate --to s3://backups/holdfast --credentials /etc/holdfast/bucket.toml --wait
+  holdfastctl store migrate --to directory")]
+    Migrate(MigrateArgs),
     /// Take ownership of a secondary store from another cluster or a cloned controller.
     Claim {
         /// Name of the store.
@@ -40,6 +48,24 @@ pub(crate) enum StoreCommand {
         #[command(flatten)]
         output: OutputArgs,
     },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct MigrateArgs {
+    /// s3://BUCKET/PREFIX, azure://CONTAINER/PREFIX, or `directory`.
+    #[arg(long, value_name = "STORE")]
+    pub(crate) to: Option<String>,
+    /// Absolute path of the bucket's credentials file on every controller.
+    #[arg(long, value_name = "FILE", requires = "to")]
+    pub(crate) credentials: Option<String>,
+    /// Finish even if some objects are missing or corrupt in the old store.
+    #[arg(long, requires = "to")]
+    pub(crate) accept_damage: bool,
+    /// Wait until the migration has finished.
+    #[arg(long)]
+    pub(crate) wait: bool,
+    #[command(flatten)]
+    pub(crate) output: OutputArgs,
 }
 
 #[derive(Debug, Args)]

@@ -3,6 +3,7 @@
 pub(crate) mod address;
 mod failback;
 mod forced;
+mod former_store;
 mod former_tails;
 mod member_addresses;
 pub(crate) mod members;

@@ -180,7 +180,9 @@ async fn check_cluster(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
         let subject = format!("store {} {}", store.site, store.location);
         let free = output::bytes(store.free_bytes);
         match store.state.as_str() {
+            "ok" if store.is_bucket => checks.pass(&subject, "available"),
             "ok" => checks.pass(&subject, format!("{free} free")),
+            state if store.is_bucket => checks.fail(&subject, state, "holdfastctl status"),
             "reserve" => checks.fail(
                 &subject,
                 format!("only {free} free; new data is refused"),

@@ -1,15 +1,16 @@
 //! `init`: writes the keys and configuration of a new cluster. The first controller creates the catalog when it starts.
 
+mod bucket;
 mod layout;
 
 pub(super) use layout::{Layout, SERVICE_CONFIG_DIR};
 
 use crate::{
-    cli::InitArgs,
+    cli::{InitArgs, PrimaryStoreArgs},
     context::Context,
     error::{Result, fault, lift, lift_display},
 };
-use holdfast_core::{ClusterId, ErrorKind, Name, message};
+use holdfast_core::{ClusterId, ErrorKind, Name, message, shell};
 use holdfast_net::{
     Identity, Role,
     address::with_port,
@@ -19,6 +20,7 @@ use holdfast_net::{
     pki::{HostNames, RootCa, TlsIdentity},
     seed::{ClusterSeed, ControllerIdentity},
 };
+use holdfast_store::BucketAddress;
 use layout::SERVICE_USER;
 use std::{
     fs,
@@ -29,13 +31,33 @@ use std::{
 /// The configuration is world-readable, because it contains no secrets.
 const CONFIG_MODE: u32 = 0o644;
 
-pub(crate) fn run(config_dir: PathBuf, args: &InitArgs) -> Result<()> {
-    create_and_report(config_dir, args, "holdfastctl token create HOST --out HOST.token")
+pub(crate) async fn run(config_dir: PathBuf, args: &InitArgs) -> Result<()> {
+    let next_command = takeover_command(&args.primary);
+    let next_command = next_command
+        .as_deref()
+        .unwrap_or("holdfastctl token create HOST --out HOST.token");
+    create_and_report(config_dir, args, next_command).await
+}
+
+/// The command that imports the backups of the cluster whose bucket is taken over.
+pub(super) fn takeover_command(args: &PrimaryStoreArgs) -> Option<String> {
+    let (location, credentials) = args.store.as_ref().zip(args.credentials.as_ref())?;
+    let credentials = credentials.to_string_lossy();
+    args.take_over.then(|| {
+        format!(
+            "holdfastctl takeover --from {location} --credentials {} --kit OLD_KIT",
+            shell::word(&credentials)
+        )
+    })
 }
 
 /// Creates a cluster and prints the next steps. `next_command` is the command to run once the controller has started.
-pub(super) fn create_and_report(config_dir: PathBuf, args: &InitArgs, next_command: &str) -> Result<()> {
-    let created = create(config_dir, args)?;
+pub(super) async fn create_and_report(
+    config_dir: PathBuf,
+    args: &InitArgs,
+    next_command: &str,
+) -> Result<()> {
+    let created = create(config_dir, args).await?;
     report(args, &created, next_command);
     Ok(())
 }
@@ -48,14 +70,16 @@ pub(super) struct CreatedCluster {
     has_user: bool,
     /// Whether `controller.toml` was written; false if it already existed.
     wrote_config: bool,
+    bucket: Option<BucketAddress>,
 }
 
 /// Writes the recovery kit, the controller's identity and configuration, and the administrator's context.
-pub(super) fn create(config_dir: PathBuf, args: &InitArgs) -> Result<CreatedCluster> {
+pub(super) async fn create(config_dir: PathBuf, args: &InitArgs) -> Result<CreatedCluster> {
     super::access::admin::check_name(&args.admin)?;
     let address = with_port(&args.address).map_err(lift)?;
     let layout = Layout::of(&args.controller_dir)?;
     refuse_existing_keys(&config_dir, &layout, &args.recovery_kit)?;
+    let bucket = bucket::prepare(&args.primary).await?;
 
     let GeneratedKeys {
         kit,
@@ -63,12 +87,23 @@ pub(super) fn create(config_dir: PathBuf, args: &InitArgs) -> Result<CreatedClus
         context,
     } = generate_keys(args, config_dir, address)?;
 
+    // A cluster for which the bucket is a secondary store would otherwise keep deleting there.
+    if let Some(bucket) = bucket.as_ref().filter(|_| args.primary.take_over) {
+        bucket.store.set_owner(context.cluster).await.map_err(lift)?;
+    }
+    let mut address = bucket.map(|bucket| bucket.address);
+
     // Save the kit first, because a cluster without it could not be recovered. A failure in a later step loses nothing,
     // since no backups exist yet.
     kit.save(&args.recovery_kit).map_err(lift)?;
     let saved = layout
         .make_config_dir()
         .and_then(|()| controller.save(&layout.identity).map_err(lift))
+        .and_then(|()| {
+            address
+                .iter_mut()
+                .try_for_each(|address| bucket::save(&layout, address))
+        })
         .and_then(|()| context.save())
         .and_then(|()| write_config(&layout, &context.addresses[0]));
     // Remove the kit after a failure, because an existing kit would block the next attempt.
@@ -81,6 +116,7 @@ pub(super) fn create(config_dir: PathBuf, args: &InitArgs) -> Result<CreatedClus
         context,
         has_user,
         wrote_config,
+        bucket: address,
     })
 }
 
@@ -247,7 +283,16 @@ fn report(args: &InitArgs, created: &CreatedCluster, next_command: &str) {
         context,
         has_user,
         wrote_config,
+        bucket,
     } = created;
+    let bucket_text = bucket.as_ref().map_or_else(String::new, |bucket| {
+        format!(
+            "Primary store:       {}\n\
+             \x20                    Every controller reads its credentials from {}.\n",
+            bucket.location,
+            bucket.credentials.display()
+        )
+    });
     let config = layout.config();
     let start_command = match (layout.is_for_service(), has_user) {
         (false, _) => format!("holdfast-controller run --config {}", config.display()),
@@ -276,6 +321,7 @@ fn report(args: &InitArgs, created: &CreatedCluster, next_command: &str) {
          \x20                    and delete it from this host.\n\
          Admin context:       {}\n\
          Controller files:    {}, {}\n\
+         {bucket_text}\
          Listens:             {listen_text}\n\
          \n\
          Next: {start_command}\n\
@@ -302,7 +348,12 @@ mod tests {
             controller_dir: dir.join("controller"),
             admin: "alice".parse().unwrap(),
             controller: "ctl1".parse().unwrap(),
+            primary: PrimaryStoreArgs::default(),
         }
+    }
+
+    fn run(config_dir: PathBuf, args: &InitArgs) -> Result<()> {
+        futures::executor::block_on(super::run(config_dir, args))
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 pub(super) mod findings;
 mod locked;
+pub(crate) mod member_view;
 pub(crate) mod rebuild;
 
 use super::restore;
@@ -19,7 +20,9 @@ use holdfast_restore::{
     redis::position_of,
     shown,
 };
-use holdfast_store::{BucketStore, DirStore, MARKER, Store, StoreError, is_world_accessible, marker_hint};
+use holdfast_store::{
+    BucketStore, DirStore, MARKER, SftpStore, Store, StoreError, is_world_accessible, marker_hint,
+};
 use serde::Serialize;
 use std::{
     collections::BTreeSet,
@@ -135,6 +138,14 @@ pub(crate) async fn run(args: &RecoverArgs) -> Result<()> {
         repository.read_journal(snapshot).await.map_err(lift)?;
     }
     findings::warn_refused(repository.refused());
+    if target.is_some()
+        && let Some(at) = repository.export_time()
+    {
+        message!(
+            "note: this is an export from {}; the source may have later changes that it does not include",
+            short_time(at)
+        );
+    }
     let snapshot = opened.map_err(|error| findings::add_cause_hint(&repository, id, lift(error)))?;
     findings::warn_gaps(&repository.missing_roots(), Some(&snapshot.root().clear.source));
     let replay = redis_replay(args, &repository, &snapshot).await?;
@@ -238,6 +249,7 @@ pub(super) async fn open(
     kit: &RecoveryKit,
 ) -> Result<(OfflineRepository, StoreId)> {
     let store: Arc<dyn Store> = match credentials {
+        Some(file) if SftpStore::is_location(from) => open_location(from, Some(file), false, kit).await?,
         Some(file) => Arc::new(
             BucketStore::open(from, file)
                 .await
@@ -257,10 +269,19 @@ async fn open_repository(store: Arc<dyn Store>, kit: &RecoveryKit) -> Result<Off
 }
 
 pub(super) async fn open_store(args: &RecoverArgs, kit: &RecoveryKit) -> Result<Arc<dyn Store>> {
-    open_location(&args.from, args.credentials.as_deref(), args.locked, kit).await
+    let store = open_location(&args.from, args.credentials.as_deref(), args.locked, kit).await?;
+    let Some(tails) = &args.tails else {
+        return Ok(store);
+    };
+    Ok(Arc::new(member_view::MemberView {
+        id: store.id(),
+        bucket: store,
+        directory: Some(open_directory(tails)?),
+        hidden_tag: None,
+    }))
 }
 
-/// Opens a directory or, with `credentials`, a bucket. `is_locked` selects the locked versions of its objects.
+/// Opens a directory or, with `credentials`, a remote store. `is_locked` selects the locked versions of its objects.
 pub(super) async fn open_location(
     from: &str,
     credentials: Option<&Path>,
@@ -275,6 +296,14 @@ pub(super) async fn open_location(
             "warning: {} is accessible to all users of this host",
             file.display()
         );
+    }
+    if SftpStore::is_location(from) {
+        if is_locked {
+            return Err(invalid("--locked applies only to buckets"));
+        }
+        return Ok(Arc::new(
+            SftpStore::open_for_recovery(from, file).await.map_err(lift)?,
+        ));
     }
     let bucket = BucketStore::open_for_recovery(from, file, is_locked).await;
     if !is_locked {
@@ -318,10 +347,11 @@ async fn list(repository: &OfflineRepository, format: Format) -> Result<()> {
     if (!is_complete || std::io::stderr().is_terminal())
         && let Some(at) = repository.catalog_time()
     {
-        message!(
-            "note: the newest catalog backup in this store was written at {}",
-            short_time(at)
-        );
+        let subject = match repository.export_time() {
+            Some(_) => "this export",
+            None => "the newest catalog backup in this store",
+        };
+        message!("note: {subject} was written at {}", short_time(at));
     }
     findings::require_complete_store(repository.refused(), &gaps.map_err(lift)?)
 }
@@ -382,6 +412,13 @@ fn location(text: &str) -> Result<PathBuf> {
                 "a bucket cannot be read without a credentials file",
             )
             .with_hint("holdfastctl recover --from URL --credentials FILE"));
+        }
+        Some(("sftp", _)) => {
+            return Err(fault(
+                ErrorKind::Unsupported,
+                "an SSH server cannot be read without a credentials file",
+            )
+            .with_hint("add --credentials FILE, a TOML file that sets `host_key` and `private_key_file`"));
         }
         Some((scheme, _)) => {
             return Err(fault(

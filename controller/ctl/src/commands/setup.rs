@@ -13,6 +13,7 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, Name, message};
 use holdfast_net::{address::with_port, client::are_loopback, retry::Backoff};
+use holdfast_proto::v1;
 use std::{
     fs,
     io::Write as _,
@@ -55,12 +56,34 @@ pub(crate) async fn run(config_dir: PathBuf, args: &SetupArgs) -> Result<()> {
             config_dir.display()
         )));
     } else {
-        create_cluster(&config_dir, controller_dir, args)?;
+        create_cluster(&config_dir, controller_dir, args).await?;
     }
     start(CONTROLLER_UNIT)?;
     let connect =
         async || Cluster::connect(Context::load(config_dir.clone())?, crate::report::notices()).await;
     let mut cluster = connect().await?;
+    let stores = cluster
+        .control()
+        .status(v1::StatusRequest {})
+        .await?
+        .into_inner()
+        .stores;
+    let bucket = stores
+        .into_iter()
+        .find(|store| store.is_bucket)
+        .map(|store| store.location);
+    if args.primary.store.is_some() && args.primary.store != bucket {
+        return Err(fault(
+            ErrorKind::Conflict,
+            "the existing cluster has another primary store",
+        )
+        .with_hint("to move it, see holdfastctl store migrate --help"));
+    }
+    // An agent that joined first would get a new vault, under the name of the one to import.
+    if let Some(command) = init::takeover_command(&args.primary) {
+        message!("The controller is running.\nNext: {command}\nThen run setup again without --take-over.");
+        return Ok(());
+    }
     if args.address != SetupArgs::DEFAULT_ADDRESS {
         open(&cluster, &controller_config, &args.address).await?;
         cluster = connect().await?;
@@ -76,9 +99,12 @@ pub(crate) async fn run(config_dir: PathBuf, args: &SetupArgs) -> Result<()> {
     if let Some(agent) = &agent {
         wait_connected(&cluster, agent).await?;
     }
+    let store = match bucket {
+        Some(location) => location,
+        None => init::Layout::of(controller_dir)?.store()?.display().to_string(),
+    };
     message!(
-        "The controller and the agent are running. Backups are stored in {}.\n{}\n\n{}\n\n{}",
-        init::Layout::of(controller_dir)?.store()?.display(),
+        "The controller and the agent are running. Backups are stored in {store}.\n{}\n\n{}\n\n{}",
         describe_access(&cluster.addresses.in_order()),
         describe_keys(&config_dir, args.recovery_kit.as_deref()),
         status::next_steps::lines(&status::fetch(&cluster).await?.next_steps).trim_end()
@@ -86,7 +112,7 @@ pub(crate) async fn run(config_dir: PathBuf, args: &SetupArgs) -> Result<()> {
     Ok(())
 }
 
-fn create_cluster(config_dir: &Path, controller_dir: &Path, args: &SetupArgs) -> Result<()> {
+async fn create_cluster(config_dir: &Path, controller_dir: &Path, args: &SetupArgs) -> Result<()> {
     let Some(kit) = &args.recovery_kit else {
         return Err(invalid("--recovery-kit is required on the first run")
             .with_hint("add --recovery-kit /root/kit.txt"));
@@ -99,8 +125,9 @@ fn create_cluster(config_dir: &Path, controller_dir: &Path, args: &SetupArgs) ->
         controller_dir: controller_dir.into(),
         admin: args.admin.clone(),
         controller: "ctl1".parse().map_err(lift_display)?,
+        primary: args.primary.clone(),
     };
-    init::create(config_dir.into(), &init)?;
+    init::create(config_dir.into(), &init).await?;
     message!(
         "Created cluster {}. The recovery kit is {}.",
         args.name,

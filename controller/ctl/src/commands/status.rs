@@ -118,6 +118,8 @@ pub(super) struct Store {
     pub(super) free_bytes: u64,
     total_bytes: u64,
     reserve_bytes: u64,
+    /// A bucket's capacity is unknown, so the three sizes are 0.
+    pub(super) is_bucket: bool,
     /// When the store will be full, at the growth rate of recent weeks.
     full_at: Option<String>,
     #[serde(skip)]
@@ -310,6 +312,9 @@ impl TryFrom<v1::StoreStatus> for Store {
             total_bytes,
             reserve_bytes,
             full_at,
+            is_bucket,
+            // The warnings include it.
+            problem: _,
         } = wire;
         let id = optional_id(&raw)?;
         Ok(Self {
@@ -322,6 +327,7 @@ impl TryFrom<v1::StoreStatus> for Store {
             free_bytes,
             total_bytes,
             reserve_bytes,
+            is_bucket,
             full_at: time(full_at),
             full_millis: full_at,
         })
@@ -453,15 +459,16 @@ fn store_line(store: &Store, now_millis: u64) -> String {
         }
         _ => String::new(),
     };
+    let (free, total) = (bytes(store.free_bytes), bytes(store.total_bytes));
+    let space = (!store.is_bucket).then(|| format!("; {free} of {total} free{full}"));
     format!(
-        "store      {} {}: {}; {}, {}; {} of {} free{full}\n",
+        "store      {} {}: {}; {}, {}{}\n",
         store.site,
         store.location,
         store.state,
         output::count_of(store.packs, "pack"),
         bytes(store.pack_bytes),
-        bytes(store.free_bytes),
-        bytes(store.total_bytes),
+        space.unwrap_or_default(),
     )
 }
 

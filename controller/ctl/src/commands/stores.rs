@@ -2,6 +2,7 @@
 
 pub(crate) mod add;
 pub(crate) mod gc;
+pub(crate) mod migrate;
 pub(crate) mod takeover;
 pub(crate) mod verify;
 
@@ -33,6 +34,7 @@ pub(crate) async fn run(cluster: &Cluster, command: StoreCommand) -> Result<()> 
     match command {
         StoreCommand::Add(args) => add::add(cluster, &args).await,
         StoreCommand::Credentials(args) => add::replace_credentials(cluster, &args).await,
+        StoreCommand::Migrate(args) => migrate::run(cluster, &args).await,
         StoreCommand::Claim { name, output } => claim(cluster, &name, output.output).await,
         StoreCommand::Prune {
             name,

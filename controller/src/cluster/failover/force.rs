@@ -47,7 +47,8 @@ impl LocalMember {
         let (roster, local_member) = self.roster_and_local_member()?;
         let (view, obstacle) = (self.catalog.view(), self.force_obstacle().await);
         let mut missing = Vec::new();
-        if obstacle.is_none() {
+        // A bucket has every object that this member's catalog lists, unless the former members have deleted it.
+        if obstacle.is_none() && !self.copy.uses_bucket()? {
             let (inventory, view) = (objects::list(&*self.copy.store).await?, view.clone());
             missing = blocking(move || objects::all(&view, |object| !object.is_in(&inventory))).await?;
             // A pending root object is stored in the catalog, so it is not lost.
@@ -63,6 +64,7 @@ impl LocalMember {
             is_forced: self.is_active() && Split::read(&view)?.is_some(),
             last_index,
             last_entry_at: view.catalog_time()?,
+            complete_at: self.copy.state.lock().complete_at,
             missing_objects: missing.len() as u64,
             missing_bytes: missing.iter().map(|object| object.len).sum(),
             others: others

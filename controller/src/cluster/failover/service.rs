@@ -29,7 +29,7 @@ use holdfast_proto::v1::{
     failover_service_server::{FailoverService, FailoverServiceServer},
 };
 use holdfast_repo::RootClear;
-use holdfast_store::{ObjectKind, ObjectName};
+use holdfast_store::{ObjectKind, ObjectName, Store as _};
 use std::sync::Arc;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -96,11 +96,13 @@ impl Failover {
         let mut missing = Vec::new();
         for name in names {
             let kind = kind_of(&name)?;
-            let stored_len = self.member.copy.store.head(&kind.into()).await?;
+            let stored_len = self.member.copy.primary().head(&kind.into()).await?;
             let is_missing = match (Object::find(&view, kind)?, kind) {
                 (Some(known), _) => {
                     stored_len != Some(known.len) || self.member.copy.is_known_corrupt(&known)?
                 }
+                // The former members used the same bucket, from which a deleted pack never returns.
+                (None, ObjectKind::Pack(_)) if self.member.copy.uses_bucket()? => false,
                 (None, ObjectKind::Pack(pack)) => {
                     stored_len.is_none() || view.pack_deleted_at(pack)?.is_some()
                 }
@@ -166,7 +168,7 @@ impl Failover {
         if !blocking(move || Ok(is_intact(kind, known, &content))).await? {
             return Err(Error::corrupt(name, "its content does not match its name"));
         }
-        let store = &self.member.copy.store;
+        let store = self.member.copy.primary();
         let reserve = self.member.config.served_store()?.reserve.map(|size| size.0);
         let space = store.space().await?;
         if space.free < reserve_of(reserve, space.total).saturating_add(bytes.len() as u64) {
@@ -182,7 +184,7 @@ impl Failover {
             let lift = SplitChange::LiftTombstones { packs: vec![pack] };
             catalog.propose(Actor::System, None, Command::Split(lift)).await?;
         }
-        objects::write(&**store, kind, bytes).await?;
+        objects::write(&store, kind, bytes).await?;
         Ok(v1::ImportObjectResponse {})
     }
 

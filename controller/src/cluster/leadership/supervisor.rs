@@ -77,7 +77,10 @@ impl Supervisor {
     /// The member that should lead instead of this one.
     fn wanted_successor(&self) -> Option<u64> {
         let chosen = self.member.state.lock().transfer_to;
-        if chosen.is_some() || (self.member.can_serve() && !self.member.is_too_full_to_lead()) {
+        let member = &self.member;
+        if chosen.is_some()
+            || (member.can_serve() && !member.is_too_full_to_lead() && !member.is_cut_off_from_bucket())
+        {
             chosen
         } else {
             self.member.successors().first().copied()

@@ -48,6 +48,7 @@ pub(super) async fn run(
         gate = Arc::clone(&member.copy.gate).write_owned() => gate,
         () = &mut end => return Ok(()),
     };
+    member.bucket().reset();
     let stop = CancellationToken::new();
     let serving = serve(
         Arc::clone(member),
@@ -92,6 +93,7 @@ pub(super) async fn run(
         never = abort => never,
     };
     member.clients.send_replace(None);
+    member.bucket().reset();
     served.map_err(|_| Error::Internal("the services stopped abnormally".into()))?
 }
 
@@ -139,7 +141,8 @@ async fn take_over_store(member: &LocalMember, catalog: &Catalog) -> Result<()> 
     let (copy, view) = (&member.copy, catalog.view());
     // Backups must not deduplicate against packs that this member lacks, so record those packs as damaged.
     let mut lost = Vec::new();
-    for object in copy.lost.lock().iter() {
+    let uses_bucket = copy.uses_bucket()?;
+    for object in copy.lost.lock().iter().filter(|_| !uses_bucket) {
         if let ObjectKind::Pack(id) = object.kind
             && !copy.is_known_corrupt(object)?
         {
@@ -155,7 +158,11 @@ async fn take_over_store(member: &LocalMember, catalog: &Catalog) -> Result<()> 
         };
         catalog.propose(Actor::System, None, command).await?;
     }
-    copy.update_index().await?;
+    match copy.update_index().await {
+        // The index is updated again before backups are accepted.
+        Err(Error::Store(error)) if uses_bucket => tracing::warn!(%error, "cannot update the index"),
+        outcome => outcome?,
+    }
     copy.index.clear_verdicts();
     sync::load_verdicts(&copy.index, &view).await?;
     member.record_store(catalog).await

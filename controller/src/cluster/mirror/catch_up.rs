@@ -3,8 +3,10 @@
 //! A *scan* is one such comparison. After a scan, a follower reports the Raft log index up to which its store is
 //! complete (`filled`). It is *in sync* once that index has reached the last entry whose data it did not receive
 //! (`missed`). A *tombstone* is the catalog's record that garbage collection has deleted an object.
+//!
+//! An *asynchronous* member misses every write, so it scans repeatedly and is never in sync.
 
-use super::local_copy::LocalCopy;
+use super::{local_copy::LocalCopy, refill::read_seed};
 use crate::{
     blocking::blocking,
     catalog::{Queries as _, split::Split},
@@ -20,6 +22,7 @@ use crate::{
     },
 };
 use futures::{StreamExt as _, stream};
+use holdfast_core::UnixMillis;
 use holdfast_store::ObjectKind;
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -32,6 +35,13 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const LOST_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of objects that are fetched, and held in memory, at once.
 const CONCURRENT_TRANSFERS: usize = 2;
+/// The shortest pause between the scans of an asynchronous member.
+const ASYNC_PAUSE_MIN: Duration = Duration::from_secs(2);
+/// That pause is at least this many times as long as the listing of the store took.
+const ASYNC_PAUSE_FACTOR: u32 = 4;
+const SEED_PROBLEM: &str = "cannot read `node.seed`; remove that setting if the disk is no longer needed";
+/// How far a catalog that has reached the leader's reported index may be behind it.
+const CATALOG_DELAY_MAX_MS: u64 = 30_000;
 const HOUR_MS: u64 = 3600 * 1000;
 /// A follower's store is divided into this many shares. It scrubs one per hour, and thus everything in 30 days.
 const SCRUB_SHARES: u64 = 30 * 24;
@@ -52,9 +62,17 @@ impl LocalCopy {
 
         // Step 1: find and count the missing objects. Read the Raft log index before listing the store, so that an
         // object registered during the scan does not count as checked.
+        let (catalog_time, started) = (self.view.catalog_time()?, Instant::now());
         let applied_index = self.view.applied_index();
-        let missing = self.find_missing(&unrepaired, should_read).await?;
+        let is_async = self.is_async(self.peers.id)?;
+        let uses_bucket = self.uses_bucket()?;
+        let missing = if uses_bucket {
+            Vec::new()
+        } else {
+            self.find_missing(&unrepaired, should_read).await?
+        };
         unrepaired.clone_from(&missing);
+        *self.listing_time.lock() = started.elapsed();
         let was_in_sync = self.is_in_sync()?;
         let was_lost: std::collections::HashSet<_> =
             previously_lost.iter().map(|object| object.kind).collect();
@@ -77,8 +95,16 @@ impl LocalCopy {
         // Step 2: fetch them in catalog order, packs before root objects, so that the store stays usable for an offline
         // restore.
         let (mut repaired, mut still_lost) = (0, Vec::new());
+        // `run_pass` reports a seed that cannot be opened.
+        let seed = self.refill.open_seed().ok().flatten();
+        let seed = seed.as_ref();
         let mut fetches = stream::iter(missing)
-            .map(|object| async move { (object, self.fetch(object).await) })
+            .map(|object| async move {
+                match read_seed(seed, object).await {
+                    Some(bytes) => (object, Ok(Some(bytes))),
+                    None => (object, self.fetch_with(object, is_follower).await),
+                }
+            })
             .buffered(CONCURRENT_TRANSFERS);
         while let Some((object, fetched)) = fetches.next().await {
             let is_newly_missing = !was_lost.contains(&object.kind);
@@ -119,16 +145,45 @@ impl LocalCopy {
             let mut state = self.state.lock();
             (state.missing, state.lost) = (0, lost);
         }
+        // With a bucket, a member is in sync once it has indexed the packs and has the stream tails.
+        if uses_bucket
+            && !was_in_sync
+            && let Ok(_follower_guard) = self.gate.try_read()
+        {
+            self.update_index().await?;
+        }
         // Stream tails are copied after the packs, because the active member's tails omit frames that are already in
         // journal pages. `filled` then tells the leader up to which Raft log index this store is complete.
-        if is_follower && (was_in_sync || self.fill_tails(applied_index).await?) {
+        if is_async {
+            let mut state = self.state.lock();
+            (state.filled, state.complete_at) = (applied_index, catalog_time.max(state.complete_at));
+        } else if is_follower && (was_in_sync || self.fill_tails(applied_index).await?) {
             self.state.lock().filled = applied_index;
         }
         Ok(ScanOutcome { repaired, lost })
     }
 
+    /// Records that an asynchronous member is still complete, if nothing was registered since its last scan. The
+    /// caller has just found the catalog current.
+    fn advance_complete_at(&self, now: UnixMillis) -> Result<()> {
+        // Read the time first, so that the roster covers every entry up to it. An idle catalog's time stands still.
+        let time = self
+            .view
+            .catalog_time()?
+            .max(now.saturating_sub(CATALOG_DELAY_MAX_MS));
+        let missed = self
+            .view
+            .roster()?
+            .and_then(|roster| Some(roster.member(self.peers.id)?.missed));
+        let mut state = self.state.lock();
+        if state.missing == 0 && missed.is_some_and(|missed| state.filled >= missed) {
+            state.complete_at = time;
+        }
+        Ok(())
+    }
+
     /// Whether no tenure of this member is running or still stopping. A tenure holds the `gate` lock exclusively.
-    fn is_follower(&self) -> bool {
+    pub(crate) fn is_follower(&self) -> bool {
         self.gate.try_read().is_ok()
     }
 
@@ -213,9 +268,21 @@ async fn run_pass(member: &LocalMember, progress: &mut Progress) -> Result<()> {
     {
         return Ok(());
     }
+    if roster_entry.is_async {
+        copy.advance_complete_at(member.catalog.now())?;
+    }
     let (state, hour) = (copy.state.lock().clone(), member.catalog.now() / HOUR_MS);
     let has_missed_writes = !roster_entry.is_in_sync() && state.filled < roster_entry.missed;
-    if !state.is_verified || state.missing > 0 || has_missed_writes {
+    let is_scrub_due = hour != progress.scrubbed_hour;
+    let is_scan_due = if roster_entry.is_async && state.complete_at > 0 && state.missing == 0 {
+        let pause = ASYNC_PAUSE_MIN.max(*copy.listing_time.lock() * ASYNC_PAUSE_FACTOR);
+        // The hourly scan copies the missing objects too, and constant writes must not postpone it.
+        has_missed_writes && !is_scrub_due && progress.scanned_at.elapsed() > pause
+    } else {
+        !state.is_verified || state.missing > 0 || has_missed_writes
+    };
+    if is_scan_due {
+        member.set_problem(SEED_PROBLEM, copy.refill.open_seed().err());
         // Compare only the store's listing with the catalog, without hashing the listed objects.
         copy.scan(|_| false).await?;
         progress.scanned_at = Instant::now();
@@ -225,7 +292,7 @@ async fn run_pass(member: &LocalMember, progress: &mut Progress) -> Result<()> {
         progress.scanned_at = Instant::now();
         progress.lost_retry_delay = progress.lost_retry_delay.saturating_mul(2);
         copy.scan(|_| false).await?;
-    } else if hour != progress.scrubbed_hour {
+    } else if is_scrub_due {
         // The hourly scan. Only a follower hashes this hour's share, because a duty scrubs the active member's store.
         let is_follower = !member.is_active();
         let share =
@@ -234,7 +301,7 @@ async fn run_pass(member: &LocalMember, progress: &mut Progress) -> Result<()> {
             .await?;
         progress.scrubbed_hour = hour;
     }
-    if !copy.is_in_sync()? {
+    if !copy.has_objects_before_tombstones()? {
         return Ok(());
     }
     if let Ok(_follower_guard) = copy.gate.try_read() {
@@ -246,7 +313,7 @@ async fn run_pass(member: &LocalMember, progress: &mut Progress) -> Result<()> {
     if progress.tombstones_applied_up_to < roster.deleted_at
         && Split::read(&copy.view)?.is_none()
         && copy.view.gc_run()?.is_none()
-        && copy.apply_tombstones().await?
+        && (copy.uses_bucket()? || copy.apply_tombstones().await?)
     {
         progress.tombstones_applied_up_to = roster.deleted_at;
         if copy.index.blocking(ChunkIndex::needs_sweep).await? {
@@ -284,7 +351,8 @@ pub(crate) async fn keep_tails_current(member: Arc<LocalMember>) {
 pub(crate) async fn keep_recoverable(member: Arc<LocalMember>) {
     const PROBLEM: &str = "cannot write keys and catalog backups to its store";
     const AUDIT_PROBLEM: &str = "cannot copy the audit log and the users to its store";
-    let is_follower = || member.copy.is_follower();
+    // Only the leader writes to a bucket.
+    let is_follower = || member.copy.is_follower() && !member.copy.uses_bucket().unwrap_or(true);
     loop {
         if is_follower() && member.roster().is_some() {
             let writer = CatalogBackupWriter::for_follower(

@@ -144,6 +144,7 @@ impl LocalMember {
         // Also skip the sweep while this member's log has forked from the leader's, and until any forced failover
         // (`Split`) is resolved.
         if !state.is_verified
+            || copy.uses_bucket()?
             || !roster.is_in_sync(self.id())
             || self.is_forked()
             || Split::read(&view)?.is_some()

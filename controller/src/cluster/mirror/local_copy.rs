@@ -4,16 +4,21 @@
 //! stores, so the catalog still holds its bytes. A *tombstone* is the catalog's record that garbage collection has
 //! deleted an object. A *tenure* is a period in which this member is the leader and serves clients.
 
-use super::leftovers::Leftovers;
+use super::{delays::Delays, leftovers::Leftovers, refill::Refill};
 use crate::{
     blocking::blocking,
-    catalog::{CatalogView, Queries as _, keys, model::PendingRoot},
+    catalog::{
+        CatalogView, Queries as _, keys,
+        model::{PendingRoot, Roster},
+        primary::is_bucket,
+    },
     cluster::network::{peers::Peers, protocol::CopyState},
     error::{Error, Result},
     index::{ChunkIndex, sync},
     storage::{
         ingest::reserve_of,
         objects::{self, Object},
+        primary::{Bucket, PrimaryStore},
     },
     stream_tail::StreamTails,
 };
@@ -33,10 +38,17 @@ use std::{
 /// first.
 pub(super) const RESERVE_DIVISOR: u64 = 4;
 
+/// Number of new objects that a migration copies at once before their registration.
+const NEW_COPIES_AT_ONCE: usize = 2;
+
 /// This member's copy of the cluster's data, and the means to repair it from other members.
 pub(crate) struct LocalCopy {
     pub view: CatalogView,
+    /// This member's directory. While the primary store is a bucket, it holds only stream tails and uploads in transit.
     pub store: Arc<dyn Store>,
+    pub bucket: Bucket,
+    /// Bounds the copies of new objects to the target of a migration.
+    pub new_copies: tokio::sync::Semaphore,
     pub index: Arc<ChunkIndex>,
     pub peers: Arc<Peers>,
     pub tails: StreamTails,
@@ -49,6 +61,11 @@ pub(crate) struct LocalCopy {
     /// accepted earlier could be lost.
     pub gate: Arc<tokio::sync::RwLock<()>>,
     pub state: Mutex<CopyState>,
+    pub refill: Refill,
+    /// How long the last scan took to find the missing objects.
+    pub listing_time: Mutex<std::time::Duration>,
+    /// How long this member's writes, as the leader, have waited for the others.
+    pub delays: Mutex<Delays>,
     /// Objects of which no intact copy was found.
     pub lost: Mutex<Vec<Object>>,
     /// Objects that the next scan must read again, because a corrupt one can have the right length. Locked during a scan.
@@ -72,8 +89,13 @@ impl LocalCopy {
         peers: Arc<Peers>,
         tails: StreamTails,
         reserve: Option<u64>,
+        refill: Refill,
     ) -> Self {
+        // A witness has no directory, and receives no upload.
+        let spool_dir = store.directory().map(|dir| dir.join("tmp")).unwrap_or_default();
         Self {
+            bucket: Bucket::new(view.clone(), spool_dir),
+            new_copies: tokio::sync::Semaphore::new(NEW_COPIES_AT_ONCE),
             view,
             store,
             index,
@@ -82,6 +104,9 @@ impl LocalCopy {
             reserve,
             gate: Arc::default(),
             state: Mutex::default(),
+            refill,
+            listing_time: Mutex::default(),
+            delays: Mutex::default(),
             lost: Mutex::default(),
             unrepaired: Default::default(),
             leftovers: Arc::default(),
@@ -91,11 +116,52 @@ impl LocalCopy {
         }
     }
 
+    /// The primary store: the bucket, or else `directory`, which stands for this member's.
+    pub(crate) fn primary_with(&self, directory: Arc<dyn Store>) -> PrimaryStore {
+        PrimaryStore {
+            view: self.view.clone(),
+            directory,
+            bucket: self.bucket.clone(),
+        }
+    }
+
+    /// The primary store, without repairs from other members.
+    pub(crate) fn primary(&self) -> PrimaryStore {
+        self.primary_with(Arc::clone(&self.store))
+    }
+
+    /// Whether the primary store is a bucket.
+    pub(crate) fn uses_bucket(&self) -> Result<bool> {
+        is_bucket(&self.view)
+    }
+
     pub(super) fn is_in_sync(&self) -> Result<bool> {
         Ok(self
             .view
             .roster()?
             .is_some_and(|roster| roster.is_in_sync(self.peers.id)))
+    }
+
+    /// Whether node `id` is an asynchronous member.
+    pub(super) fn is_async(&self, id: u64) -> Result<bool> {
+        let roster = self.view.roster()?;
+        Ok(roster.is_some_and(|roster| roster.member(id).is_some_and(|member| member.is_async)))
+    }
+
+    /// Whether this member has every object that was registered before the newest tombstone. An asynchronous member
+    /// may always lack later ones.
+    pub(super) fn has_objects_before_tombstones(&self) -> Result<bool> {
+        if !self.is_async(self.peers.id)? {
+            return self.is_in_sync();
+        }
+        let state = self.state.lock().clone();
+        let is_filled = |roster: Roster| {
+            let missed = roster
+                .member(self.peers.id)
+                .map_or(u64::MAX, |member| member.missed);
+            state.filled >= roster.deleted_at.min(missed)
+        };
+        Ok(state.complete_at > 0 && state.missing == 0 && self.view.roster()?.is_some_and(is_filled))
     }
 
     /// Starts a write of `len` bytes, if there is space for it.
@@ -154,6 +220,9 @@ impl LocalCopy {
 
     /// Writes the pending roots that this member's store lacks.
     pub(super) async fn restore_pending_roots(&self) -> Result<()> {
+        if self.uses_bucket()? {
+            return Ok(());
+        }
         for root in self.view.all::<PendingRoot>(&[keys::PENDING_ROOT])? {
             let kind = ObjectKind::Root(root.vault, root.id);
             if self.store.head(&kind.into()).await?.is_none() {
@@ -176,6 +245,11 @@ impl LocalCopy {
     /// # Errors
     /// `Unavailable` if too few members answered to decide.
     pub(super) async fn fetch(&self, object: Object) -> Result<Option<Bytes>> {
+        self.fetch_with(object, false).await
+    }
+
+    /// Like [`Self::fetch`], and observes the rate limit for catching up if `is_limited`.
+    pub(super) async fn fetch_with(&self, object: Object, is_limited: bool) -> Result<Option<Bytes>> {
         if let Some(root) = self.pending_root(object.kind)? {
             return Ok(Some(root.bytes.into()));
         }
@@ -184,14 +258,22 @@ impl LocalCopy {
         let mut lacking = BTreeSet::from([self.peers.id]);
         let mut corrupt_copy = None;
         let mut peers = self.peers.others();
-        // The leader is busy with backups, so it is asked last.
-        peers.sort_by_key(|peer| Some(peer.id) == leader);
+        // The leader is busy with backups, so only distant members are asked after it.
+        peers.sort_by_cached_key(|peer| (self.is_async(peer.id).unwrap_or(false), Some(peer.id) == leader));
+        let is_async = self.is_async(self.peers.id)?;
         for peer in peers {
-            match self
-                .peers
-                .while_reachable(peer.id, self.peers.pull(&peer, name.as_str()))
-                .await
-            {
+            let pace = |len| async move {
+                if is_limited {
+                    self.refill.pace(len).await;
+                }
+            };
+            let pull = self.peers.pull_paced(&peer, name.as_str(), pace);
+            // A transfer can delay the polls on a slow link so much that its source seems unreachable.
+            let pulled = match is_async && self.peers.reachable().contains_key(&peer.id) {
+                true => pull.await,
+                false => self.peers.while_reachable(peer.id, pull).await,
+            };
+            match pulled {
                 Ok(bytes) => {
                     let content = bytes.clone();
                     if blocking(move || Ok(object.is_intact(&content))).await? {
@@ -245,7 +327,7 @@ impl LocalCopy {
         self.indexed_up_to.fetch_min(reindex_after, Ordering::SeqCst);
         let since = self.indexed_up_to.load(Ordering::SeqCst);
         if since < applied {
-            sync::add_since(&self.index, &self.view, &*self.store, since).await?;
+            sync::add_since(&self.index, &self.view, &self.primary(), since).await?;
             self.indexed_up_to.store(applied, Ordering::SeqCst);
         }
         if *self.dropped_up_to.lock() != last_tombstone_index {
@@ -255,8 +337,8 @@ impl LocalCopy {
         Ok(())
     }
 
-    /// Deletes the objects that have a tombstone. Returns false, and deletes nothing, if this member is not in sync: it
-    /// may then lack the pack to which garbage collection moved their live content.
+    /// Deletes the objects that have a tombstone. Returns false, and deletes nothing, if this member may lack the
+    /// pack to which garbage collection moved their live content.
     pub(super) async fn apply_tombstones(&self) -> Result<bool> {
         let (inventory, view) = (objects::list(&*self.store).await?, self.view.clone());
         let has_tombstone = move |kind| match kind {
@@ -273,7 +355,7 @@ impl LocalCopy {
         });
         let dead: Vec<ObjectKind> = blocking(|| dead.collect()).await?;
         // Check after reading the tombstones, so that the check covers every pack that was registered before them.
-        if !self.is_in_sync()? {
+        if !self.has_objects_before_tombstones()? {
             return Ok(false);
         }
         for kind in dead {

@@ -3,6 +3,7 @@
 
 use super::{peers::POLL_INTERVAL, service};
 use crate::{
+    catalog::primary::PrimaryBucket,
     cluster::{failover::service::Failover, member::LocalMember},
     error::{Result, from_net_error},
 };
@@ -203,14 +204,22 @@ pub(crate) fn outage(member: &LocalMember) -> Fault {
     } else {
         "the controllers have no quorum"
     };
-    let store = member.copy.store.directory().unwrap_or("STORE".as_ref());
+    let directory = member.copy.store.directory().unwrap_or("STORE".as_ref());
+    let store = match PrimaryBucket::in_force(&member.copy.view) {
+        Ok(Some(PrimaryBucket { address, .. })) => format!(
+            "{} --credentials {} --tails {}",
+            address.location,
+            address.credentials.display(),
+            directory.display()
+        ),
+        _ => directory.display().to_string(),
+    };
     let host = if member.is_witness() {
         "a controller with a store"
     } else {
         member.name.as_str()
     };
     Fault::new(ErrorKind::NoQuorum, format!("{summary} ({})", states.join("; "))).with_hint(format!(
-        "start or reconnect the other controllers. If their addresses have changed, see `holdfastctl cluster set-address --help`. If their site is lost, see `holdfastctl site failover --help`. To restore without them, run on {host}: holdfastctl recover --from {} --kit KIT --list",
-        store.display()
+        "start or reconnect the other controllers. If their addresses have changed, see `holdfastctl cluster set-address --help`. If their site is lost, see `holdfastctl site failover --help`. To restore without them, run on {host}: holdfastctl recover --from {store} --kit KIT --list"
     ))
 }

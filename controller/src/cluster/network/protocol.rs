@@ -162,6 +162,12 @@ pub(crate) struct Report {
     pub space: Option<StoreSpace>,
     /// Whether its version supports [`TailRequest`].
     pub has_stream_tails: bool,
+    /// Whether its requests to the primary bucket fail.
+    pub has_bucket_failure: bool,
+    /// The index of the entry that began the migration for which it has filled its directory; otherwise 0.
+    pub migrated: u64,
+    /// Why it cannot fill its directory.
+    pub migration_obstacle: String,
 }
 
 /// How a member's store compares with its catalog.
@@ -181,6 +187,8 @@ pub(crate) struct CopyState {
     pub repaired: u64,
     /// The number of objects of which a majority of the members has no intact copy.
     pub lost: u64,
+    /// For an asynchronous member, the catalog time up to which it has all objects; 0 until its first complete scan.
+    pub complete_at: UnixMillis,
 }
 
 /// The result of comparing a store with the catalog.

@@ -140,7 +140,9 @@ impl PartialCatalogBackups {
         };
         let writer = CatalogBackupWriter::new(catalog.clone(), Arc::clone(store));
         let (names, at) = (
-            writer.put_twice(catalog_tag(&meta), backup.bytes).await?,
+            writer
+                .put_twice(catalog_tag(&catalog.view(), &meta)?, backup.bytes)
+                .await?,
             catalog.now(),
         );
         if self.is_rate_limited {
@@ -159,7 +161,10 @@ impl PartialCatalogBackups {
             return Ok(());
         };
         CatalogBackupWriter::new(catalog.clone(), Arc::clone(store))
-            .remove_old(catalog_tag(&meta), std::mem::take(&mut self.must_check_old))
+            .remove_old(
+                catalog_tag(&catalog.view(), &meta)?,
+                std::mem::take(&mut self.must_check_old),
+            )
             .await
     }
 }

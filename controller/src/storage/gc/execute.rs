@@ -8,11 +8,12 @@ use crate::{
     catalog::{Actor, Command, PackOutcome, Queries as _, Reply, RewrittenPack},
     error::{Error, Result},
     index::{Location, sync},
+    storage::objects,
 };
 use bytes::Bytes;
 use holdfast_core::{ErrorKind, HasKind, PackId, VaultId, limits};
 use holdfast_repo::{PackDirectory, PackEntry, PackWriter};
-use holdfast_store::{Finished, ObjectName, read_places};
+use holdfast_store::{Finished, ObjectKind, ObjectName, read_places};
 use std::collections::HashSet;
 
 /// Number of live bytes to copy before their original packs are deleted: about one new pack.
@@ -209,12 +210,18 @@ impl Gc {
             .map_err(|_| Error::Internal("the pack writer terminated abnormally".into()))??;
         let name = ObjectName::pack(&id);
         let len = bytes.len() as u64;
+        // An interrupted run has written the same pack, which was then removed as a leftover.
+        if self.catalog.view().pack_deleted_at(id)?.is_some() {
+            return Err(Error::refused(
+                ErrorKind::Conflict,
+                format!("pack {id} was permanently deleted"),
+            ));
+        }
         // A pack's name is its hash, so an existing file with different content is corrupt and is replaced.
         if self.store.put(&name, bytes.clone()).await? == Finished::AlreadyThere
             && self.store.get(&name, limits::PACK_MAX).await? != bytes
         {
-            self.store.delete(&name).await?;
-            self.store.put(&name, bytes).await?;
+            objects::write(&*self.store, ObjectKind::Pack(id), bytes).await?;
         }
         let packs = vec![RewrittenPack { pack: id, vault, len }];
         match self
@@ -262,9 +269,8 @@ impl Gc {
             }
             let removed = deleted.clone();
             self.index.blocking(move |index| index.remove(&removed)).await?;
-            for id in &deleted {
-                self.store.delete(&ObjectName::pack(id)).await?;
-            }
+            self.delete_objects(deleted.iter().map(ObjectName::pack).collect())
+                .await?;
         }
         Ok(freed)
     }

@@ -6,6 +6,7 @@ use crate::{
     catalog::{
         Actor, Command, Queries as _, keys,
         model::{PolicyRecord, RootDamage, Snapshot, SnapshotState},
+        primary,
         split::{Split, SplitChange},
     },
     error::Result,
@@ -34,7 +35,7 @@ impl Gc {
             return Ok(());
         }
         let (inventory, catalog) = (objects::list(&*self.store).await?, view.clone());
-        let (missing, deleted) = blocking(move || {
+        let (missing, mut deleted) = blocking(move || {
             let missing = objects::all(&catalog, |object| !object.is_in(&inventory))?;
             let mut deleted = Vec::new();
             for kind in inventory.keys() {
@@ -54,6 +55,10 @@ impl Gc {
             objects = missing.len(),
             "the store is incomplete after the forced failover; repairing it"
         );
+        // A former member may still delete them from a bucket, which never lags behind the catalog anyway.
+        if primary::is_bucket(&view)? {
+            deleted.clear();
+        }
         for packs in deleted.chunks(BATCH) {
             let lift = SplitChange::LiftTombstones {
                 packs: packs.to_vec(),

@@ -16,8 +16,9 @@ use std::collections::HashSet;
 
 impl Gc {
     /// Removes roots that are unused and that no session can commit any more.
-    pub(super) async fn remove_roots(&self, dead: &[RootId]) -> Result<()> {
-        let view = self.catalog.view();
+    pub(super) async fn remove_roots(&self, fence: u64, dead: &[RootId]) -> Result<()> {
+        self.discard(fence, &[], dead).await?;
+        let (view, mut names) = (self.catalog.view(), Vec::new());
         for root in dead {
             if has_record(&view, root.1)? {
                 tracing::error!(root = %root.1, "keeping a root that was considered unused but is in the catalog");
@@ -25,9 +26,9 @@ impl Gc {
             }
             let name = root_name(root);
             tracing::info!(%name, "removing an unused root");
-            self.store.delete(&name).await?;
+            names.push(name);
         }
-        Ok(())
+        self.delete_objects(names).await
     }
 
     /// Removes the files of deleted packs, and packs left by interrupted uploads. In an exclusive run no session is
@@ -35,12 +36,14 @@ impl Gc {
     /// may hold the missing data. A concurrent run removes only deleted packs, whose IDs are never reused.
     pub(super) async fn remove_orphan_packs(
         &self,
+        fence: u64,
         view: &CatalogView,
         damaged_vaults: &HashSet<VaultId>,
         is_concurrent: bool,
     ) -> Result<()> {
         let mut listing = Listing::new(&*self.store, Area::Packs);
         while let Some(page) = listing.next_page().await? {
+            let mut orphans = Vec::new();
             for listed in page {
                 if let Some(ObjectKind::Pack(id)) = listed.name.kind()
                     && if is_concurrent {
@@ -50,9 +53,12 @@ impl Gc {
                     }
                 {
                     tracing::info!(name = %listed.name, "removing an unreferenced pack");
-                    self.store.delete(&listed.name).await?;
+                    orphans.push(id);
                 }
             }
+            self.discard(fence, &orphans, &[]).await?;
+            self.delete_objects(orphans.iter().map(ObjectName::pack).collect())
+                .await?;
         }
         Ok(())
     }

@@ -12,7 +12,7 @@ use crate::{
     catalog::{
         Actor, CatalogView, Command, Queries, RewrittenPack,
         model::{RunStats, Snapshot, SnapshotState},
-        paged,
+        paged, primary,
     },
     error::{Error, Result},
     index::sync,
@@ -23,7 +23,7 @@ use holdfast_repo::{
     Links, Root, RootClear,
     pack::{HEADER_LEN, pack_vault},
 };
-use holdfast_store::{Area, ObjectKind};
+use holdfast_store::{Area, ObjectKind, ObjectName};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 /// Maximum number of sources listed in `UnknownRoots`.
@@ -132,6 +132,16 @@ impl Gc {
         let known_damaged: HashSet<PackId> =
             view.damaged_packs(None)?.iter().map(|damage| damage.id).collect();
         missing.retain(|pack| !known_damaged.contains(pack));
+        // A bucket's listing is no evidence of absence.
+        if primary::is_bucket(view)? {
+            for pack in std::mem::take(&mut missing) {
+                match self.store.head(&ObjectName::pack(&pack)).await {
+                    Ok(Some(_)) => {}
+                    Err(error) if error.is_outage() => return Err(error.into()),
+                    _ => missing.push(pack),
+                }
+            }
+        }
         if missing.is_empty() {
             return Ok(false);
         }

@@ -80,6 +80,7 @@ impl Gc {
     /// # Errors
     /// `Conflict` while backups or a collection are running. Also if the catalog, the index or the whole store fails.
     pub async fn take_over(&self, actor: Actor, takeover: Takeover) -> Result<TakeOverResponse> {
+        self.require_bucket().await?;
         let this = self.clone();
         let task = tokio::spawn(async move {
             let running = this.running.clone().lock_owned().await;

@@ -8,7 +8,7 @@
 
 use super::{Gc, GcOptions};
 use crate::{
-    catalog::{CatalogView, Queries, model::SessionState, paged},
+    catalog::{CatalogView, Queries, model::SessionState, paged, primary::PrimaryBucket},
     error::Result,
     storage::objects::{Listing, page_object},
 };
@@ -55,8 +55,9 @@ impl Gc {
         let forgotten = view.roots_gone()?.into_iter();
         unknown.dead.extend(forgotten.filter(|root| roots.remove(root)));
         // In a cluster, another leader may have forgotten roots that this member has not deleted from its own store
-        // yet. The catalog has tombstones for them.
-        if view.roster()?.is_some() {
+        // yet, and the target of a migration keeps those that were forgotten meanwhile. The catalog has tombstones for
+        // them.
+        if view.roster()?.is_some() || PrimaryBucket::read(view)?.is_some() {
             for root in roots.clone() {
                 if view.root_forgotten_at(root.1)?.is_some() && roots.remove(&root) {
                     unknown.dead.push(root);
@@ -89,6 +90,9 @@ impl Gc {
             take_dead(view, &mut roots, true)?;
             for forgotten in view.roots_gone()? {
                 roots.remove(&forgotten);
+            }
+            if PrimaryBucket::read(view)?.is_some() {
+                roots.retain(|root| !matches!(view.root_forgotten_at(root.1), Ok(Some(_))));
             }
             let duplicates = self.duplicate_pages(view, &roots).await?;
             roots.retain(|root| !duplicates.contains(root));

@@ -6,7 +6,11 @@
 
 use super::StoreSet;
 use crate::{
-    catalog::{CatalogView, Queries as _, keys, model::Source},
+    catalog::{
+        CatalogView, Queries as _, keys,
+        model::Source,
+        primary::{Phase, PrimaryBucket},
+    },
     error::{Error, Result},
     policies::Policies,
     wire::invalid,
@@ -134,10 +138,30 @@ pub(super) fn policy_of(view: &CatalogView, source: &SourceRef) -> Result<Option
     }
 }
 
+/// Refuses a policy that asks for a copy at one of several controller sites. With a primary bucket they have none.
+pub(crate) fn check_member_sites(view: &CatalogView, policy: &Policy) -> Result<()> {
+    let sites = primary_sites(view)?;
+    match policy
+        .all_sites()
+        .find(|site| sites.len() > 1 && sites.contains(*site))
+    {
+        Some(site) => Err(invalid(format!(
+            "policy {} names site {site}, but controllers hold no copy of the data while the primary store is a \
+             bucket; name the site of a secondary store instead",
+            policy.name
+        ))),
+        None => Ok(()),
+    }
+}
+
 impl StoreSet {
     /// Refuses a policy that names a site without a store. The `planned` sites are about to get one.
     pub(crate) fn check_policy(&self, policy: &Policy, planned: &[Name]) -> Result<()> {
-        let mut known = primary_sites(&self.catalog.view())?;
+        let view = self.catalog.view();
+        if PrimaryBucket::read(&view)?.is_some_and(|record| record.phase != Phase::Directory) {
+            check_member_sites(&view, policy)?;
+        }
+        let mut known = primary_sites(&view)?;
         known.extend(
             self.replicas()
                 .iter()

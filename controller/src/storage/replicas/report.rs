@@ -11,7 +11,7 @@ use super::{
     replica::{Replica, ReplicaState},
 };
 use crate::{
-    catalog::{CatalogView, Queries as _, model::ReplicaRecord},
+    catalog::{CatalogView, Queries as _, model::ReplicaRecord, primary::PrimaryBucket},
     error::Result,
 };
 use holdfast_core::{SnapshotId, UnixMillis, VaultId};
@@ -107,7 +107,9 @@ impl StoreSet {
         vault: VaultId,
         in_primary: &BTreeMap<VaultId, SnapshotId>,
     ) -> Vec<(String, SnapshotId)> {
-        let primary = self.primary.directory().map(|path| path.display().to_string());
+        let bucket = PrimaryBucket::in_force(&self.catalog.view()).ok().flatten();
+        let directory = self.primary.directory().map(|path| path.display().to_string());
+        let primary = bucket.map(|record| record.address.location).or(directory);
         let secondary = self.replicas().into_iter().filter_map(|replica| {
             let id = *replica.state.lock().newest_unknown_roots.get(&vault)?;
             Some((replica.document.location.clone(), id))

@@ -4,7 +4,7 @@
 
 use super::{Verify, packs::DamagedPack};
 use crate::{
-    catalog::{Actor, Command, Queries, model::Pack},
+    catalog::{Actor, Command, Queries, model::Pack, primary::PrimaryBucket},
     error::Result,
 };
 use holdfast_core::PackId;
@@ -33,7 +33,12 @@ impl Verify {
     }
 
     /// Records in the catalog and the index which registered packs were found damaged or intact.
-    pub(super) async fn record_pack_states(&self, damaged: &[PackId], intact: &[PackId]) -> Result<()> {
+    pub(crate) async fn record_pack_states(&self, damaged: &[PackId], intact: &[PackId]) -> Result<()> {
+        // A doomed pack can disappear at any time, so it is never trusted again.
+        let mut intact = intact.to_vec();
+        if let Some(record) = PrimaryBucket::read(&self.catalog.view())? {
+            intact.retain(|pack| !record.doomed.contains(pack));
+        }
         if damaged.is_empty() && intact.is_empty() {
             return Ok(());
         }
@@ -45,11 +50,10 @@ impl Verify {
         let command = Command::RegisterPacks {
             packs: Vec::new(),
             damaged: damaged.to_vec(),
-            whole: intact.to_vec(),
+            whole: intact.clone(),
         };
         self.catalog.propose(Actor::System, None, command).await?;
-        let packs = intact.to_vec();
-        self.index.blocking(move |index| index.trust(&packs)).await
+        self.index.blocking(move |index| index.trust(&intact)).await
     }
 
     /// Reads a pack, records any change in its damage state, and returns whether it is damaged.

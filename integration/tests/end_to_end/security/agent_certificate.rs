@@ -112,6 +112,8 @@ async fn unrefused_operator_calls(connection: Connection, codes: &[Code]) -> Vec
         delete_store: DeleteStoreRequest,
         prune_store: PruneStoreRequest,
         claim_store: ClaimStoreRequest,
+        migrate_store: MigrateStoreRequest,
+        get_primary_store: GetPrimaryStoreRequest,
         resume_retention: ResumeRetentionRequest,
         protect_snapshot: ProtectSnapshotRequest,
         check_recovery: CheckRecoveryRequest,

@@ -227,6 +227,7 @@ fn describe(command: &Command) -> (&'static str, String) {
         Command::Audit(change) => change.describe(),
         Command::Split(change) => crate::apply::members::split::describe(change),
         Command::Replica(change) => crate::apply::storage::replicas::describe(change),
+        Command::Primary(change) => change.describe(),
         Command::Settings(change) => change.describe(),
         Command::Group(change) => crate::apply::groups::describe(change),
         Command::Keys(change) => crate::apply::storage::rotation::describe(change),

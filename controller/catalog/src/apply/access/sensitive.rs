@@ -7,6 +7,7 @@ use crate::{
     command::Command,
     error::{Error, Result},
     model::{GroupChange, GroupSpec, JobWork, PolicyChange, ReplicaChange, Snapshot},
+    primary::PrimaryChange,
     query::{Queries, groups::GroupQueries as _},
     reusable_tokens::TokenChange,
     split::SplitChange,
@@ -82,6 +83,13 @@ pub(crate) fn operation(view: &impl Queries, command: &Command) -> Result<Option
         }
         Command::AcceptChange { source } => operation_for("source.accept", source, json!({})),
         Command::Split(SplitChange::Lost { name }) => operation_for("member.declare-lost", name, json!({})),
+        Command::Primary(PrimaryChange::MoveToBucket { address, accepts_damage }) => {
+            let details = json!({"credentials": address.credentials, "accept_damage": accepts_damage});
+            operation_for("store.migrate", &address.location, details)
+        }
+        Command::Primary(PrimaryChange::MoveToDirectory { accepts_damage }) => {
+            operation_for("store.migrate", "directory", json!({"accept_damage": accepts_damage}))
+        }
         Command::ResumeRetention => operation_for("retention.resume", "", json!({})),
         Command::PutPolicy {
             name,
@@ -178,6 +186,7 @@ pub(crate) fn operation(view: &impl Queries, command: &Command) -> Result<Option
         | Command::OpenJournal { .. }
         | Command::OpenSession { .. }
         | Command::PauseRetention
+        | Command::Primary(_)
         | Command::PruneJournal { .. }
         | Command::RegisterPacks { .. }
         | Command::RootsRemoved { .. }

@@ -15,6 +15,7 @@ use crate::{
     keys,
     kv::Read,
     model::{Member, Peer, Roster, RosterChange, VOTERS_MAX},
+    primary::{Phase, PrimaryBucket},
     query::Queries as _,
     split::SplitChange,
 };
@@ -46,11 +47,13 @@ pub(crate) fn check_tenure(txn: &impl Read, proposal: &Proposal) -> Result<Optio
 }
 
 /// Records which members lack a command's new objects, or refuses the command if too few members hold them. For a
-/// command that deletes objects, records its index instead. Runs after every accepted command.
-pub(crate) fn track_objects<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<()> {
-    let Some(mut roster) = cx.txn.roster()? else {
+/// command that deletes objects, records its index instead. Runs after every accepted command. `phase` is that of the
+/// primary bucket's record, if there is one.
+pub(crate) fn track_objects<R: Read>(cx: &mut Context<'_, '_, R>, phase: Option<Phase>) -> Outcome<()> {
+    let roster = cx.txn.roster()?;
+    if roster.is_none() && phase.is_none() {
         return Ok(());
-    };
+    }
     let Proposal {
         command, replication, ..
     } = cx.proposal;
@@ -65,6 +68,7 @@ pub(crate) fn track_objects<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<()>
         }
         return Ok(());
     }
+    let Some(mut roster) = roster else { return Ok(()) };
     // A commit that does not carry its root object was proposed just before the cluster was formed. Treat that root
     // like any other new object.
     let is_commit = matches!(
@@ -72,6 +76,10 @@ pub(crate) fn track_objects<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<()>
         Command::CommitSnapshot { .. } | Command::AppendJournal { .. }
     );
     if is_commit || !command.new_objects().is_empty() {
+        // The members share a primary bucket, so none of them lacks the objects.
+        if phase.is_some_and(Phase::is_bucket) {
+            return Ok(());
+        }
         let active = roster.active;
         let holds_objects = |id| id == active || replication.holders.contains(&id);
         if !roster.has_min_copies(holds_objects) {
@@ -138,6 +146,11 @@ pub(super) fn push_bounded<T>(list: &mut Vec<T>, item: T) {
 /// Applies a change to the roster. A single controller has no roster until `RosterChange::Form` creates one.
 pub(crate) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &RosterChange) -> Outcome {
     let roster = match (cx.txn.roster()?, change) {
+        // A single controller has pending roots once it has used a bucket.
+        (None, RosterChange::RootStored { id, .. }) if PrimaryBucket::read(&*cx.txn)?.is_some() => {
+            cx.txn.delete(keys::pending_root(*id));
+            return Ok(Reply::Done);
+        }
         (Some(mut roster), change) => {
             update(cx, &mut roster, change)?;
             roster
@@ -186,6 +199,7 @@ fn new_learner(name: &Name, peer: &Peer, site: &Name, index: u64) -> Member {
         peer: peer.clone(),
         site: site.clone(),
         is_witness: false,
+        is_async: false,
         is_voter: false,
         is_failed: false,
         missed: index,
@@ -206,7 +220,8 @@ fn update<R: Read>(cx: &mut Context<'_, '_, R>, roster: &mut Roster, change: &Ro
             name,
             site,
             is_witness,
-        } => add(cx, roster, name, site, *is_witness)?,
+            is_async,
+        } => add(cx, roster, name, site, (*is_witness, *is_async))?,
         RosterChange::Promote { ids } => {
             for id in roster.promotable(|id| ids.contains(&id)) {
                 find_follower(roster, id)?.is_voter = true;
@@ -272,9 +287,12 @@ fn add<R: Read>(
     roster: &mut Roster,
     name: &Name,
     site: &Name,
-    is_witness: bool,
+    (is_witness, is_async): (bool, bool),
 ) -> Outcome<()> {
     check_name_is_free(cx, name)?;
+    if is_witness && is_async {
+        return refuse(ErrorKind::Invalid, "a witness cannot be asynchronous");
+    }
     let mut applicants = cx.txn.applicants()?;
     let Some(peer) = applicants.named(name) else {
         return refuse(ErrorKind::NotFound, format!("controller {name} has not joined"));
@@ -305,6 +323,7 @@ fn add<R: Read>(
     }
     roster.members.push(Member {
         is_witness,
+        is_async,
         ..new_learner(name, peer, site, cx.index)
     });
     roster.changed_at = cx.index;

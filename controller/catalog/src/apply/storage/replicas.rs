@@ -7,6 +7,7 @@ use crate::{
     keys,
     kv::Read,
     model::{Degraded, Job, JobOutcome, JobState, ReplicaChange, ReplicaRecord},
+    primary::{PrimaryBucket, is_bucket},
     query::Queries,
     settings::credentials_key,
 };
@@ -160,10 +161,10 @@ fn update<R: Read>(
 }
 
 /// Records a tombstone for a removed snapshot or journal page. Without one, the copies of its root object are never
-/// deleted. Does nothing if there are neither secondary stores nor other controllers.
+/// deleted. Does nothing for a single controller that has no secondary stores and has never used a primary bucket.
 pub(crate) fn record_tombstone<R: Read>(cx: &mut Context<'_, '_, R>, id: SnapshotId) -> Outcome<()> {
     let has_secondary_stores = !cx.txn.page(&[keys::REPLICA], None, 1)?.is_empty();
-    if has_secondary_stores || cx.txn.roster()?.is_some() {
+    if has_secondary_stores || cx.txn.roster()?.is_some() || PrimaryBucket::read(&*cx.txn)?.is_some() {
         cx.txn.put(keys::root_forgotten(id), &cx.now)?;
         cx.txn.delete(keys::protection(id));
         cx.txn.put(vec![keys::LAST_FORGOTTEN], &cx.index)?;
@@ -190,9 +191,15 @@ pub(crate) fn unacknowledged_outcome<R: Read>(
     // Parsed untyped, so that every version gets the same result.
     let document = policy.and_then(|policy| serde_json::from_str::<serde_json::Value>(&policy.document).ok());
     let requires_copies = document.is_some_and(|document| !document["after"][0].is_null());
-    if !requires_copies {
-        return Ok(committed);
-    }
+    let is_pending = match committed.snapshot {
+        Some(id) => is_bucket(&*cx.txn)? && cx.txn.pending_root(id)?.is_some(),
+        None => false,
+    };
+    let problem = match (is_pending, requires_copies) {
+        (true, _) => "in the catalog, but not yet confirmed in the bucket",
+        (false, true) => "in the primary store, but not confirmed at the sites of `after`",
+        (false, false) => return Ok(committed),
+    };
     Ok(JobOutcome {
         state,
         error_kind: Some(if state == JobState::Cancelled {
@@ -200,9 +207,7 @@ pub(crate) fn unacknowledged_outcome<R: Read>(
         } else {
             ErrorKind::Unavailable
         }),
-        error: format!(
-            "the snapshot is in the primary store, but not confirmed at the sites of `after`: {reason}"
-        ),
+        error: format!("the snapshot is {problem}: {reason}"),
         ..committed
     })
 }

@@ -4,7 +4,7 @@
 //! An import uploads the packs and root objects that the cluster lacks, then runs a takeover to add them to the
 //! catalog. It only reads the old store, and can be repeated.
 
-use super::{forced, former_tails};
+use super::{forced, former_store, former_tails};
 use crate::{
     cli::FormerMemberArgs,
     cluster::{Cluster, bytes_of, retry},
@@ -87,6 +87,12 @@ pub(super) async fn resolve_former_members(cluster: &Cluster, args: &FormerMembe
         .map(Name::as_str)
         .collect();
     if !lost.is_empty() {
+        if let Some(bucket) = former_store::primary_bucket(cluster).await? {
+            message!(
+                "note: their backups are in the bucket, even if their disks are lost. To keep those, use instead: \
+                 --import NAME={bucket} --credentials FILE --kit FILE"
+            );
+        }
         message!(
             "Backups and WAL that exist only on {} are given up, and the data that they need may be deleted.",
             lost.join(", ")
@@ -131,7 +137,8 @@ async fn import_stores(
     // Upload all stores before cataloguing any, because a member that lagged may lack packs that another one has.
     let mut uploaded = Vec::new();
     for &(name, path) in stores {
-        let store = open_former_store(&kit, name, path, former.generation).await?;
+        let credentials = args.credentials.as_deref();
+        let store = former_store::open(cluster, &kit, (name, path), credentials, former.generation).await?;
         // Reopen a member that was already resolved, so that its store can be imported.
         if !is_unresolved(former, name) {
             record_resolution(cluster, name.as_str(), store.id().as_bytes(), true).await?;
@@ -227,35 +234,6 @@ async fn check_stopped(cluster: &Cluster, former: &v1::ListFormerMembersResponse
         format!("former members are still running: {}", running.join(", ")),
     )
     .with_hint("stop them (systemctl disable --now holdfast-controller), then repeat the command"))
-}
-
-/// Opens a former member's store. Checks that it is not the store of a rebuilt member, which often has the same path.
-async fn open_former_store(
-    kit: &RecoveryKit,
-    name: &Name,
-    path: &str,
-    generation: u64,
-) -> Result<Arc<dyn Store>> {
-    let option = format!("--import {name}=STORE");
-    let store = recover::open_directory(path).map_err(|fault| Fault {
-        message: fault.message.replace("--from", &option),
-        hint: fault
-            .hint
-            .map(|hint| hint.replace("as --from", &format!("as {option}"))),
-        ..fault
-    })?;
-    let keys = OfflineRepository::open_keys(Arc::clone(&store), kit)
-        .await
-        .map_err(lift)?;
-    if keys.catalog_time().is_none() {
-        let text = format!("{path} contains no catalog backup that this kit opens");
-        return Err(fault(ErrorKind::NotFound, text).with_hint(format!("specify the store of {name}")));
-    }
-    if keys.catalog_generation() == Some(generation) {
-        let text = format!("{path} is or was in use by the cluster after the failover");
-        return Err(invalid(text).with_hint(format!("specify the store that {name} had before the failover")));
-    }
-    Ok(store)
 }
 
 /// Uploads the packs and root objects of `store` that the cluster lacks.

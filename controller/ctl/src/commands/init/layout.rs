@@ -102,6 +102,15 @@ impl Layout {
         Ok(())
     }
 
+    /// Makes the service's user the owner of one file, if that user exists.
+    pub(super) fn chown_file_to_service(&self, path: &Path) -> Result<()> {
+        let Some((uid, gid)) = service_account()? else {
+            return Ok(());
+        };
+        lchown(path, Some(uid), Some(gid))
+            .map_err(io(format!("make {SERVICE_USER} the owner of {}", path.display())))
+    }
+
     /// Whether this is the layout of the packaged systemd unit.
     pub(super) fn is_for_service(&self) -> bool {
         self.config_dir == Path::new(SERVICE_CONFIG_DIR)

@@ -52,6 +52,7 @@ pub(crate) async fn run(config_dir: PathBuf, args: &RecoverArgs) -> Result<()> {
         controller_dir: controller_dir.clone(),
         admin: "admin".parse().map_err(lift_display)?,
         controller: "ctl1".parse().map_err(lift_display)?,
+        primary: Default::default(),
     };
     let layout = Layout::of(controller_dir)?;
     init::refuse_existing_keys(&config_dir, &layout, new_kit)?;
@@ -79,7 +80,7 @@ pub(crate) async fn run(config_dir: PathBuf, args: &RecoverArgs) -> Result<()> {
         shell::word(&store_path.to_string_lossy()),
         shell::word(&args.kit.to_string_lossy())
     );
-    init::create_and_report(config_dir, &init_args, &takeover_command)?;
+    init::create_and_report(config_dir, &init_args, &takeover_command).await?;
     match damaged_count {
         0 => Ok(()),
         count => Err(fault(

@@ -48,11 +48,13 @@ impl Status {
                 count_of(tested + untested, "source")
             ));
         }
+        let is_bucket = self.stores.iter().any(|store| store.is_bucket);
+        let place = if is_bucket { "in one bucket" } else { "on one disk" };
         match self.sources_on_one_disk {
             0 => {}
-            count if count == self.sources => caveats.push("the only copy is on one disk".into()),
+            count if count == self.sources => caveats.push(format!("the only copy is {place}")),
             count => caveats.push(format!(
-                "the only copy of {} is on one disk",
+                "the only copy of {} is {place}",
                 count_of(count, "source")
             )),
         }

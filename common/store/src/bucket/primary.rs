@@ -1,0 +1,141 @@
+//! The files that only a primary bucket has: claims, and announcements of deletions. Both are empty objects whose names
+//! carry their content, and no name is reused for other content. A request that arrives late therefore changes nothing.
+//!
+//! A controller announces a deletion and then checks its claim. A successor writes its claim and then lists the
+//! announcements. So either the first does not delete, or the second knows of the deletion.
+
+use super::{BucketStore, listing, request::Request};
+use crate::{Area, Store as _, StoreError};
+use holdfast_core::{ClusterId, PackId, UnixMillis};
+use reqwest::Method;
+use std::fmt;
+
+/// The common prefix of claims and announcements.
+pub(super) const PREFIX: &str = "primary/";
+const CLAIMS: &str = "primary/claims/";
+const DELETIONS: &str = "primary/deletions/";
+
+/// A controller's claim to write to a primary bucket. The greatest claim is in force.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Claim {
+    /// One more than the greatest counter that the controller found. The next three fields break ties.
+    pub counter: u64,
+    /// The cluster generation, which a forced failover advances.
+    pub generation: u64,
+    /// The leader's tenure; 0 for a single controller.
+    pub tenure: u64,
+    /// When the claim was made.
+    pub at: UnixMillis,
+    pub cluster: ClusterId,
+}
+
+impl Claim {
+    fn parse(text: &str) -> Option<Self> {
+        let [counter, generation, tenure, at, cluster] = text.split('-').collect::<Vec<_>>()[..] else {
+            return None;
+        };
+        Some(Self {
+            counter: counter.parse().ok()?,
+            generation: generation.parse().ok()?,
+            tenure: tenure.parse().ok()?,
+            at: at.parse().ok()?,
+            cluster: cluster.parse().ok()?,
+        })
+    }
+}
+
+impl fmt::Display for Claim {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self {
+            counter,
+            generation,
+            tenure,
+            at,
+            cluster,
+        } = self;
+        write!(f, "{counter}-{generation}-{tenure}-{at}-{cluster}")
+    }
+}
+
+impl BucketStore {
+    /// Lists the claims, the greatest last.
+    ///
+    /// # Errors
+    /// [`StoreError::Remote`] if the service is unreachable or refuses the request.
+    pub async fn claims(&self) -> Result<Vec<Claim>, StoreError> {
+        let names = self.names_below(CLAIMS).await?;
+        let mut claims: Vec<Claim> = names.iter().filter_map(|name| Claim::parse(name)).collect();
+        claims.sort();
+        Ok(claims)
+    }
+
+    /// Writes a claim.
+    ///
+    /// # Errors
+    /// As [`Self::claims`].
+    pub async fn put_claim(&self, claim: Claim) -> Result<(), StoreError> {
+        self.put_empty(&format!("{CLAIMS}{claim}")).await
+    }
+
+    /// Removes a claim that a greater one has superseded.
+    ///
+    /// # Errors
+    /// As [`Self::claims`].
+    pub async fn remove_claim(&self, claim: Claim) -> Result<(), StoreError> {
+        self.remove(&format!("{CLAIMS}{claim}")).await
+    }
+
+    /// Lists the packs whose deletion was announced and is not known to have finished.
+    ///
+    /// # Errors
+    /// As [`Self::claims`].
+    pub async fn announced_deletions(&self) -> Result<Vec<PackId>, StoreError> {
+        let names = self.names_below(DELETIONS).await?;
+        Ok(names.iter().filter_map(|name| name.parse().ok()).collect())
+    }
+
+    /// Announces that a pack is about to be deleted.
+    ///
+    /// # Errors
+    /// As [`Self::claims`].
+    pub async fn announce_deletion(&self, pack: PackId) -> Result<(), StoreError> {
+        self.put_empty(&format!("{DELETIONS}{pack}")).await
+    }
+
+    /// Removes the announcement of a pack that has been deleted.
+    ///
+    /// # Errors
+    /// As [`Self::claims`].
+    pub async fn finish_deletion(&self, pack: PackId) -> Result<(), StoreError> {
+        self.remove(&format!("{DELETIONS}{pack}")).await
+    }
+
+    /// Whether the store has any object or claim.
+    ///
+    /// # Errors
+    /// As [`Self::claims`].
+    pub async fn is_used(&self) -> Result<bool, StoreError> {
+        // Packs come last, because their listing is the longest.
+        for area in [Area::Keys, Area::Catalog, Area::Roots, Area::Packs] {
+            if !self.list(area, None, 1).await?.is_empty() {
+                return Ok(true);
+            }
+        }
+        Ok(!self.claims().await?.is_empty())
+    }
+
+    async fn names_below(&self, prefix: &str) -> Result<Vec<String>, StoreError> {
+        let entries = listing::list_all(&self.client, prefix).await?.into_iter();
+        let names = entries.filter_map(|entry| entry.name.strip_prefix(prefix).map(str::to_owned));
+        Ok(names.collect())
+    }
+
+    async fn put_empty(&self, name: &str) -> Result<(), StoreError> {
+        let response = self.client.send(Request::put(name, bytes::Bytes::new())).await?;
+        self.client.require_success(response).map(drop)
+    }
+
+    async fn remove(&self, name: &str) -> Result<(), StoreError> {
+        self.read(Request::object(Method::DELETE, name)).await.map(drop)
+    }
+}

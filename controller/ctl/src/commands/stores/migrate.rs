@@ -1,0 +1,124 @@
+//! `store migrate`: moves the primary store between the controllers' directories and a bucket.
+
+use crate::{
+    cli::MigrateArgs,
+    cluster::{Cluster, retry},
+    error::{Result, fault, invalid},
+    output::{self, bytes, count_of},
+};
+use holdfast_core::{ErrorKind, message};
+use holdfast_proto::v1;
+use serde::Serialize;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// The value of `--to` that names the controllers' directories.
+const DIRECTORY: &str = "directory";
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Minimum time between two progress messages of `--wait`.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+
+#[derive(Serialize)]
+struct Report<'a> {
+    /// A bucket's location, or `directory`.
+    primary: &'a str,
+    moving_to: Option<&'a str>,
+    objects_left: u64,
+    bytes_left: u64,
+    waiting_for: Option<&'a str>,
+}
+
+impl<'a> Report<'a> {
+    fn of(state: &'a v1::GetPrimaryStoreResponse) -> Self {
+        let (primary, other) = if state.is_bucket {
+            (state.bucket.as_str(), DIRECTORY)
+        } else {
+            (DIRECTORY, state.bucket.as_str())
+        };
+        Self {
+            primary,
+            moving_to: state.is_migrating.then_some(other),
+            objects_left: state.objects_left,
+            bytes_left: state.bytes_left,
+            waiting_for: Some(state.obstacle.as_str()).filter(|obstacle| !obstacle.is_empty()),
+        }
+    }
+
+    fn text(&self) -> String {
+        let name = |store| {
+            if store == DIRECTORY {
+                "the controllers' directories"
+            } else {
+                store
+            }
+        };
+        let mut text = format!("Primary store: {}\n", name(self.primary));
+        if let Some(target) = self.moving_to {
+            let state = match (self.waiting_for, self.objects_left) {
+                (Some(obstacle), _) => format!("waiting: {}", holdfast_core::escape(obstacle)),
+                (None, 0) => "comparing the stores".into(),
+                (None, count) => format!("{} left ({})", count_of(count, "object"), bytes(self.bytes_left)),
+            };
+            text.push_str(&format!("Moving to:     {}; {state}\n", name(target)));
+        }
+        text
+    }
+}
+
+pub(crate) async fn run(cluster: &Cluster, args: &MigrateArgs) -> Result<()> {
+    if let Some(to) = &args.to {
+        let (bucket, credentials) = match (to.as_str(), &args.credentials) {
+            (DIRECTORY, None) => Default::default(),
+            (location, Some(file)) if location.contains("://") => (to.clone(), file.clone()),
+            _ => {
+                return Err(invalid(
+                    "use `--to URL --credentials FILE` for a bucket, or `--to directory` for the `path` in each controller.toml",
+                ));
+            }
+        };
+        let request = v1::MigrateStoreRequest {
+            bucket,
+            credentials,
+            accept_damage: args.accept_damage,
+        };
+        cluster.control().migrate_store(request).await?;
+    }
+    let mut state = fetch(cluster).await?;
+    let (was_migrating, was_bucket) = (state.is_migrating, state.is_bucket);
+    let mut report_at = Instant::now() + PROGRESS_INTERVAL;
+    while args.wait && state.is_migrating {
+        sleep(POLL_INTERVAL).await;
+        state = fetch(cluster).await?;
+        if Instant::now() >= report_at {
+            report_at = Instant::now() + PROGRESS_INTERVAL;
+            message!("{}", Report::of(&state).text().lines().last().unwrap_or_default());
+        }
+    }
+    let report = Report::of(&state);
+    output::report_as(&report, args.output.output, || report.text())?;
+    match (
+        was_migrating && !state.is_migrating,
+        was_bucket == state.is_bucket,
+    ) {
+        (true, true) => return Err(fault(ErrorKind::Interrupted, "the migration was cancelled")),
+        (true, false) if state.is_bucket => message!(
+            "Every object was copied and read back. The old copies are no longer updated; to free their space, delete \
+             packs/, roots/, keys/, catalog/ and audit/ in each controller's store directory, and nothing else there."
+        ),
+        (true, false) => message!(
+            "Every object was copied and read back. {} is no longer updated, and you can delete it.",
+            state.bucket
+        ),
+        (false, _) if state.is_migrating && args.to.is_some() => {
+            message!("Backups continue meanwhile. To follow the progress: holdfastctl store migrate --wait");
+        }
+        (false, _) => {}
+    }
+    Ok(())
+}
+
+pub(crate) async fn fetch(cluster: &Cluster) -> Result<v1::GetPrimaryStoreResponse> {
+    let request = v1::GetPrimaryStoreRequest {};
+    let state = retry(|| async { cluster.control().get_primary_store(request).await });
+    Ok(state.await?.into_inner())
+}

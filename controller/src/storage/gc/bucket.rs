@@ -1,0 +1,98 @@
+//! The steps of garbage collection that concern only a primary bucket, where a deletion can arrive at any later time.
+
+use super::{BATCH, Gc, unknown::RootId};
+use crate::{
+    catalog::{
+        Actor, Command, Queries as _,
+        primary::{self, PrimaryBucket, PrimaryChange},
+        split::Split,
+    },
+    error::Result,
+};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use holdfast_core::PackId;
+use holdfast_store::ObjectName;
+use std::collections::BTreeSet;
+
+/// Number of concurrent deletions from a bucket.
+const DELETIONS_AT_ONCE: usize = 8;
+
+impl Gc {
+    /// Fails while a primary bucket is unavailable, or has not been compared with the catalog.
+    pub(crate) async fn require_bucket(&self) -> Result<()> {
+        if primary::is_bucket(&self.catalog.view())? {
+            self.store.space().await?;
+        }
+        Ok(())
+    }
+
+    /// Records tombstones for objects that have no record, if the store is a bucket. It deletes nothing without one.
+    pub(super) async fn discard(&self, fence: u64, packs: &[PackId], roots: &[RootId]) -> Result<()> {
+        if !primary::is_bucket(&self.catalog.view())? {
+            return Ok(());
+        }
+        let packs = packs.chunks(BATCH).map(|packs| (packs.to_vec(), Vec::new()));
+        let roots = roots.chunks(BATCH).map(|roots| (Vec::new(), roots.to_vec()));
+        let batches: Vec<_> = packs.chain(roots).collect();
+        for (packs, roots) in batches {
+            let command = Command::Primary(PrimaryChange::Discard { fence, packs, roots });
+            self.catalog.propose(Actor::System, None, command).await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes objects from the store.
+    pub(super) async fn delete_objects(&self, names: Vec<ObjectName>) -> Result<()> {
+        let is_bucket = primary::is_bucket(&self.catalog.view())?;
+        let deletions = stream::iter(names).map(|name| async move { self.store.delete(&name).await });
+        let deletions = deletions.buffer_unordered(if is_bucket { DELETIONS_AT_ONCE } else { 1 });
+        Ok(deletions.try_collect().await?)
+    }
+
+    /// Compares a bucket that was just claimed with the catalog. No backup is accepted meanwhile.
+    ///
+    /// `announced` are the packs that earlier holders of the claim may still delete. One without a tombstone was deleted
+    /// by another history of the catalog. It is recorded as damaged, so that no new backup relies on it.
+    pub(crate) async fn reconcile_bucket(&self, announced: Vec<PackId>, is_alone: bool) -> Result<()> {
+        let view = self.catalog.read().await?;
+        let (mut doomed, mut to_distrust, mut interrupted) = (BTreeSet::new(), Vec::new(), Vec::new());
+        for id in announced {
+            if view.pack_deleted_at(id)?.is_some() {
+                interrupted.push(ObjectName::pack(&id));
+                continue;
+            }
+            doomed.insert(id);
+            if let Some(pack) = view.pack(id)?
+                && view.pack_damage(pack.vault, id)?.is_none()
+            {
+                to_distrust.push(id);
+            }
+        }
+        if let Err(error) = self.delete_objects(interrupted).await {
+            tracing::warn!(%error, "cannot finish interrupted deletions; the next garbage collection does");
+        }
+        if PrimaryBucket::read(&view)?.is_some_and(|record| record.doomed != doomed) {
+            let command = Command::Primary(PrimaryChange::Doom { packs: doomed });
+            self.catalog.propose(Actor::System, None, command).await?;
+        }
+        if !to_distrust.is_empty() {
+            tracing::warn!(
+                packs = to_distrust.len(),
+                "an earlier controller was deleting packs that this catalog still lists"
+            );
+            // That controller has moved their live content to other packs.
+            self.register_found_packs(&view).await?;
+            self.verifier().record_pack_states(&to_distrust, &[]).await?;
+        }
+        if Split::read(&view)?.is_some() {
+            // The former members' backups are imported with the recovery kit, together with their holds.
+            self.check_after_forced_failover().await?;
+            let unknown = self.roots_to_reimport(&view).await?;
+            self.record_unknown(&view, &unknown, BTreeSet::new()).await
+        } else if is_alone {
+            self.take_back().await
+        } else {
+            Ok(())
+        }
+    }
+}

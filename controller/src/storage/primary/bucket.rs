@@ -1,0 +1,297 @@
+//! This member's connection to the bucket that the catalog names, with the rules for writing and deleting there.
+
+use super::{Progress, catalog_failure, spool::Spool};
+use crate::{
+    catalog::{
+        CatalogView, Queries as _,
+        primary::{Phase, PrimaryBucket},
+    },
+    error::Result,
+    storage::objects::Object,
+};
+use async_trait::async_trait;
+use bytes::Bytes;
+use holdfast_core::{StoreId, limits};
+use holdfast_store::{
+    Area, BucketAddress, BucketStore, Claim, Listed, ObjectKind, ObjectName, Space, Store, StoreError, Upload,
+};
+use parking_lot::Mutex;
+use std::{path::PathBuf, sync::Arc, time::Duration};
+use tokio::{
+    sync::{Notify, Semaphore},
+    time::Instant,
+};
+
+/// Total size of the objects that are in memory while they are sent to the bucket.
+const UPLOAD_BYTES: usize = limits::PACK_MAX + 2 * limits::PACK_TARGET;
+
+/// How long a failed upload is reported. A waiting agent repeats it sooner.
+const UPLOAD_FAILURE_SHOWN: Duration = Duration::from_secs(120);
+
+/// A handle to the connection. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Bucket(pub(super) Arc<Shared>);
+
+pub(super) struct Shared {
+    pub view: CatalogView,
+    /// The directory for packs that are being received.
+    pub spool_dir: PathBuf,
+    /// One permit for each byte of `UPLOAD_BYTES`.
+    pub upload_budget: Semaphore,
+    pub state: Mutex<State>,
+    /// Wakes the task that tests the bucket.
+    wake: Notify,
+}
+
+#[derive(Default)]
+pub(super) struct State {
+    opened: Option<(BucketAddress, Arc<BucketStore>)>,
+    /// Since when the bucket has been failing, and the last reason.
+    failure: Option<(Instant, String)>,
+    /// The last upload that failed, until one of at least its size succeeds: when, its size and the reason. A bucket
+    /// that is over its quota still passes its tests.
+    failed_upload: Option<(Instant, usize, String)>,
+    /// This tenure's claim, and the store in which it was made.
+    pub claim: Option<(StoreId, Claim)>,
+    /// Why another controller has the bucket. It is not claimed again in this tenure.
+    pub superseded: Option<String>,
+    /// Whether this tenure has compared the bucket with the catalog.
+    pub is_reconciled: bool,
+    pub progress: Progress,
+}
+
+impl Bucket {
+    pub(crate) fn new(view: CatalogView, spool_dir: PathBuf) -> Self {
+        Self(Arc::new(Shared {
+            view,
+            spool_dir,
+            upload_budget: Semaphore::new(UPLOAD_BYTES),
+            state: Mutex::default(),
+            wake: Notify::new(),
+        }))
+    }
+
+    /// Forgets the claim and all other state of a tenure.
+    pub(crate) fn reset(&self) {
+        *self.0.state.lock() = State::default();
+    }
+
+    /// The bucket's address, unless the cluster does not use one.
+    pub(crate) fn address(&self) -> Result<Option<BucketAddress>> {
+        let record = PrimaryBucket::read(&self.0.view)?.filter(|record| record.phase != Phase::Directory);
+        Ok(record.map(|record| record.address))
+    }
+
+    pub(super) fn unavailable(&self, reason: impl Into<String>) -> StoreError {
+        let address = self.address().ok().flatten();
+        StoreError::Remote {
+            location: address.map_or_else(|| "the former bucket".into(), |address| address.location),
+            reason: reason.into(),
+        }
+    }
+
+    /// Opens the bucket unless it is open. Every failure is an outage, because it implies nothing about any object.
+    pub(super) async fn open(&self) -> Result<Arc<BucketStore>, StoreError> {
+        let address = self.address().map_err(catalog_failure)?;
+        let address = address.ok_or_else(|| self.unavailable("the primary store has changed; try again"))?;
+        if let Some((opened, store)) = &self.0.state.lock().opened
+            && *opened == address
+        {
+            return Ok(Arc::clone(store));
+        }
+        let store = match BucketStore::open(&address.location, &address.credentials).await {
+            Ok(store) if store.id() == address.id => Ok(Arc::new(store)),
+            Ok(store) => {
+                Err(self.unavailable(format!("the location holds a different store ({})", store.id())))
+            }
+            Err(error) => Err(self.unavailable(reason_of(&error))),
+        };
+        let store = self.observe(store)?;
+        self.0.state.lock().opened = Some((address, Arc::clone(&store)));
+        Ok(store)
+    }
+
+    /// Records an outage, which lasts until the next successful test.
+    pub(super) fn observe<T>(&self, outcome: Result<T, StoreError>) -> Result<T, StoreError> {
+        if let Err(error) = &outcome
+            && error.is_outage()
+            && self.failing_for().is_none()
+        {
+            self.record_test(Some(reason_of(error)));
+            self.wake();
+        }
+        outcome
+    }
+
+    /// Records the result of a test. After a failure the credentials file is read again, because it may have changed.
+    pub(crate) fn record_test(&self, failure: Option<String>) {
+        let mut state = self.0.state.lock();
+        let since = state.failure.take().map(|(since, _)| since);
+        match (failure, since) {
+            (Some(reason), since) => {
+                if since.is_none() {
+                    tracing::warn!(reason, "the bucket is not available");
+                }
+                state.failure = Some((since.unwrap_or_else(Instant::now), reason));
+                state.opened = None;
+            }
+            (None, Some(_)) => tracing::info!("the bucket is available again"),
+            (None, None) => {}
+        }
+    }
+
+    /// Records the outcome of an upload of `len` bytes.
+    pub(super) fn record_upload(&self, len: usize, error: Option<&StoreError>) {
+        let failed = &mut self.0.state.lock().failed_upload;
+        match error {
+            Some(error) => *failed = Some((Instant::now(), len, reason_of(error))),
+            None => drop(failed.take_if(|(_, failed_len, _)| *failed_len <= len)),
+        }
+    }
+
+    /// Why uploads have failed recently, although the bucket passes its tests.
+    pub(crate) fn upload_failure(&self) -> Option<String> {
+        let failed = self.0.state.lock().failed_upload.clone();
+        let (at, _, reason) = failed.filter(|_| self.obstacle().is_none())?;
+        (at.elapsed() < UPLOAD_FAILURE_SHOWN).then_some(reason)
+    }
+
+    /// Tests the bucket with one read.
+    pub(crate) async fn test_read(&self) -> Result<(), StoreError> {
+        let outcome = async { self.open().await?.space().await.map(drop) }.await;
+        self.record_test(outcome.as_ref().err().map(reason_of));
+        outcome
+    }
+
+    /// How long requests have been failing. Another controller's claim is not a failure of this member.
+    pub(crate) fn failing_for(&self) -> Option<Duration> {
+        let state = self.0.state.lock();
+        let failure = state.failure.as_ref().filter(|_| state.superseded.is_none());
+        failure.map(|(since, _)| since.elapsed())
+    }
+
+    /// Why new backups are not accepted.
+    pub(crate) fn obstacle(&self) -> Option<String> {
+        let state = self.0.state.lock();
+        let failure = state.failure.as_ref().map(|(_, reason)| reason);
+        let starting = || (!state.is_reconciled).then(|| "it is being compared with the catalog".into());
+        state.superseded.as_ref().or(failure).cloned().or_else(starting)
+    }
+
+    pub(crate) fn is_reconciled(&self) -> bool {
+        self.0.state.lock().is_reconciled
+    }
+
+    pub(crate) fn set_reconciled(&self) {
+        self.0.state.lock().is_reconciled = true;
+    }
+
+    /// The progress of this member's part of a migration.
+    pub(crate) fn progress(&self) -> Progress {
+        self.0.state.lock().progress.clone()
+    }
+
+    pub(crate) fn update_progress(&self, update: impl FnOnce(&mut Progress)) {
+        update(&mut self.0.state.lock().progress);
+    }
+
+    /// Requests a test now.
+    pub(crate) fn wake(&self) {
+        self.0.wake.notify_one();
+    }
+
+    /// Waits until a test is requested, for at most `limit`.
+    pub(crate) async fn wait(&self, limit: Duration) {
+        let _ = tokio::time::timeout(limit, self.0.wake.notified()).await;
+    }
+
+    /// Whether the catalog has deleted the object permanently, so that no catalog that descends from it can need it.
+    fn has_tombstone(&self, kind: ObjectKind) -> Result<bool> {
+        let view = &self.0.view;
+        let is_deleted = match kind {
+            ObjectKind::Pack(id) => view.pack_deleted_at(id)?.is_some(),
+            ObjectKind::Root(_, id) => view.root_forgotten_at(id)?.is_some(),
+            // The names of these are not reused, and their writers delete only what they have superseded.
+            ObjectKind::Catalog(_) | ObjectKind::Audit(_) => true,
+            ObjectKind::Key(..) => false,
+        };
+        Ok(is_deleted && Object::find(view, kind)?.is_none())
+    }
+}
+
+/// An error's text without the store's location.
+pub(crate) fn reason_of(error: &StoreError) -> String {
+    match error {
+        StoreError::Remote { reason, .. } | StoreError::Conflict { reason, .. } => reason.clone(),
+        error => error.to_string(),
+    }
+}
+
+#[async_trait]
+impl Store for Bucket {
+    fn id(&self) -> StoreId {
+        let record = PrimaryBucket::read(&self.0.view).ok().flatten();
+        record.map_or(StoreId([0; 16]), |record| record.address.id)
+    }
+
+    async fn begin_upload(&self) -> Result<Box<dyn Upload>, StoreError> {
+        Ok(Box::new(Spool::new(self.clone())))
+    }
+
+    async fn get_range(&self, name: &ObjectName, offset: u64, len: usize) -> Result<Bytes, StoreError> {
+        self.observe(self.open().await?.get_range(name, offset, len).await)
+    }
+
+    async fn get(&self, name: &ObjectName, max: usize) -> Result<Bytes, StoreError> {
+        self.observe(self.open().await?.get(name, max).await)
+    }
+
+    async fn head(&self, name: &ObjectName) -> Result<Option<u64>, StoreError> {
+        self.observe(self.open().await?.head(name).await)
+    }
+
+    async fn list(
+        &self,
+        area: Area,
+        after: Option<&ObjectName>,
+        limit: usize,
+    ) -> Result<Vec<Listed>, StoreError> {
+        self.observe(self.open().await?.list(area, after, limit).await)
+    }
+
+    async fn strays(&self, limit: usize) -> Result<Vec<String>, StoreError> {
+        self.observe(self.open().await?.strays(limit).await)
+    }
+
+    /// Keeps an object that has no tombstone, because another leader may register it. Garbage collection records the
+    /// tombstone later.
+    async fn delete(&self, name: &ObjectName) -> Result<(), StoreError> {
+        let Some(kind) = name.kind() else { return Ok(()) };
+        if !self.has_tombstone(kind).map_err(catalog_failure)? {
+            tracing::debug!(%name, "keeping an object that has no tombstone");
+            return Ok(());
+        }
+        let (store, _) = self.claimed().await?;
+        // A deletion that is refused is no outage: a bucket that only refuses deletions still takes backups.
+        if let ObjectKind::Pack(id) = kind {
+            store.announce_deletion(id).await?;
+        }
+        self.check_claim().await?;
+        store.delete(name).await?;
+        match kind {
+            ObjectKind::Pack(id) => store.finish_deletion(id).await,
+            _ => Ok(()),
+        }
+    }
+
+    /// Sends no request, and fails while new backups are not accepted. A bucket's capacity is unknown.
+    async fn space(&self) -> Result<Space, StoreError> {
+        match self.obstacle() {
+            Some(reason) => Err(self.unavailable(reason)),
+            None => Ok(Space {
+                total: u64::MAX,
+                free: u64::MAX,
+            }),
+        }
+    }
+}

@@ -1,0 +1,203 @@
+//! A single controller whose primary store is a bucket. `controllers/bucket.rs` tests clusters.
+
+mod fixture;
+
+pub(crate) use fixture::PrimaryBucket;
+
+use holdfast_integration::{
+    harness::{Cluster, ObjectServer, Options, Output, entries},
+    scenario::{SOURCE, Scenario},
+    seed, wait,
+};
+use holdfast_store::Area;
+use std::fs;
+
+const DAY: u64 = 24 * 3600;
+
+fn start(server: ObjectServer, test: &str) -> (PrimaryBucket, Scenario) {
+    let seed = seed::of_run(test);
+    let bucket = PrimaryBucket::new(server, "127.0.0.1", seed);
+    let scenario = Scenario::start(bucket.options(), seed, 30);
+    (bucket, scenario)
+}
+
+fn wait_for_status(cluster: &Cluster, text: &str) {
+    wait::until(&format!("`status` to report: {text}"), || {
+        cluster.ctl(["status"]).text().contains(text).then_some(())
+    });
+}
+
+fn assert_refused(output: &Output, reason: &str) {
+    assert!(
+        output.code != 0 && output.stderr.contains(reason),
+        "{}",
+        output.stderr
+    );
+}
+
+/// Collects a deleted snapshot and a leftover pack, and checks what remains.
+fn check_collection(bucket: &PrimaryBucket, scenario: &mut Scenario) {
+    scenario.rewrite_blob(3 << 20);
+    let garbage = scenario.backup();
+    scenario.rewrite_blob(1 << 20);
+    scenario.backup();
+    scenario.forget(&garbage);
+    let (cluster, before) = (&scenario.cluster, bucket.list(Area::Packs));
+    let _ = cluster.ctl(["snapshot", "delete", &garbage]).ok();
+    cluster.set_clock_ahead(2 * DAY);
+    let _ = cluster.ctl(["gc", "--ignore-undo-period"]).ok();
+    let after = bucket.list(Area::Packs);
+    assert!(before.iter().any(|pack| !after.contains(pack)));
+    assert_eq!(
+        bucket.list(Area::Roots).len(),
+        scenario.recorded_snapshots().len()
+    );
+    let _ = cluster.ctl(["verify", "--read-data"]).ok();
+    assert!(entries(&cluster.store_dir().join("packs")).is_empty());
+    scenario.assert_all_restore();
+    bucket.assert_all_recover(scenario);
+}
+
+#[test]
+fn backups_wait_for_the_bucket_and_a_lost_pack_is_repaired() {
+    let (bucket, mut scenario) = start(ObjectServer::s3(), "bucket-outage");
+    scenario.backup();
+
+    // The controller also starts, and explains the outage, while the bucket is down.
+    bucket.set_down(true);
+    scenario.rewrite_blob(1 << 20);
+    scenario.cluster.kill_controller();
+    scenario.cluster.start_controller(None);
+    wait_for_status(&scenario.cluster, "wait for the bucket: no response");
+    let job = scenario.cluster.start_backup(SOURCE);
+    let cluster = &scenario.cluster;
+    cluster.wait_for_job(&job, "running", |job| job["state"] == "running");
+    assert_eq!(cluster.snapshots(SOURCE).len(), 1);
+    bucket.set_full(true);
+    bucket.set_down(false);
+    wait_for_status(cluster, "uploads have failed");
+    bucket.set_full(false);
+    cluster.wait_for_job(&job, "succeeded", |job| job["state"] == "succeeded");
+    assert_eq!(scenario.record_new_snapshots().len(), 1);
+    check_collection(&bucket, &mut scenario);
+
+    // A deletion without a tombstone, which no controller sends, is found.
+    let cluster = &scenario.cluster;
+    let copy = cluster.dir().join("copy");
+    fs::create_dir(&copy).unwrap();
+    let _ = cluster.ctl(["store", "add", "nas", copy.to_str().unwrap()]).ok();
+    let pack = bucket.list(Area::Packs).remove(0);
+    cluster.apply(&format!(
+        "kind: Policy\nname: copied\nafter: [nas]\n---\nkind: Source\nname: {SOURCE}\npolicy: copied\nfiles:\n  roots: [{:?}]\n",
+        scenario.root()
+    ));
+    scenario.backup();
+    bucket.delete(&pack);
+    let _ = scenario.cluster.ctl(["verify", "--read-data"]);
+    assert!(
+        bucket.list(Area::Packs).contains(&pack),
+        "the pack was not repaired"
+    );
+    bucket.assert_all_recover(&scenario);
+    fs::remove_file(copy.join(pack.as_str())).unwrap();
+    bucket.delete(&pack);
+    let verified = scenario.cluster.ctl(["verify", "--read-data"]).expect_code(4);
+    assert!(
+        verified
+            .stderr
+            .contains(pack.as_str().rsplit('/').next().unwrap())
+    );
+}
+
+#[test]
+fn azure_and_seaweedfs_hold_the_primary_store() {
+    let servers = [ObjectServer::azure, ObjectServer::seaweedfs];
+    for server in &servers[..seed::count(1, 2)] {
+        let (bucket, mut scenario) = start(server(), "bucket-services");
+        check_collection(&bucket, &mut scenario);
+    }
+}
+
+#[test]
+fn a_new_cluster_takes_the_bucket_over_only_on_request_and_locks_the_old_one_out() {
+    let (bucket, mut scenario) = start(ObjectServer::s3(), "bucket-takeover");
+    let first = scenario.backup();
+    let old = &scenario.cluster;
+    let _ = old.ctl(["doctor"]);
+
+    let mut options = bucket.options();
+    let init = "--config-dir other init --name other --address localhost --recovery-kit other.txt --controller-dir other";
+    let refused = old.ctl(
+        init.split(' ')
+            .chain(options.init_args.iter().map(String::as_str)),
+    );
+    assert_refused(&refused, "is the store of another cluster");
+    assert!(!old.dir().join("other.txt").exists());
+
+    options.init_args.push("--take-over".into());
+    let new = Cluster::start_with(options);
+    let kit = old.kit();
+    let takeover = ["takeover", "--kit", kit.to_str().unwrap()];
+    let _ = new.ctl(takeover.into_iter().chain(bucket.from())).ok();
+    new.assert_restores(
+        &format!("{SOURCE}@{first}"),
+        scenario.root(),
+        scenario.expected(&first),
+    );
+
+    // The old controller still runs, but no longer acknowledges a backup.
+    let job = old.start_backup(SOURCE);
+    wait_for_status(old, "the bucket belongs to cluster");
+    assert_ne!(old.job(&job)["state"], "succeeded");
+    assert_refused(&old.ctl(["gc"]), "belongs to cluster");
+}
+
+#[test]
+fn a_migration_refuses_damage_and_can_be_cancelled_and_reversed() {
+    let seed = seed::of_run("bucket-migration");
+    let bucket = PrimaryBucket::new(ObjectServer::s3(), "127.0.0.1", seed);
+    let mut scenario = Scenario::start(Options::with_test_clock(), seed, 30);
+    scenario.backup();
+    let store = scenario.cluster.store_dir();
+    let pack = entries(&entries(&store.join("packs"))[0]).remove(0);
+    let intact = fs::read(&pack).unwrap();
+    fs::write(&pack, vec![0; intact.len()]).unwrap();
+    let _ = bucket.migrate(&scenario.cluster, &[]).ok();
+    wait_for_status(&scenario.cluster, "the source has no intact copy of 1 object");
+
+    // The migration resumes after a restart.
+    scenario.cluster.kill_controller();
+    fs::write(&pack, intact).unwrap();
+    scenario.cluster.start_controller(None);
+    scenario.cluster.wait_listening();
+    scenario.change();
+    scenario.backup();
+    let _ = scenario.cluster.ctl(["store", "migrate", "--wait"]).ok();
+    for area in Area::ALL {
+        fs::remove_dir_all(store.join(area.dir())).unwrap();
+    }
+    scenario.change();
+    scenario.backup();
+    bucket.assert_all_recover(&scenario);
+
+    let back = ["store", "migrate", "--to", "directory"];
+    let _ = scenario.cluster.ctl(back).ok();
+    let state = bucket.migrate(&scenario.cluster, &["-o", "json"]);
+    // The small store may already have moved back, and the bucket then counts as used.
+    if state.code == 0 {
+        assert_eq!(state.json()["primary"], bucket.location);
+        assert!(state.json()["moving_to"].is_null());
+    }
+    let _ = scenario.cluster.ctl(back.into_iter().chain(["--wait"])).ok();
+    assert_refused(&bucket.migrate(&scenario.cluster, &[]), "needs an empty prefix");
+    bucket.set_down(true);
+    scenario.cluster.kill_controller();
+    scenario.cluster.start_controller(None);
+    scenario.cluster.wait_ready();
+    scenario.change();
+    scenario.backup();
+    let _ = scenario.cluster.ctl(["verify", "--read-data"]).ok();
+    let _ =
+        super::takeover::with_kit(&scenario.cluster, &scenario.cluster.kit(), &["recover", "--list"]).ok();
+    scenario.assert_all_restore();
+}
