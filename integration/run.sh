@@ -42,8 +42,8 @@ readonly AZURITE_VERSION=3.35.0
 # These tests mount file systems, create namespaces or switch users. Each entry is a part of test names.
 readonly ROOT_TESTS="controllers::partitions:: controllers::tolerance:: git::repositories_refs_ agent_socket:: full_disk:: \
 isolated::a_mapped_ isolated::replication_over_tls_ left_out::disks_ odd_targets:: power_cut:: powercut:: units::"
-# The shop example and the first-day tutorial start MinIO. The others use Object Lock requests that moto does not support.
-readonly MINIO_TESTS="controllers::shop:: units::first_day_ replicas::accounts::s3_accepts_ replicas::locks::lock_for_ replicas::locks::locks_that_"
+# Bucket sources, the shop example and the first-day tutorial need MinIO. The others use Object Lock requests that moto does not support.
+readonly MINIO_TESTS="sources::bucket:: sources::contract::bucket:: controllers::shop:: units::first_day_ replicas::accounts::s3_accepts_ replicas::locks::lock_for_ replicas::locks::locks_that_"
 # Separate workspaces with their own lock files.
 readonly FUZZ_WORKSPACES="common/repo/fuzz integration/fuzz"
 
@@ -189,6 +189,25 @@ need_pgbouncer() {
     echo "+ apt-get download pgbouncer"
     (cd "$tools" && apt-get download -qq pgbouncer && mv pgbouncer_*.deb package.deb && dpkg-deb -x package.deb .)
     as_root apt-get satisfy -y -qq --no-install-recommends "$(dpkg-deb -f "$tools/package.deb" Depends)" >/dev/null
+}
+
+# Unpacked, because installing the package would start an SSH server on this machine.
+need_sshd() {
+    local tools=$CARGO_TARGET_DIR/tools/sshd
+    need ssh openssh-client
+    PATH=$PATH:$tools/usr/sbin
+    if ! command -v sshd >/dev/null; then
+        [ "$install" = yes ] || fail "sshd is missing (Debian package openssh-server), and --no-install was given"
+        [ "$apt_updated" = yes ] || as_root apt-get update -qq
+        apt_updated=yes
+        mkdir -p "$tools"
+        echo "+ apt-get download openssh-server"
+        (cd "$tools" && apt-get download -qq openssh-server && mv openssh-server_*.deb package.deb)
+        as_root apt-get satisfy -y -qq --no-install-recommends "$(dpkg-deb -f "$tools/package.deb" Depends)" >/dev/null
+        dpkg-deb -x "$tools/package.deb" "$tools"
+    fi
+    # A server that root starts needs this user for privilege separation.
+    [ "$(id -u)" != 0 ] || id sshd >/dev/null 2>&1 || useradd --system --no-create-home --shell /usr/sbin/nologin sshd
 }
 
 # fetch_postgres VERSION DIR: installs that version in DIR/bin. Fails if it is not available.
@@ -539,6 +558,7 @@ run_tests() {
     need chattr e2fsprogs
     need_postgres
     need_pgbouncer
+    need_sshd
     need_redis
     need sqlite3 sqlite3
     need logrotate logrotate

@@ -107,6 +107,9 @@ pub struct Config {
     /// Docker and Podman volumes that may be backed up or restored, by name.
     #[serde(default)]
     pub volumes: BTreeMap<Name, volumes::VolumesConfig>,
+    /// S3 buckets and Azure containers that may be backed up or restored into, by name.
+    #[serde(default)]
+    pub bucket: BTreeMap<Name, holdfast_restore::bucket::BucketConfig>,
     /// Whether log sources may read the systemd journal, and from where.
     #[serde(default)]
     pub journald: JournaldConfig,
@@ -278,6 +281,11 @@ impl Config {
         }
         for (name, server) in &self.postgres_dump {
             holdfast_dump::Server::new(server).map_err(|error| format!("[postgres_dump.{name}]: {error}"))?;
+        }
+        for (name, section) in &self.bucket {
+            section
+                .check()
+                .map_err(|reason| format!("[bucket.{name}]: {reason}"))?;
         }
         for (name, section) in &self.volumes {
             section

@@ -16,6 +16,7 @@ pub use record_cache::{Keep, RecordCache};
 pub use stats::{Progress, Stats};
 pub use walk::generated::TreeWriter;
 pub(crate) use walk::received::{Metadata, ReceivedTree};
+pub(crate) use walk::sorted::{FileHeader, PreviousTree, SortedTree};
 
 use crate::{
     error::{AgentError, Result},

@@ -57,6 +57,9 @@ pub enum AgentError {
     /// An error from a PostgreSQL dump.
     #[error(transparent)]
     Dump(#[from] holdfast_dump::DumpError),
+    /// An error from a bucket that is backed up.
+    #[error(transparent)]
+    Bucket(#[from] holdfast_store::objects::ObjectError),
     /// An error from a Kubernetes cluster.
     #[error(transparent)]
     Kubernetes(#[from] holdfast_kubernetes::KubeError),
@@ -82,6 +85,7 @@ impl HasKind for AgentError {
             Self::Command(error) => error.kind,
             Self::Repo(error) => error.kind(),
             Self::Server { kind, .. } => *kind,
+            Self::Bucket(error) => error.kind(),
             Self::Dump(error) => error.kind(),
             Self::Kubernetes(error) => error.kind(),
             Self::Postgres(error) => error.kind(),

@@ -2,17 +2,19 @@
 //! `docs/design/adding-a-source.md`.
 
 pub(crate) mod ancestors;
+mod bucket;
 mod command;
 mod files;
 pub(crate) mod git;
 pub(crate) mod hooks;
 mod interface;
-mod kubernetes;
+pub(crate) mod kubernetes;
 mod logs;
 pub(crate) mod measures;
 pub mod postgres;
 mod postgres_dump;
 pub(crate) mod redis;
+mod suspended;
 pub(crate) mod volumes;
 mod writer;
 
@@ -81,6 +83,7 @@ pub(crate) fn open(work: Work) -> Result<Box<dyn SourceKind>> {
             holdfast_dump::KIND => Box::new(postgres_dump::PostgresDump(parse(&spec.settings)?)),
             holdfast_kubernetes::KIND => Box::new(kubernetes::Kubernetes(parse(&spec.settings)?)),
             holdfast_restore::volumes::KIND => Box::new(volumes::Volumes(parse(&spec.settings)?)),
+            holdfast_restore::bucket::KIND => Box::new(bucket::Bucket(parse(&spec.settings)?)),
             kind => return Err(unsupported(kind)),
         },
     })
@@ -112,6 +115,7 @@ pub(crate) fn restorer(
     Ok(match snapshot.root().sealed.source_kind().map(Name::as_str) {
         Some(holdfast_restore::command::KIND) => Some(Box::new(command::restorer(context, source, server)?)),
         None | Some(holdfast_restore::volumes::KIND) => None,
+        Some(holdfast_restore::bucket::KIND) => bucket::restorer(context, source, server, options)?,
         Some(holdfast_restore::git::KIND) => Some(git::restorer(config, server, parse(options)?)?),
         Some(holdfast_redis::KIND) => Some(Box::new(redis::restorer(config, server, parse(options)?)?)),
         Some(holdfast_dump::KIND) => Some(Box::new(postgres_dump::restorer(

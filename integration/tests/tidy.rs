@@ -71,6 +71,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "holdfast-policy",
             "holdfast-postgres",
             "holdfast-restore",
+            "holdfast-store",
             "holdfast-net",
             "holdfast-proto",
         ],

@@ -9,4 +9,5 @@ pub(super) mod listing;
 mod parent_entries;
 pub(super) mod received;
 pub(super) mod section;
+pub(super) mod sorted;
 mod staged;

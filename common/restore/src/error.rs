@@ -121,6 +121,9 @@ pub enum RestoreError {
     /// A restore into a Kubernetes cluster failed.
     #[error(transparent)]
     Kubernetes(#[from] holdfast_kubernetes::KubeError),
+    /// A restore into a bucket failed.
+    #[error(transparent)]
+    Bucket(#[from] holdfast_store::objects::ObjectError),
     /// A Redis snapshot cannot be restored.
     #[error(transparent)]
     Redis(#[from] holdfast_redis::RedisError),
@@ -253,6 +256,7 @@ impl HasKind for RestoreError {
             Self::Unreadable { .. } => ErrorKind::Unavailable,
             Self::Command(error) => error.kind,
             Self::Repo(error) => error.kind(),
+            Self::Bucket(error) => error.kind(),
             Self::Dump(error) => error.kind(),
             Self::Kubernetes(error) => error.kind(),
             Self::Postgres(error) => error.kind(),

@@ -1,5 +1,6 @@
 //! The restores that are specific to one source kind.
 
+pub mod bucket;
 pub mod command;
 pub mod dump;
 pub mod git;

@@ -47,8 +47,11 @@ pub use excludes::{Decision, ExcludeRules};
 pub use files::{
     Layout, OnRemoval, Owners, Renumbered, RestoreOptions, extra_paths, read_back::read_back, restore,
 };
-pub use kinds::{command, dump, git, kubernetes, logs, origin, postgres, redis, volumes};
-pub use offline::{Cause, Gaps, OfflineRepository, RecoveredSnapshot, RecoveredVault, Refused};
+pub use kinds::{bucket, command, dump, git, kubernetes, logs, origin, postgres, redis, volumes};
+pub use offline::{
+    Cause, Export, ExportedKeys, Gaps, JournalSelection, ListedFile, OfflineRepository, RecoveredSnapshot,
+    RecoveredVault, Refused, ReplayStart, VerifiedExport,
+};
 pub use path::{join_path, names, shown};
 pub use problem::Problem;
 pub use progress::Progress;
@@ -65,3 +68,6 @@ pub use report::{OwnerInDoubt, Problems, RestoreReport};
 
 /// Result with [`RestoreError`].
 pub type Result<T, E = RestoreError> = std::result::Result<T, E>;
+
+/// The environment variable that Holdfast's container image sets.
+pub const CONTAINER_VARIABLE: &str = "HOLDFAST_IN_CONTAINER";

@@ -59,6 +59,9 @@ pub struct SourceDocument {
     /// The settings of a source of Docker or Podman volumes.
     #[serde(skip_serializing_if = "Option::is_none")]
     volumes: Option<holdfast_restore::volumes::Settings>,
+    /// A bucket source's settings.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    bucket: Option<holdfast_restore::bucket::Settings>,
     /// A log source's settings.
     #[serde(skip_serializing_if = "Option::is_none")]
     logs: Option<holdfast_logs::Settings>,
@@ -98,6 +101,8 @@ struct Spec {
     kubernetes: Option<holdfast_kubernetes::Settings>,
     #[serde(skip_serializing_if = "Option::is_none")]
     volumes: Option<holdfast_restore::volumes::Settings>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    bucket: Option<holdfast_restore::bucket::Settings>,
     #[serde(skip_serializing_if = "Option::is_none")]
     logs: Option<holdfast_logs::Settings>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -141,6 +146,7 @@ enum KindSettings<'d> {
     Git(&'d holdfast_restore::git::Settings),
     Kubernetes(&'d holdfast_kubernetes::Settings),
     Volumes(&'d holdfast_restore::volumes::Settings),
+    Bucket(&'d holdfast_restore::bucket::Settings),
     Logs(&'d holdfast_logs::Settings),
 }
 
@@ -179,6 +185,10 @@ impl SourceDocument {
             nested
                 .and_then(|spec| spec.volumes.as_ref())
                 .map(KindSettings::Volumes),
+            self.bucket.as_ref().map(KindSettings::Bucket),
+            nested
+                .and_then(|spec| spec.bucket.as_ref())
+                .map(KindSettings::Bucket),
             self.logs.as_ref().map(KindSettings::Logs),
             nested.and_then(|spec| spec.logs.as_ref()).map(KindSettings::Logs),
         ];
@@ -186,12 +196,12 @@ impl SourceDocument {
         match (found.next(), found.next()) {
             (Some(settings), None) => Ok(settings),
             (None, _) => Err(
-                invalid(format!("source {}: one of `files`, `postgres`, `postgres_dump`, `redis`, `git`, `kubernetes`, `volumes`, `logs` and `command` is required", self.name)).with_hint(
+                invalid(format!("source {}: one of `files`, `postgres`, `postgres_dump`, `redis`, `git`, `kubernetes`, `volumes`, `bucket`, `logs` and `command` is required", self.name)).with_hint(
                     "add, for example, `files: {roots: [/srv/uploads]}`, `postgres: {}` or `redis: {}`",
                 ),
             ),
             (Some(_), Some(_)) => Err(invalid(format!(
-                "source {}: only one of `files`, `postgres`, `postgres_dump`, `redis`, `git`, `kubernetes`, `volumes`, `logs` and `command` may be set, and only once, at the top level or under `spec`",
+                "source {}: only one of `files`, `postgres`, `postgres_dump`, `redis`, `git`, `kubernetes`, `volumes`, `bucket`, `logs` and `command` may be set, and only once, at the top level or under `spec`",
                 self.name
             ))
             .with_hint("a host can have several sources; write one document for each")),
@@ -239,6 +249,12 @@ impl SourceDocument {
             }),
             KindSettings::Volumes(settings) => SourceSpec::Other(v1::SourceSpec {
                 kind: holdfast_restore::volumes::KIND.into(),
+                settings: serde_json::to_string(settings).map_err(lift_display)?,
+                members: Vec::new(),
+                journal: String::new(),
+            }),
+            KindSettings::Bucket(settings) => SourceSpec::Other(v1::SourceSpec {
+                kind: holdfast_restore::bucket::KIND.into(),
                 settings: serde_json::to_string(settings).map_err(lift_display)?,
                 members: Vec::new(),
                 journal: String::new(),
@@ -317,6 +333,7 @@ impl SourceDocument {
             git: None,
             kubernetes: None,
             volumes: None,
+            bucket: None,
             logs: None,
             limits: self.limits()?.cloned(),
             policy: self.policy.clone(),
@@ -331,6 +348,7 @@ impl SourceDocument {
             KindSettings::Git(settings) => canonical.git = Some(settings.clone()),
             KindSettings::Kubernetes(settings) => canonical.kubernetes = Some(settings.clone()),
             KindSettings::Volumes(settings) => canonical.volumes = Some(settings.clone()),
+            KindSettings::Bucket(settings) => canonical.bucket = Some(settings.clone()),
             KindSettings::Logs(settings) => canonical.logs = Some(settings.clone()),
         }
         Ok(canonical)
@@ -375,6 +393,11 @@ impl SourceDocument {
                 .map_err(|error| invalid(format!("source {}: {error}", self.name)))?;
         }
         if let KindSettings::Volumes(settings) = self.kind_settings()? {
+            settings
+                .check()
+                .map_err(|reason| invalid(format!("source {}: {reason}", self.name)))?;
+        }
+        if let KindSettings::Bucket(settings) = self.kind_settings()? {
             settings
                 .check()
                 .map_err(|reason| invalid(format!("source {}: {reason}", self.name)))?;

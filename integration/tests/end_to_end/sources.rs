@@ -1,5 +1,6 @@
-//! Command, Git, Kubernetes, log, Redis and volume sources, and the contract that every source kind meets.
+//! Bucket, command, Git, Kubernetes, log, Redis and volume sources, and the contract that every source kind meets.
 
+mod bucket;
 pub(super) mod commands;
 mod contract;
 mod git;

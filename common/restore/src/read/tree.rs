@@ -8,7 +8,7 @@ mod search;
 mod tar;
 
 pub use compare::{Change, Difference, compare};
-pub(crate) use ordered::entries;
+pub(crate) use ordered::{entries, walk};
 pub use page::DirPage;
 pub(crate) use resolve::descend;
 pub(crate) use search::Search;

@@ -1,6 +1,6 @@
 //! A response from the storage service, and the classification of its errors.
 
-use super::{http::sanitize, xml::Document};
+use super::{azure, http::sanitize, xml::Document};
 use bytes::Bytes;
 use reqwest::header::HeaderMap;
 use std::time::Duration;
@@ -12,10 +12,13 @@ pub(super) struct ServiceResponse {
     pub status: u16,
     /// The length of the whole body, even if it was not read.
     pub len: u64,
-    /// The expiry of the object's lock, if that is in compliance mode.
+    /// The expiry of the object's lock, if that cannot be removed: in S3's compliance mode or Azure's locked mode.
     pub locked_until: Option<jiff::Timestamp>,
+    /// Whether an Azure container supports version-level immutability.
+    pub has_version_immutability: bool,
     pub retry_after: Option<Duration>,
     pub body: Bytes,
+    pub headers: HeaderMap,
     /// The service's name for an error.
     pub code: String,
     /// The service's explanation of an error, sanitised.
@@ -40,13 +43,18 @@ impl ServiceResponse {
         };
         let lock = header("x-amz-object-lock-retain-until-date")
             .filter(|_| header("x-amz-object-lock-mode") == Some("COMPLIANCE"));
+        let is_locked =
+            header(azure::POLICY_MODE_HEADER).is_some_and(|mode| mode.eq_ignore_ascii_case("locked"));
+        let lock = lock.or(header(azure::POLICY_DATE_HEADER).filter(|_| is_locked));
         let range_start = |range: &str| range.strip_prefix("bytes ")?.split_once('-')?.0.parse().ok();
         let len = header("content-length").and_then(|len| len.parse().ok());
         Self {
             status,
             len: len.unwrap_or(body.len() as u64),
-            // Older versions of Ceph send an HTTP date.
+            // Azure and older versions of Ceph send an HTTP date.
             locked_until: lock.and_then(|date| date.parse().ok().or_else(|| http_date(date))),
+            has_version_immutability: header("x-ms-immutable-storage-with-versioning-enabled")
+                == Some("true"),
             retry_after: header("retry-after").and_then(|after| match after.parse() {
                 Ok(seconds) => Some(Duration::from_secs(seconds)),
                 // A date is compared with the service's own clock.
@@ -61,6 +69,7 @@ impl ServiceResponse {
             message: sanitize(message.split("\nRequestId:").next().unwrap_or_default(), secrets),
             region: header("x-amz-bucket-region").or(region).map(sanitize_identifier),
             range_start: header("content-range").and_then(range_start),
+            headers: headers.clone(),
             body,
         }
     }

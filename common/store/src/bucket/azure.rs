@@ -7,6 +7,9 @@ use jiff::Timestamp;
 use reqwest::{Method, Url};
 
 pub(super) const TIER_HEADER: &str = "x-ms-access-tier";
+pub(super) const POLICY_MODE_HEADER: &str = "x-ms-immutability-policy-mode";
+pub(super) const POLICY_DATE_HEADER: &str = "x-ms-immutability-policy-until-date";
+const DATE_FORMAT: &str = "%a, %d %b %Y %H:%M:%S GMT";
 const VERSION: &str = "2021-08-06";
 /// The first API version with the Cold tier.
 const TIER_VERSION: &str = "2021-12-02";
@@ -25,15 +28,22 @@ const SIGNED_HEADERS: [&str; 11] = [
     "range",
 ];
 
+/// Adds an immutability policy in mode `Locked` or `Unlocked` to a request.
+pub(super) fn with_policy(request: Request, mode: &str, until: Timestamp) -> Request {
+    request
+        .header(POLICY_MODE_HEADER, mode)
+        .header(POLICY_DATE_HEADER, until.strftime(DATE_FORMAT).to_string())
+}
+
 /// Adds the headers that the service requires. A shared access signature is already part of the URL.
 pub(super) fn sign(credential: &Credential, request: &mut Request, url: &Url, now: Timestamp) {
-    let date = now.strftime("%a, %d %b %Y %H:%M:%S GMT").to_string();
+    let date = now.strftime(DATE_FORMAT).to_string();
     let has_tier = request.headers.contains_key(TIER_HEADER);
     let version = if has_tier { TIER_VERSION } else { VERSION };
     request
         .headers
         .extend([("x-ms-date", date), ("x-ms-version", version.into())]);
-    if request.method == Method::PUT && request.object.is_some() {
+    if request.method == Method::PUT && request.object.is_some() && !request.query.contains_key("comp") {
         request.headers.insert("x-ms-blob-type", "BlockBlob".into());
     }
     let authorization = match credential {
@@ -53,11 +63,16 @@ fn shared_key(account: &str, key: &[u8], request: &Request, url: &Url) -> String
             .filter(|value| *value != "0")
             .map_or("", String::as_str)
     });
+    let mut headers = request.all_headers();
+    headers.retain(|(name, _)| name.starts_with("x-ms-"));
+    // The service sorts an underscore before the digits.
+    headers.sort_by_cached_key(|(name, _)| name.replace('_', "!"));
+    let lines = headers.iter().map(|(name, value)| format!("{name}:{value}\n"));
     let mut text = format!(
         "{}\n{}\n{}/{}{}",
         request.method,
         values.join("\n"),
-        request.header_lines("x-ms-"),
+        lines.collect::<String>(),
         account,
         url.path()
     );

@@ -42,7 +42,7 @@ pub(super) struct Client {
     /// Set when a versioned bucket is read to undo deletions and overwrites. It maps each object name to the version
     /// that requests address instead of the current one.
     pub versions: Option<Versions>,
-    /// Milliseconds for which S3 Object Lock protects each upload, or `None` if uploads are not locked.
+    /// Milliseconds for which each upload is locked, or `None` if uploads are not locked.
     pub lock_period: Option<u64>,
     /// Whether an object lock has been read back with these credentials, which shows that uploads can be locked.
     pub is_locking_confirmed: AtomicBool,
@@ -111,6 +111,15 @@ impl Client {
         holdfast_core::unix_millis(holdfast_core::now()).saturating_add_signed(skew)
     }
 
+    pub fn is_azure(&self) -> bool {
+        matches!(self.access.service, Service::Azure)
+    }
+
+    /// The query parameter that selects a version of an object.
+    pub fn version_parameter(&self) -> &'static str {
+        if self.is_azure() { "versionid" } else { "versionId" }
+    }
+
     pub fn error(&self, reason: impl Into<String>) -> StoreError {
         StoreError::Remote {
             location: self.location.clone(),
@@ -167,8 +176,12 @@ impl Client {
             .as_ref()
             .and_then(|name| self.versions.as_ref()?.chosen(name))
         {
-            request.query.entry("versionId").or_insert(version);
+            request.query.entry(self.version_parameter()).or_insert(version);
         }
+        // A blob that predates versioning has no version ID.
+        request
+            .query
+            .retain(|name, id| *name != self.version_parameter() || !id.is_empty());
         let (mut retries, mut timeouts) = (0, 0);
         loop {
             let outcome = match self.access.credentials.get().await {
@@ -237,9 +250,12 @@ impl Client {
         // with its lock.
         if let Some(period) = request.lock_period {
             let until = now.checked_add(Duration::from_millis(period))?;
-            request = request
-                .header("x-amz-object-lock-mode", "COMPLIANCE")
-                .header("x-amz-object-lock-retain-until-date", until.to_string());
+            request = match self.access.service {
+                Service::S3 { .. } => request
+                    .header("x-amz-object-lock-mode", "COMPLIANCE")
+                    .header("x-amz-object-lock-retain-until-date", until.to_string()),
+                Service::Azure => azure::with_policy(request, "Locked", until),
+            };
         }
         let (access, secrets) = (Arc::clone(&self.access), credential.secrets());
         let is_upload = !request.body.is_empty();
@@ -255,6 +271,9 @@ impl Client {
         let (watchdog, body) = Watchdog::new(request.body);
         let mut builder = self.http.request(request.method, url).body(body);
         for (name, value) in request.headers {
+            builder = builder.header(name, value);
+        }
+        for (name, value) in request.metadata {
             builder = builder.header(name, value);
         }
         let Some(outcome) = watchdog.wait(http::IDLE_TIMEOUT, *timeouts, builder.send()).await else {

@@ -9,6 +9,8 @@ use tokio::time::timeout;
 
 /// Maximum time without progress.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of headers in a response. Each item of an object's metadata is one.
+const HEADERS_MAX: usize = 2048;
 /// Maximum length of text quoted from a service, in characters.
 const MESSAGE_MAX: usize = 400;
 /// Minimum length of a secret that is redacted. Shorter ones exist only in tests and would match ordinary words.
@@ -47,6 +49,9 @@ fn builder() -> ClientBuilder {
     reqwest::Client::builder()
         .user_agent(concat!("holdfast/", env!("CARGO_PKG_VERSION")))
         .redirect(redirect::Policy::none())
+        // An object with `Content-Encoding: gzip` must arrive as it is stored.
+        .no_gzip()
+        .http1_max_headers(HEADERS_MAX)
         .connect_timeout(limits::CONNECT_TIMEOUT)
 }
 

@@ -120,6 +120,14 @@ pub(super) async fn list_all(client: &Client, prefix: &str) -> Result<Vec<Entry>
 
 /// The page with this continuation token, or the first page.
 pub(super) async fn page(client: &Client, prefix: &str, token: Option<&str>) -> Result<Page, StoreError> {
+    let request = page_request(client, prefix, token);
+    let response = client.require_success(client.send(request).await?)?;
+    parse(&response.body, &client.access.prefix)
+        .ok_or_else(|| client.error("the listing is truncated or malformed"))
+}
+
+/// The request for the page with this continuation token, or for the first page.
+pub(super) fn page_request(client: &Client, prefix: &str, token: Option<&str>) -> Request {
     let base = &client.access.prefix;
     let mut request = Request {
         response_max: PAGE_MAX,
@@ -143,8 +151,7 @@ pub(super) async fn page(client: &Client, prefix: &str, token: Option<&str>) -> 
         }
     }
     query.retain(|_, value| !value.is_empty());
-    let response = client.require_success(client.send(request).await?)?;
-    parse(&response.body, base).ok_or_else(|| client.error("the listing is truncated or malformed"))
+    request
 }
 
 fn parse(body: &[u8], base: &str) -> Option<Page> {

@@ -16,6 +16,8 @@ pub(super) struct Request {
     pub query: BTreeMap<&'static str, String>,
     /// Names are in lower case.
     pub headers: BTreeMap<&'static str, String>,
+    /// The headers of user-defined metadata, whose names are not fixed.
+    pub metadata: BTreeMap<String, String>,
     pub body: Bytes,
     /// Reading stops once the response exceeds this many bytes.
     pub response_max: usize,
@@ -33,6 +35,7 @@ impl Request {
             object: None,
             query: BTreeMap::new(),
             headers: BTreeMap::new(),
+            metadata: BTreeMap::new(),
             body: Bytes::new(),
             response_max: RESPONSE_MAX,
             lock_period: None,
@@ -68,12 +71,13 @@ impl Request {
         self
     }
 
-    /// The headers whose names have this prefix, in the form that both services sign.
-    pub fn header_lines(&self, prefix: &str) -> String {
-        let headers = self.headers.iter().filter(|(name, _)| name.starts_with(prefix));
+    /// All headers, including the metadata, sorted by name.
+    pub fn all_headers(&self) -> Vec<(&str, &str)> {
+        let fixed = self.headers.iter().map(|(name, value)| (*name, value.as_str()));
+        let metadata = self.metadata.iter().map(|(name, value)| (&**name, &**value));
+        let mut headers: Vec<_> = fixed.chain(metadata).collect();
+        headers.sort_unstable();
         headers
-            .flat_map(|(name, value)| [*name, ":", value.as_str(), "\n"])
-            .collect()
     }
 
     /// Returns the request's URL. `extra` holds encoded query parameters to append.

@@ -30,12 +30,17 @@ pub(super) fn sign(credential: &Credential, region: &str, request: &mut Request,
         ("x-amz-content-sha256", body_hash.clone()),
         ("x-amz-date", time.clone()),
     ]);
-    let names = request.headers.keys().copied().collect::<Vec<_>>().join(";");
+    let (names, values): (Vec<_>, Vec<_>) = request.all_headers().into_iter().unzip();
+    // Each run of spaces in a value is signed as one space.
+    let lines = names.iter().zip(values).map(|(name, value)| {
+        let words: Vec<_> = value.split_ascii_whitespace().collect();
+        format!("{name}:{}\n", words.join(" "))
+    });
+    let (lines, names) = (lines.collect::<String>(), names.join(";"));
     let (path, query) = (url.path(), url.query().unwrap_or_default());
     let canonical = format!(
-        "{}\n{path}\n{query}\n{}\n{names}\n{body_hash}",
-        request.method,
-        request.header_lines("")
+        "{}\n{path}\n{query}\n{lines}\n{names}\n{body_hash}",
+        request.method
     );
     let string_to_sign = format!(
         "AWS4-HMAC-SHA256\n{time}\n{scope}\n{}",

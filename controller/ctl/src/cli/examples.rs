@@ -118,6 +118,18 @@ examples! {
         "# A Kubernetes namespace, under another name",
         "holdfastctl restore k8s1/prod --into ~/.kube/config --kube-context staging \\",
         "    --namespace shop --map-namespace shop=shop-copy",
+        "# The objects and claims of several nodes, into another cluster",
+        "holdfastctl restore --group shop --into new.kubeconfig --map-storage-class gp3=local-path",
+    ]
+    RESTORE_BUCKET: [
+        "# The objects that are missing from a bucket",
+        "holdfastctl restore web1/media --into s3://media \\",
+        "    --into-credentials media.toml --existing skip",
+        "# Some objects, into [bucket.media] in agent.toml",
+        "holdfastctl restore web1/media --agent web1 --into media \\",
+        "    --key-prefix avatars/ --replace",
+        "# All objects, as files",
+        "holdfastctl restore web1/media --to /srv/media --strip-prefix /bucket",
     ]
     RESTORE_COMMAND: [
         "# The output of a command, into a command on this machine",
@@ -170,6 +182,8 @@ examples! {
         "holdfastctl store add nas /mnt/nas/holdfast --yes",
         "holdfastctl store add offsite s3://example-backups/prod --offsite \\",
         "    --endpoint https://s3.example.com --access-key-id ID",
+        "holdfastctl store add vault sftp://backup@nas.example.com/srv/holdfast \\",
+        "    --host-key nas_host_key.pub --ssh-key holdfast_key",
     ]
     POLICY_SET: [
         "holdfastctl policy set standard --keep-daily 30 --dry-run",
@@ -250,6 +264,10 @@ examples! {
         "holdfastctl logs web1/logs --since 7d --to /tmp/logs",
         "# Without a controller",
         "holdfastctl logs web1/logs --from /mnt/store --kit kit.txt",
+    ]
+    EXPORT: [
+        "holdfastctl export web1/uploads db1/main --to /mnt/usb/2027-03",
+        "holdfastctl export db1/main@2027-03-01T00:00Z --wal-until latest --to march",
     ]
     RECOVER: [
         "holdfastctl recover --from /mnt/store --kit kit.txt --list",

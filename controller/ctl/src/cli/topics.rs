@@ -25,7 +25,7 @@ pub(super) struct Topic {
     recover_arguments: &'static str,
 }
 
-pub(super) const TOPICS: [Topic; 9] = [
+pub(super) const TOPICS: [Topic; 10] = [
     Topic {
         name: "files",
         about: "Files and directories",
@@ -66,8 +66,8 @@ pub(super) const TOPICS: [Topic; 9] = [
     },
     Topic {
         name: "kubernetes",
-        about: "Kubernetes objects",
-        options: "into kube-context namespace map-namespace resource exclude-resource existing replace restore-status",
+        about: "Kubernetes objects and claims",
+        options: "into kube-context namespace map-namespace resource exclude-resource existing replace restore-status map-storage-class map-node no-claim-contents helper-image unprivileged-helper",
         restore_examples: examples::RESTORE_KUBERNETES,
         recover_arguments: "SNAPSHOT --into ~/.kube/config --namespace shop",
     },
@@ -77,6 +77,13 @@ pub(super) const TOPICS: [Topic; 9] = [
         options: "to strip-prefix into volume replace",
         restore_examples: examples::RESTORE_VOLUMES,
         recover_arguments: "SNAPSHOT --to /srv/uploads --strip-prefix /volumes/shop_uploads",
+    },
+    Topic {
+        name: "bucket",
+        about: "Objects of an S3 bucket or an Azure container",
+        options: "to strip-prefix into into-credentials key-prefix existing replace",
+        restore_examples: examples::RESTORE_BUCKET,
+        recover_arguments: "SNAPSHOT --into s3://uploads --into-credentials uploads.toml",
     },
     Topic {
         name: "command",

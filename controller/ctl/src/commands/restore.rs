@@ -1,5 +1,6 @@
 //! `restore`: restores a snapshot to this machine with the administrator's keys, or to another host through its agent.
 
+mod bucket;
 pub(crate) mod by_kind;
 mod command;
 mod confirm;
@@ -22,7 +23,7 @@ pub(crate) use postgres::start as start_server;
 
 use crate::{
     address::Address,
-    cli::{FilesArgs, RestoreArgs},
+    cli::{ExistingPolicy, FilesArgs, RestoreArgs},
     cluster::Cluster,
     error::Result,
     output::Format,
@@ -55,6 +56,9 @@ pub(crate) enum Method {
 }
 
 pub(crate) async fn run(cluster: &Cluster, address: Address, args: &mut RestoreArgs) -> Result<()> {
+    if let (Some(target), None) = (&args.to, &args.agent) {
+        confirm::warn_if_transient(target);
+    }
     let request = request::from_args(address, args);
     // A user without the vault's keys cannot open the snapshot, but can have an agent restore its files.
     if let Some((plan, restore)) = prepare_without_keys(cluster, &request).await? {
@@ -97,7 +101,8 @@ pub(crate) async fn plan(cluster: &Cluster, address: Address, args: &mut Restore
     let chosen = select(cluster, &mut request).await?;
     // Refuse to overwrite data with an older snapshot that was chosen only because the newest one looks suspicious. WAL
     // replay reaches the same state from any snapshot, so it needs no such check.
-    if chosen.recover_to.is_none() && (request.files.overwrites() || args.delete || args.server.replace) {
+    let replaces = args.server.replace || args.kubernetes.existing == Some(ExistingPolicy::Replace);
+    if chosen.recover_to.is_none() && (request.files.overwrites() || args.delete || replaces) {
         refuse_rollback(cluster, &request.address, chosen.snapshot.root().clear.snapshot).await?;
     }
     // `select` clears the time if it only served to choose the snapshot. It must then not be used as a recovery target.

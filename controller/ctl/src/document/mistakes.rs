@@ -122,7 +122,7 @@ pub(super) fn refuse_empty_keys(text: &str) -> Result<()> {
 }
 
 /// The source kinds, each with minimal example settings.
-const SOURCE_KINDS: [(&str, &str); 9] = [
+const SOURCE_KINDS: [(&str, &str); 10] = [
     ("files", "{roots: [/srv]}"),
     ("command", "{}"),
     ("postgres", "{}"),
@@ -131,6 +131,7 @@ const SOURCE_KINDS: [(&str, &str); 9] = [
     ("git", "{roots: [/srv/git]}"),
     ("kubernetes", "{}"),
     ("volumes", "{}"),
+    ("bucket", "{}"),
     ("logs", "{journald: {}}"),
 ];
 

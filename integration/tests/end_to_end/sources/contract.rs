@@ -1,6 +1,7 @@
 //! Contract tests for the behaviour that every source kind must have. A kind implements [`Fixture`] and calls [`run`]
 //! from one test.
 
+mod bucket;
 mod command;
 mod git;
 mod kubernetes;

@@ -52,7 +52,7 @@ enum Remaining {
 }
 
 /// Visits `start` and everything below it.
-pub(super) fn walk(
+pub(crate) fn walk(
     opener: &mut BlobOpener,
     start: TreeEntry,
     visit: &mut dyn FnMut(TreeEntry) -> ControlFlow<()>,

@@ -1,7 +1,7 @@
 //! Restores a snapshot with the restorer for its source kind, on this machine or through an agent.
 
 use super::{
-    command,
+    bucket, command,
     confirm::{self, Origin},
     dump, git, kubernetes, redis, request, volumes,
 };
@@ -103,6 +103,12 @@ impl Request<'_> {
         let is_whole_snapshot = files.paths.is_empty() && files.layout == RestoreLayout::Auto;
         let kind = match snapshot.root().sealed.source_kind() {
             Some(kind) if is_whole_snapshot => kind,
+            Some(kind) if kind.as_str() == holdfast_restore::bucket::KIND && self.server.into.is_some() => {
+                return Err(
+                    invalid("--path and --layout do not apply to a restore into a bucket")
+                        .with_hint("select objects with --key-prefix"),
+                );
+            }
             _ => return self.without_restorer(),
         };
         let (restorer, agent_options): (Box<dyn Restorer>, _) = match kind.as_str() {
@@ -131,6 +137,10 @@ impl Request<'_> {
                 dump::agent_options(self.dump, self.server),
             ),
             holdfast_kubernetes::KIND => kubernetes::restorer(self.kubernetes, self.server)?,
+            holdfast_restore::bucket::KIND if self.to.is_some() => return self.without_restorer(),
+            holdfast_restore::bucket::KIND => {
+                bucket::restorer(self.server, self.kubernetes, self.is_on_agent)?
+            }
             holdfast_restore::volumes::KIND => volumes::restorer(self.server)?,
             holdfast_restore::git::KIND => {
                 redis::reject_options(self.server)?;
@@ -189,7 +199,13 @@ impl Request<'_> {
             // The Redis replay has consumed these two options, so they must not be rejected below.
             (recovery.at, recovery.latest) = (None, false);
         }
+        let is_bucket = kind == holdfast_restore::bucket::KIND;
         let inapplicable = [
+            ("--key-prefix", !is_bucket && !self.server.key_prefixes.is_empty()),
+            (
+                "--into-credentials",
+                !is_bucket && self.server.into_credentials.is_some(),
+            ),
             (
                 "--into-command",
                 self.server.into_command.is_some() && kind != holdfast_restore::command::KIND,
@@ -207,7 +223,9 @@ impl Request<'_> {
             ),
             (
                 "a Kubernetes option",
-                kind != holdfast_kubernetes::KIND && *self.kubernetes != KubernetesArgs::default(),
+                kind != holdfast_kubernetes::KIND
+                    && !is_bucket
+                    && *self.kubernetes != KubernetesArgs::default(),
             ),
             (
                 "--volume",
@@ -237,6 +255,11 @@ impl Request<'_> {
         let Some(backup) = backup else {
             return self.prepare(snapshot);
         };
+        if !self.server.key_prefixes.is_empty() || self.server.into_credentials.is_some() {
+            return Err(invalid(
+                "--key-prefix and --into-credentials cannot be used with --table",
+            ));
+        }
         if !self.server.volumes.is_empty() {
             return Err(invalid("--volume cannot be used with --table"));
         }
@@ -334,7 +357,7 @@ impl KindRestore {
             None => {
                 let parent = std::env::var_os("TMPDIR").unwrap_or_else(|| TEMPORARY_DIR.into());
                 temporary = tempfile::TempDir::with_prefix_in("holdfast-", parent)
-                    .map_err(io("create a temporary directory"))?;
+                    .map_err(io("create a temporary directory in TMPDIR or /var/tmp"))?;
                 temporary.path()
             }
         };

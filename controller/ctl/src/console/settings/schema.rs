@@ -20,7 +20,7 @@ enum Type {
 }
 
 /// The keys under which a source has the settings of its kind.
-pub(super) const SOURCE_KINDS: [&str; 9] = [
+pub(super) const SOURCE_KINDS: [&str; 10] = [
     "files",
     "postgres",
     "redis",
@@ -28,6 +28,7 @@ pub(super) const SOURCE_KINDS: [&str; 9] = [
     "git",
     "kubernetes",
     "volumes",
+    "bucket",
     "logs",
     "command",
 ];
@@ -51,6 +52,7 @@ const SOURCE: &[Setting] = &[
     Setting("kubernetes.namespaces", Words),
     Setting("volumes.instance", Text),
     Setting("volumes.exclude", Lines),
+    Setting("bucket.instance", Text),
     Setting("logs.files", Lines),
     Setting("logs.exclude", Lines),
 ];
