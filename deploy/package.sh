@@ -99,7 +99,7 @@ script() {
 
 # shellcheck disable=SC2016 # The package manager sets $1.
 build_deb() {
-    local name=$1 root=$work/deb/debian/$1 depends
+    local name=$1 root=$work/deb/debian/$1 depends recommends=ca-certificates
     mkdir -p "$root/DEBIAN"
     cp -al "$work/$name/usr" "$root/"
     touch "$work/deb/debian/control"
@@ -109,6 +109,7 @@ build_deb() {
     depends=${depends//:$architecture/}
     depends=${depends//-$architecture-cross/}
     if [ "$name" = holdfast-controller ]; then depends+=", systemd | systemd-sysusers"; fi
+    if [ "$name" != holdfast-agent ]; then recommends+=", openssh-client"; fi
     cat >"$root/DEBIAN/control" <<TEXT
 Package: $name
 Version: $version
@@ -116,7 +117,7 @@ Architecture: $architecture
 Maintainer: The Holdfast developers
 Installed-Size: $(du -sk "$root/usr" | cut -f1)
 Depends: $depends
-Recommends: ca-certificates
+Recommends: $recommends
 Section: admin
 Priority: optional
 Description: ${SUMMARY[$name]}

@@ -151,15 +151,14 @@ pub(crate) fn store_purpose(store: &StoreDocument) -> String {
 
 /// The command that enters a store's credentials again.
 pub(crate) fn credentials_command(store: &StoreDocument) -> String {
-    let identity = if store.location.starts_with("s3://") {
-        "--access-key-id ID"
+    let options = if store.is_sftp() {
+        "--host-key FILE --ssh-key FILE"
+    } else if store.location.starts_with("s3://") {
+        "--endpoint URL --access-key-id ID"
     } else {
-        "--account NAME"
+        "--endpoint URL --account NAME"
     };
-    format!(
-        "holdfastctl store credentials {} --endpoint URL {identity}",
-        store.name
-    )
+    format!("holdfastctl store credentials {} {options}", store.name)
 }
 
 fn parse(text: &[u8]) -> impl Iterator<Item = (String, SettingsKey)> {

@@ -15,6 +15,11 @@ pub(crate) fn has_only_long_units(text: &str) -> bool {
     units(text).all(|unit| unit.starts_with(['h', 'd', 'w', 'y']) || unit.starts_with("month"))
 }
 
+/// Whether a duration has a part in years.
+pub(crate) fn has_years(text: &str) -> bool {
+    units(text).any(|unit| unit.starts_with('y'))
+}
+
 fn units(text: &str) -> impl Iterator<Item = &str> {
     text.split(|c: char| !c.is_alphabetic())
         .filter(|unit| !unit.is_empty())

@@ -17,6 +17,8 @@ const BANDWIDTH_MIN: u64 = 16 * 1024;
 /// The accepted values of `lock_for`, in days. A shorter lock would lapse in a brief outage, and a longer one is
 /// probably a typo.
 const LOCK_DAYS: RangeInclusive<u64> = 1..=366;
+/// The accepted values of a `lock_for` that is written in years, in days: up to seven years.
+const LONG_LOCK_DAYS: RangeInclusive<u64> = 1..=2557;
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,9 +35,9 @@ pub struct StoreDocument {
     pub name: Name,
     /// The site that the store belongs to. Policies refer to sites.
     pub site: Name,
-    /// The store's path or bucket URL, as seen from the controller's host.
+    /// The store's path, bucket URL or SFTP URL, as seen from the controller's host.
     pub location: String,
-    /// For a bucket, the file on the controller's host that holds the endpoint and keys, or `stored`.
+    /// For a bucket or SSH server, the file on the controller's host that holds the keys, or `stored`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials: Option<String>,
     /// Whether the store is a removable disk, whose absence is not an error.
@@ -44,7 +46,7 @@ pub struct StoreDocument {
     /// Whether the store is kept in another building.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub offsite: bool,
-    /// Whether snapshots in the store can be protected by S3 Object Lock.
+    /// Whether snapshots in the store can be protected by S3 Object Lock or Azure immutability.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub object_lock: bool,
     /// How long objects are locked, such as 30d. Requires `object_lock`.
@@ -65,7 +67,7 @@ pub struct StoreDocument {
     /// The time of day during which the store may catch up, such as 22:00-06:00.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     window: Option<String>,
-    /// Whether all data is read back every month. By default, this is done only for a directory.
+    /// Whether all data is read back every month. By default, this is not done for a bucket.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     scrub: Option<bool>,
 }
@@ -94,7 +96,7 @@ impl StoreDocument {
                 "lock_for",
                 &self.lock_for,
                 self.lock_period().is_some(),
-                "is not a valid duration from 1d to 366d",
+                "is not a valid duration from 1d to 366d, or from 1y to 7y",
             ),
             (
                 "capacity",
@@ -125,19 +127,36 @@ impl StoreDocument {
     }
 
     fn check_location(&self) -> Result<(), PolicyError> {
+        // The location is not quoted, because it may contain a password.
+        if let Some((user, _)) = self
+            .location
+            .strip_prefix("sftp://")
+            .and_then(|rest| rest.rsplit_once('@'))
+            && user
+                .split('/')
+                .next()
+                .is_some_and(|authority| !authority.contains('@') && authority.contains(':'))
+        {
+            return Err(invalid_setting(
+                "location",
+                "sftp://…",
+                "must not contain a password; use an SSH key",
+            ));
+        }
         let is_bucket = ["s3://", "azure://"]
             .iter()
             .any(|scheme| self.location.starts_with(scheme));
+        let is_remote = is_bucket || self.is_sftp();
         let why = match &self.credentials {
-            _ if self.location.contains(char::is_control) || !(is_bucket || self.is_directory()) => {
-                "must be /PATH, s3://BUCKET/PREFIX or azure://CONTAINER/PREFIX"
+            _ if self.location.contains(char::is_control) || !(is_remote || self.is_directory()) => {
+                "must be /PATH, s3://BUCKET/PREFIX, azure://CONTAINER/PREFIX or sftp://USER@HOST/PATH"
             }
-            _ if self.object_lock && !self.location.starts_with("s3://") => {
-                "does not support `object_lock`, which requires S3"
+            _ if self.object_lock && !is_bucket => {
+                "does not support `object_lock`, which requires S3 or Azure"
             }
-            _ if is_bucket && self.removable => "cannot be `removable`",
-            None if !is_bucket => return Ok(()),
-            Some(_) if !is_bucket => "does not use `credentials`",
+            _ if is_remote && self.removable => "cannot be `removable`",
+            None if !is_remote => return Ok(()),
+            Some(_) if !is_remote => "does not use `credentials`",
             Some(file) if file.starts_with('/') || file == STORED_CREDENTIALS => return Ok(()),
             _ => {
                 "needs `credentials`: the absolute path of a file on the controller's host; or use `holdfastctl store add`"
@@ -158,25 +177,51 @@ impl StoreDocument {
         self.location.starts_with('/')
     }
 
+    /// Whether the location is on an SSH server.
+    #[must_use]
+    pub fn is_sftp(&self) -> bool {
+        self.location.starts_with("sftp://")
+    }
+
+    /// Whether the document uses a feature that version 0.2 lacks: SFTP, Azure immutability or a lock of several years.
+    #[must_use]
+    pub fn has_extended_features(&self) -> bool {
+        let is_long = |period| !LOCK_DAYS.contains(&(period / DAY_MS));
+        self.is_sftp()
+            || (self.object_lock && self.location.starts_with("azure://"))
+            || self.lock_period().is_some_and(is_long)
+    }
+
+    /// Whether the store is a directory, on this host or on an SSH server.
+    fn is_on_disk(&self) -> bool {
+        self.is_directory() || self.is_sftp()
+    }
+
     /// Whether the store uses a different medium from the primary store, which counts as a `disk`.
     #[must_use]
     pub fn is_other_medium(&self) -> bool {
         match &self.medium {
             Some(medium) => medium.as_str() != "disk",
-            None => self.removable || !self.is_directory(),
+            None => self.removable || !self.is_on_disk(),
         }
     }
 
     /// Whether all of the store's data is read back every month.
     #[must_use]
     pub fn is_scrubbed(&self) -> bool {
-        self.scrub.unwrap_or(self.is_directory())
+        self.scrub.unwrap_or(self.is_on_disk())
     }
 
     /// How long objects in the store are locked, in milliseconds.
     #[must_use]
     pub fn lock_period(&self) -> Option<u64> {
-        duration::millis(self.lock_for.as_deref()?).filter(|period| LOCK_DAYS.contains(&(period / DAY_MS)))
+        let text = self.lock_for.as_deref()?;
+        let accepted = if duration::has_years(text) {
+            LONG_LOCK_DAYS
+        } else {
+            LOCK_DAYS
+        };
+        duration::millis(text).filter(|period| accepted.contains(&(period / DAY_MS)))
     }
 
     /// How far this store may lag behind, regardless of the other stores of its site.
@@ -243,6 +288,31 @@ mod tests {
                     .starts_with(key)
             );
         }
+    }
+
+    #[test]
+    fn a_lock_beyond_one_year_must_be_written_in_years() {
+        for (text, days, is_extended) in [
+            ("366d", Some(366), false),
+            ("1y", Some(365), false),
+            ("2y 6months", Some(913), true),
+            ("7 years", Some(2556), true),
+            ("3000d", None, false),
+            ("367d", None, false),
+            ("8y", None, false),
+        ] {
+            let store = document_with("lock_for", text);
+            assert_eq!(store.lock_period().map(|period| period / DAY_MS), days, "{text}");
+            assert_eq!(store.has_extended_features(), is_extended, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_password_in_an_sftp_location_is_not_quoted() {
+        let error = document_with("location", "sftp://u:hush@nas/a")
+            .check()
+            .unwrap_err();
+        assert!(!error.to_string().contains("hush"), "{error}");
     }
 
     #[test]

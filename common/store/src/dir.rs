@@ -9,6 +9,8 @@ mod upload;
 
 pub use foreign::is_foreign;
 pub use marker::marker_hint;
+#[cfg(feature = "sftp")]
+pub(crate) use paths::is_layout_dir;
 pub use suspects::{record_suspect_pack, suspect_packs};
 
 use crate::{Area, Listed, ObjectName, Owner, Space, Store, StoreError, Upload, owner::OWNER};

@@ -1,17 +1,22 @@
-//! S3 Object Lock in compliance mode. A lock is trusted only after it has been read back.
+//! Object locks: S3 Object Lock in compliance mode, and Azure's locked immutability policies. A lock is trusted only
+//! after it has been read back.
 
 use super::{
-    BucketStore, CredentialSource, access::Service, answer::ServiceResponse, client::Client,
-    request::Request, xml::Document,
+    BucketStore, CredentialSource, answer::ServiceResponse, client::Client, immutability, request::Request,
+    xml::Document,
 };
-use crate::{MARKER, ObjectName, StoreError};
+use crate::{Area, MARKER, ObjectName, StoreError};
 use holdfast_core::UnixMillis;
 use jiff::Timestamp;
 use reqwest::Method;
 use std::sync::atomic::Ordering;
 
+/// Longest lock on the upload of a catalog backup, in milliseconds. Up to 100 are written each day, and no restore
+/// depends on them.
+const CATALOG_LOCK_MAX: u64 = 366 * 24 * 3600 * 1000;
+
 impl BucketStore {
-    /// Opens a store in which each upload is locked for `period` milliseconds, in compliance mode.
+    /// Opens a store in which each upload is locked for `period` milliseconds.
     ///
     /// # Errors
     /// As [`Self::open`].
@@ -64,15 +69,24 @@ async fn extend_lock(client: &Client, name: &str, until: UnixMillis) -> Result<(
     if locked_until(client, name).await? >= Some(until) {
         return Ok(());
     }
-    let body =
-        format!("<Retention><Mode>COMPLIANCE</Mode><RetainUntilDate>{until}</RetainUntilDate></Retention>");
-    let mut request = Request::put(name, body.into());
-    request.query.insert("retention", String::new());
+    let request = if client.is_azure() {
+        immutability::lock_request(name, until)
+    } else {
+        retention_request(name, until)
+    };
     client.require_success(client.send(request).await?)?;
     if locked_until(client, name).await? < Some(until) {
         return Err(unconfirmed(client, name));
     }
     Ok(())
+}
+
+fn retention_request(name: &str, until: Timestamp) -> Request {
+    let body =
+        format!("<Retention><Mode>COMPLIANCE</Mode><RetainUntilDate>{until}</RetainUntilDate></Retention>");
+    let mut request = Request::put(name, body.into());
+    request.query.insert("retention", String::new());
+    request
 }
 
 /// Sends an upload. If the store has a lock period, locks the object and reads the lock back.
@@ -89,41 +103,56 @@ pub(super) async fn upload(client: &Client, mut request: Request) -> Result<Serv
         client.is_locking_confirmed.store(true, Ordering::Relaxed);
     }
     let name = request.object.clone().unwrap_or_default();
+    let is_catalog_backup = name.starts_with(Area::Catalog.dir());
+    let period = if is_catalog_backup {
+        period.min(CATALOG_LOCK_MAX)
+    } else {
+        period
+    };
     request.lock_period = Some(period);
     let response = client.send(request).await?;
     if response.is_success() && locked_until(client, &name).await?.is_none() {
-        return Err(unconfirmed(client, &name));
+        if !client.is_azure() {
+            return Err(unconfirmed(client, &name));
+        }
+        // According to Azure's manual, a policy that is set by an upload may remain unlocked until it is locked
+        // explicitly.
+        extend_lock(client, &name, client.now() + period).await?;
     }
     Ok(response)
 }
 
 fn unconfirmed(client: &Client, name: &str) -> StoreError {
-    client.error(format!(
-        "the lock of {name} could not be confirmed; the credentials need s3:GetObjectRetention"
-    ))
+    let hint = if client.is_azure() {
+        ""
+    } else {
+        "; the credentials need s3:GetObjectRetention"
+    };
+    client.error(format!("the lock of {name} could not be confirmed{hint}"))
 }
 
 pub(super) async fn check_enabled(client: &Client) -> Result<(), StoreError> {
-    if let Service::S3 { .. } = client.access.service {
-        let mut request = Request::bucket(Method::GET);
-        request.query.insert("object-lock", String::new());
-        let response = client.send(request).await?;
-        if response.status != 404
-            && let Some(Document::ObjectLockConfiguration {
-                object_lock_enabled,
-                rule,
-            }) = Document::parse(&client.require_success(response)?.body)
-            && object_lock_enabled.as_deref() == Some("Enabled")
-        {
-            let mode = rule.and_then(|rule| rule.default_retention?.mode);
-            // Only credentials that can bypass locks may turn a governance lock into a compliance lock.
-            if mode.as_deref() == Some("GOVERNANCE") {
-                let reason = "the bucket's default retention uses governance mode, which prevents compliance locks; \
-                    remove the default retention, or omit `object_lock`";
-                return Err(client.error(reason));
-            }
-            return Ok(());
+    if client.is_azure() {
+        return immutability::check_enabled(client).await;
+    }
+    let mut request = Request::bucket(Method::GET);
+    request.query.insert("object-lock", String::new());
+    let response = client.send(request).await?;
+    if response.status != 404
+        && let Some(Document::ObjectLockConfiguration {
+            object_lock_enabled,
+            rule,
+        }) = Document::parse(&client.require_success(response)?.body)
+        && object_lock_enabled.as_deref() == Some("Enabled")
+    {
+        let mode = rule.and_then(|rule| rule.default_retention?.mode);
+        // Only credentials that can bypass locks may turn a governance lock into a compliance lock.
+        if mode.as_deref() == Some("GOVERNANCE") {
+            let reason = "the bucket's default retention uses governance mode, which prevents compliance locks; \
+                remove the default retention, or omit `object_lock`";
+            return Err(client.error(reason));
         }
+        return Ok(());
     }
     Err(client.error("the bucket does not have S3 Object Lock enabled"))
 }

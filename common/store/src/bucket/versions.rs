@@ -66,7 +66,12 @@ impl BucketStore {
     }
 
     pub(super) async fn from_client_with_versions(mut client: Client) -> Result<Self, StoreError> {
-        client.versions = Some(Versions(Mutex::new(list_versions(&client).await?)));
+        let versions = if client.is_azure() {
+            list_azure_versions(&client).await?
+        } else {
+            list_versions(&client).await?
+        };
+        client.versions = Some(Versions(Mutex::new(versions)));
         let is_marker = |bytes: &[u8]| marker::parse(Path::new(&client.location), bytes).is_ok();
         choose_genuine(&client, MARKER, marker::MARKER_MAX as usize, is_marker).await?;
         Self::from_client(client).await
@@ -89,7 +94,12 @@ impl BucketStore {
             for version in candidates(&self.client, name.as_str()) {
                 let response = self
                     .client
-                    .send(version_request(Method::HEAD, name.as_str(), &version))
+                    .send(version_request(
+                        &self.client,
+                        Method::HEAD,
+                        name.as_str(),
+                        &version,
+                    ))
                     .await?;
                 if !response.is_refusal() && self.client.require_success(response)?.locked_until.is_some() {
                     locked.push(version);
@@ -148,7 +158,7 @@ async fn choose_genuine(
         let response = client
             .send(Request {
                 response_max: max,
-                ..version_request(Method::GET, name, &version)
+                ..version_request(client, Method::GET, name, &version)
             })
             .await?;
         if !response.is_refusal() && is_genuine(&client.require_success(response)?.body) {
@@ -159,9 +169,11 @@ async fn choose_genuine(
     Ok(false)
 }
 
-fn version_request(method: Method, name: &str, version: &Version) -> Request {
+fn version_request(client: &Client, method: Method, name: &str, version: &Version) -> Request {
     let mut request = Request::object(method, name);
-    request.query.insert("versionId", version.id.clone());
+    request
+        .query
+        .insert(client.version_parameter(), version.id.clone());
     request
 }
 
@@ -224,6 +236,53 @@ async fn list_versions(client: &Client) -> Result<BTreeMap<String, Vec<Version>>
             ("key-marker", decode_key(&next_key_marker.ok_or_else(malformed)?)),
             ("version-id-marker", next_version_id_marker.ok_or_else(malformed)?),
         ]);
+    }
+    Err(malformed())
+}
+
+/// As [`list_versions`], for Azure.
+async fn list_azure_versions(client: &Client) -> Result<BTreeMap<String, Vec<Version>>, StoreError> {
+    let (prefix, mut all) = (&client.access.prefix, BTreeMap::<_, Vec<_>>::new());
+    let mut request = Request {
+        response_max: PAGE_MAX,
+        ..Request::bucket(Method::GET)
+    };
+    request.query.extend([
+        ("restype", "container".into()),
+        ("comp", "list".into()),
+        ("include", "versions".into()),
+        ("maxresults", holdfast_core::limits::LIST_PAGE.to_string()),
+    ]);
+    request
+        .query
+        .extend((!prefix.is_empty()).then(|| ("prefix", prefix.clone())));
+    let malformed = || client.error("the version listing is truncated or malformed");
+    for _ in 0..PAGES_MAX {
+        let response = client.require_success(client.send(request.clone()).await?)?;
+        let Some(Document::EnumerationResults { blobs, next_marker }) = Document::parse(&response.body)
+        else {
+            return Err(malformed());
+        };
+        for blob in blobs.items {
+            if let Some(name) = blob.name.strip_prefix(prefix)
+                && (name == MARKER || name.parse::<ObjectName>().is_ok())
+                // No object is empty, so this is the placeholder of a deletion.
+                && blob.properties.len > 0
+            {
+                all.entry(name.to_owned()).or_default().push(Version {
+                    id: blob.version_id.unwrap_or_default(),
+                    len: blob.properties.len,
+                    is_archived: blob.properties.tier.as_deref().is_some_and(is_archive_class),
+                });
+            }
+        }
+        let Some(marker) = next_marker.filter(|marker| !marker.is_empty()) else {
+            // A version ID is its creation time.
+            all.values_mut()
+                .for_each(|versions| versions.sort_by(|a, b| a.id.cmp(&b.id)));
+            return Ok(all);
+        };
+        request.query.insert("marker", marker);
     }
     Err(malformed())
 }

@@ -69,6 +69,7 @@ pub(super) struct Blobs {
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Blob {
     pub name: String,
+    pub version_id: Option<String>,
     pub properties: Properties,
 }
 

@@ -13,9 +13,9 @@ use std::{
 };
 
 /// Directory of unfinished uploads.
-pub(super) const TMP: &str = "tmp";
+pub(crate) const TMP: &str = "tmp";
 /// The lock file, used on file systems where an exclusive lock on the marker would block its readers.
-pub(super) const LOCK: &str = "holdfast-store.lock";
+pub(crate) const LOCK: &str = "holdfast-store.lock";
 const VERSION: u32 = 1;
 /// Maximum number of bytes that are read from a marker file.
 pub(crate) const MARKER_MAX: u64 = 64 * 1024;

@@ -75,10 +75,10 @@ pub(crate) struct AuditStoreArgs {
     /// Recovery kit file, which decrypts the store's copy and verifies its signatures.
     #[arg(long, value_name = "FILE", requires = "from")]
     pub(crate) kit: Option<PathBuf>,
-    /// For a bucket: the file with its endpoint and credentials.
+    /// For a bucket or SSH server: the credentials file.
     #[arg(long, value_name = "FILE", requires = "from")]
     pub(crate) credentials: Option<PathBuf>,
-    /// For a bucket with Object Lock: read the locked versions, even of objects that were deleted or overwritten.
+    /// For a bucket with locks: read the locked versions, even of objects that were deleted or overwritten.
     #[arg(long, requires = "credentials")]
     pub(crate) locked: bool,
 }

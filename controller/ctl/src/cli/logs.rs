@@ -27,7 +27,7 @@ pub(crate) struct LogsArgs {
     /// With --from: the recovery kit file.
     #[arg(long, requires = "from")]
     pub(crate) kit: Option<PathBuf>,
-    /// With --from, for a bucket: the file with its endpoint and credentials.
+    /// With --from, for a bucket or SSH server: the credentials file.
     #[arg(long, value_name = "FILE", requires = "from")]
     pub(crate) credentials: Option<PathBuf>,
     /// Output format.

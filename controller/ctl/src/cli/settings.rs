@@ -58,7 +58,7 @@ pub(crate) struct ChangeArgs {
 pub(crate) struct AddStoreArgs {
     /// Name of the store.
     pub(crate) name: Name,
-    /// An empty directory on the controller's host, `s3://BUCKET/PREFIX` or `azure://CONTAINER/PREFIX`.
+    /// An empty directory on the controller's host, `s3://BUCKET/PREFIX`, `azure://CONTAINER/PREFIX` or `sftp://USER@HOST[:PORT]/PATH`.
     pub(crate) location: String,
     /// Site by which policies refer to the store [default: the store's name].
     #[arg(long)]
@@ -69,10 +69,10 @@ pub(crate) struct AddStoreArgs {
     /// The store is a removable disk, whose absence is not an error.
     #[arg(long)]
     pub(crate) removable: bool,
-    /// Require S3 Object Lock.
+    /// Require S3 Object Lock or Azure version-level immutability.
     #[arg(long)]
     pub(crate) object_lock: bool,
-    /// Lock all copies for this long, such as 30d; locks cannot be removed.
+    /// Lock all copies for this long, from 1d to 366d or from 1y to 7y; locks cannot be removed.
     #[arg(long, value_name = "DURATION", requires = "object_lock")]
     pub(crate) lock_for: Option<String>,
     /// Stop copying at this size, such as 2TiB.
@@ -103,7 +103,7 @@ pub(crate) struct AddStoreArgs {
 pub(crate) struct StoreCredentialsArgs {
     /// Name of the store.
     pub(crate) name: Name,
-    /// New location, if the store's contents were moved to another bucket.
+    /// New location, if the store's contents were moved to another bucket or server.
     #[arg(long)]
     pub(crate) location: Option<String>,
     #[command(flatten)]
@@ -138,6 +138,12 @@ pub(crate) struct BucketArgs {
     /// File on this machine with the certificate authorities to trust instead of the system's.
     #[arg(long, value_name = "FILE", requires = "endpoint")]
     pub(crate) ca_file: Option<PathBuf>,
+    /// File with the SSH server's public host key; no other key is accepted.
+    #[arg(long, value_name = "FILE", requires = "ssh_key", conflicts_with = "endpoint")]
+    pub(crate) host_key: Option<PathBuf>,
+    /// File with the private key, without a passphrase, that the controllers use to log in to the SSH server.
+    #[arg(long, value_name = "FILE", requires = "host_key")]
+    pub(crate) ssh_key: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]

@@ -42,7 +42,7 @@ pub(crate) enum SnapshotCommand {
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Lock a snapshot until a date in buckets with Object Lock.
+    /// Lock a snapshot until a date in buckets with `object_lock`.
     ///
     /// The snapshot cannot be deleted from those buckets before that date.
     #[command(after_help = examples::SNAPSHOT_PROTECT)]

@@ -57,7 +57,7 @@ impl Control {
         response
             .notes
             .push(match self.health.sites.prepare(&store, source, true).await? {
-                None if !store.is_directory() => {
+                None if !store.is_directory() && !store.is_sftp() => {
                     "a missing bucket would be created; writing was not tested".into()
                 }
                 _ => "writing was not tested".into(),

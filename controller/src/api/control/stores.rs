@@ -10,7 +10,7 @@ use crate::{
 };
 use holdfast_policy::StoreDocument;
 use holdfast_proto::v1;
-use holdfast_store::CredentialSource;
+use holdfast_store::{CredentialSource, SftpStore};
 use zeroize::Zeroizing;
 
 /// Maximum size of a store document, in bytes.
@@ -85,9 +85,12 @@ impl Control {
         }
         self.check_storable(request.credentials.len())?;
         let source = CredentialSource::Text(request.credentials.clone().into());
-        let description = source
-            .describe(&store.location)
-            .map_err(|reason| invalid(format!("store {}: {reason}", store.name)))?;
+        let description = if store.is_sftp() {
+            SftpStore::describe(&store.location, &source)
+        } else {
+            source.describe(&store.location)
+        };
+        let description = description.map_err(|reason| invalid(format!("store {}: {reason}", store.name)))?;
         Ok((store, Some((source, description))))
     }
 

@@ -4,7 +4,9 @@ use super::blocking;
 use crate::error::{Error, Result};
 use holdfast_core::{ClusterId, ErrorKind, StoreId};
 use holdfast_policy::StoreDocument;
-use holdfast_store::{Area, BucketStore, CredentialSource, DirStore, Store, StoreError, marker_hint};
+use holdfast_store::{
+    Area, BucketStore, CredentialSource, DirStore, SftpStore, Store, StoreError, marker_hint,
+};
 use std::{
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
@@ -33,8 +35,11 @@ pub(super) async fn claim(
     id: StoreId,
     cluster: ClusterId,
 ) -> Result<()> {
-    // Only a bucket has credentials.
+    // A directory has no credentials.
     match credentials {
+        Some(source) if document.is_sftp() => {
+            Ok(open_sftp(document, source, id).await?.set_owner(cluster).await?)
+        }
         Some(source) => Ok(open_bucket(document, source, id)
             .await?
             .set_owner(cluster)
@@ -49,8 +54,10 @@ pub(super) async fn open_unlocked(
     credentials: Option<&CredentialSource>,
     id: StoreId,
 ) -> Result<Arc<dyn Store>> {
-    if let Some(source) = credentials {
-        return Ok(Arc::new(open_bucket(document, source, id).await?));
+    match credentials {
+        Some(source) if document.is_sftp() => return Ok(Arc::new(open_sftp(document, source, id).await?)),
+        Some(source) => return Ok(Arc::new(open_bucket(document, source, id).await?)),
+        None => {}
     }
     let path = PathBuf::from(&document.location);
     let found = blocking(move || match DirStore::open_read_only(&path) {
@@ -82,6 +89,15 @@ pub(super) async fn open_bucket(
         Err(error @ StoreError::Unmarked { .. }) => Err(unusable_error(&error, id)),
         store => require_id(store?, id, Path::new(&document.location)),
     }
+}
+
+pub(super) async fn open_sftp(
+    document: &StoreDocument,
+    credentials: &CredentialSource,
+    id: StoreId,
+) -> Result<SftpStore> {
+    let store = SftpStore::open(&document.location, credentials.clone()).await?;
+    require_id(store, id, Path::new(&document.location))
 }
 
 async fn lock_directory(document: &StoreDocument, id: StoreId) -> Result<DirStore> {

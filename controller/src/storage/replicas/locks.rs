@@ -1,5 +1,5 @@
-//! Object locks (S3 Object Lock) in buckets that serve as secondary stores. A lock prevents the deletion of one version
-//! of an object until a given date.
+//! Object locks (S3 Object Lock and Azure immutability) in buckets that serve as secondary stores. A lock prevents the
+//! deletion of one version of an object until a given date.
 //!
 //! With a store's `lock_for` setting, each object is locked when it is uploaded, and all locks are renewed when half of
 //! the period has passed. The catalog records a lock date only after every lock has been read back.

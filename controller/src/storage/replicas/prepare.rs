@@ -2,19 +2,19 @@
 
 use super::{
     StoreSet, blocking, directory,
-    location::{open_bucket, open_unlocked},
+    location::{open_bucket, open_sftp, open_unlocked},
     placement::primary_sites,
     replica::Replica,
 };
 use crate::{
-    catalog::Queries as _,
+    catalog::{Queries as _, level},
     error::{Error, Result},
     storage::catalog_backup::key_objects_in,
     wire::invalid,
 };
 use holdfast_core::{ClusterId, ErrorKind, StoreId};
 use holdfast_policy::StoreDocument;
-use holdfast_store::{BucketStore, CredentialSource, Store};
+use holdfast_store::{BucketStore, CredentialSource, SftpStore, Store};
 use std::{path::PathBuf, sync::Arc};
 
 impl StoreSet {
@@ -27,6 +27,9 @@ impl StoreSet {
         is_dry_run: bool,
     ) -> Result<Option<StoreId>> {
         let (view, name) = (self.catalog.view(), &document.name);
+        if let Some(refusal) = level::check(&view, level::of_store(document))? {
+            return Err(Error::refused(refusal.kind, refusal.text));
+        }
         if primary_sites(&view)?.contains(&document.site) {
             return Err(invalid(format!(
                 "store {name}: site {} belongs to the primary store; choose another name, such as offsite",
@@ -133,14 +136,21 @@ fn rejected(error: impl ToString) -> Error {
     invalid(error.to_string())
 }
 
-/// Checks that an offline restore could read a bucket. The check writes to the bucket, so it is skipped for a bucket of
-/// another cluster.
+/// Checks that an offline restore could read a remote store. The check writes to the store, so it is skipped for a
+/// store of another cluster.
 async fn probe(
     document: &StoreDocument,
     credentials: &CredentialSource,
     id: StoreId,
     cluster: ClusterId,
 ) -> Result<()> {
+    if document.is_sftp() {
+        let store = open_sftp(document, credentials, id).await.map_err(rejected)?;
+        if store.owner().await.map_err(rejected)?.admits(cluster) {
+            store.probe().await.map_err(rejected)?;
+        }
+        return Ok(());
+    }
     let store = open_bucket(document, credentials, id).await.map_err(rejected)?;
     if store.owner().await.map_err(rejected)?.admits(cluster) {
         store.probe().await.map_err(rejected)?;
@@ -159,6 +169,17 @@ async fn create_or_open(
         let store = blocking(move || directory::create_or_open(&path, is_removable, is_dry_run)).await?;
         return Ok(store.map(|store| Arc::new(store) as Arc<dyn Store>));
     };
+    if document.is_sftp() {
+        let store = if is_dry_run {
+            SftpStore::inspect(location, credentials).await
+        } else {
+            let created = SftpStore::open_or_create(location, credentials, StoreId::generate()).await;
+            created.map(Some)
+        };
+        return Ok(store
+            .map_err(rejected)?
+            .map(|store| Arc::new(store) as Arc<dyn Store>));
+    }
     let store = if is_dry_run {
         BucketStore::inspect(location, credentials, object_lock).await
     } else {

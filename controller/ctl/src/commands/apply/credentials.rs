@@ -4,7 +4,7 @@ use crate::error::{Result, invalid};
 use zeroize::Zeroizing;
 
 /// The reminder for everyone who stores a bucket's credentials.
-pub(crate) const KEEP_WITH_KIT: &str = "Keep the bucket's location, endpoint and keys with the recovery kit. The kit does not \
+pub(crate) const KEEP_WITH_KIT: &str = "Keep the store's location and credentials with the recovery kit. The kit does not \
     contain them, and `holdfastctl recover` needs them if the controllers are lost.";
 
 /// An empty field is not set.
@@ -19,11 +19,13 @@ pub(crate) struct BucketCredentials {
     pub(crate) virtual_hosted: bool,
     /// Azure only.
     pub(crate) account: String,
-    /// The S3 secret access key, or the Azure account key or SAS token.
+    /// The S3 secret access key, the Azure account key or SAS token, or the private SSH key.
     pub(crate) secret: Zeroizing<String>,
     pub(crate) storage_class: String,
     /// PEM certificates that are trusted instead of the system's.
     pub(crate) ca: String,
+    /// SFTP only: the public keys of the server.
+    pub(crate) host_key: String,
 }
 
 impl BucketCredentials {
@@ -34,7 +36,8 @@ impl BucketCredentials {
             Some(("s3", _)) => "secret_access_key",
             Some(("azure", _)) if is_sas => "sas_token",
             Some(("azure", _)) => "key",
-            _ => return Err(invalid("only a bucket has credentials")),
+            Some(("sftp", _)) => "private_key",
+            _ => return Err(invalid("only a bucket or an SSH server has credentials")),
         };
         let mut table = toml::Table::new();
         for (name, value) in [
@@ -45,6 +48,7 @@ impl BucketCredentials {
             (secret_name, &*self.secret),
             ("storage_class", &self.storage_class),
             ("ca", &self.ca),
+            ("host_key", &self.host_key),
         ] {
             if !value.is_empty() {
                 table.insert(name.into(), value.as_str().into());

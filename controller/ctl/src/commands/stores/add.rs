@@ -15,10 +15,13 @@ use crate::{
 use holdfast_core::{ErrorKind, Name, SourceRef, message};
 use holdfast_net::durable;
 use holdfast_policy::{Policy, STANDARD, STORED_CREDENTIALS, StoreDocument};
+use holdfast_store::SftpStore;
 use serde_json::{Value, json};
 
 /// Maximum size of `--ca-file`, in bytes.
 const CA_FILE_MAX: usize = 24 * 1024;
+/// Maximum size of `--host-key` and `--ssh-key`, in bytes.
+const KEY_FILE_MAX: usize = 16 * 1024;
 
 /// The policy changes that copy all sources to a site.
 #[derive(Default)]
@@ -99,10 +102,15 @@ pub(super) async fn replace_credentials(cluster: &Cluster, args: &StoreCredentia
                 .with_hint("holdfastctl get stores"),
         );
     };
-    if args.bucket.endpoint.is_none() {
-        return Err(missing_endpoint());
-    }
     set_given(&mut store, json!({"location": args.location}));
+    if !has_credentials(&args.bucket) {
+        let is_sftp = store["location"].as_str().is_some_and(SftpStore::is_location);
+        return Err(if is_sftp {
+            missing_keys()
+        } else {
+            missing_endpoint()
+        });
+    }
     let (set, _) = change_set(store, &args.bucket)?;
     apply::submit(cluster, &set, args.change).await?;
     message!("{KEEP_WITH_KIT}");
@@ -144,8 +152,7 @@ fn document(args: &AddStoreArgs, existing: Option<Value>) -> Result<Value> {
 /// Validates the document and reads the credentials. Also returns the store's site.
 fn change_set(document: Value, bucket: &BucketArgs) -> Result<(ChangeSet, Name)> {
     let mut store: StoreDocument = serde_json::from_value(document).map_err(lift_display)?;
-    let needs_credentials =
-        bucket.endpoint.is_some() || (!store.is_directory() && store.credentials.is_none());
+    let needs_credentials = has_credentials(bucket) || (!store.is_directory() && store.credentials.is_none());
     if needs_credentials {
         store.credentials = Some(STORED_CREDENTIALS.into());
     }
@@ -161,7 +168,25 @@ fn change_set(document: Value, bucket: &BucketArgs) -> Result<(ChangeSet, Name)>
     Ok((set, site))
 }
 
+fn has_credentials(args: &BucketArgs) -> bool {
+    args.endpoint.is_some() || args.ssh_key.is_some()
+}
+
 fn read_credentials(args: &BucketArgs, location: &str) -> Result<BucketCredentials> {
+    if SftpStore::is_location(location) {
+        let (host_key, ssh_key) = args
+            .host_key
+            .as_ref()
+            .zip(args.ssh_key.as_ref())
+            .ok_or_else(missing_keys)?;
+        return Ok(BucketCredentials {
+            host_key: durable::read_text(host_key, KEY_FILE_MAX)
+                .map_err(lift)?
+                .to_string(),
+            secret: durable::read_text(ssh_key, KEY_FILE_MAX).map_err(lift)?,
+            ..BucketCredentials::default()
+        });
+    }
     let endpoint = args.endpoint.clone().ok_or_else(missing_endpoint)?;
     let label = match location.starts_with("s3://") {
         true if args.access_key_id.is_none() => return Err(invalid("an S3 bucket needs --access-key-id")),
@@ -182,7 +207,15 @@ fn read_credentials(args: &BucketArgs, location: &str) -> Result<BucketCredentia
         secret: prompt::secret(label, "--secret-file", args.secret_file.as_deref())?,
         storage_class: args.storage_class.clone().unwrap_or_default(),
         ca,
+        host_key: String::new(),
     })
+}
+
+fn missing_keys() -> holdfast_net::Fault {
+    invalid("an SSH server needs --host-key and --ssh-key").with_hint(
+        "--host-key is a copy of the server's /etc/ssh/ssh_host_ed25519_key.pub, and --ssh-key is a private key that \
+         the server accepts",
+    )
 }
 
 fn missing_endpoint() -> holdfast_net::Fault {

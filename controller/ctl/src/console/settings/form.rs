@@ -189,5 +189,5 @@ impl Input {
 
 fn bucket_scheme(document: &Json) -> Option<&str> {
     let (scheme, _) = document["location"].as_str()?.split_once("://")?;
-    (scheme != "file").then_some(scheme)
+    (!matches!(scheme, "file" | "sftp")).then_some(scheme)
 }

@@ -1,0 +1,419 @@
+//! A store in a directory on an SSH server, with the same layout as a local one. It is accessed over SFTP, and the
+//! server's host key is pinned.
+
+mod access;
+mod directory;
+mod files;
+mod session;
+mod ssh;
+
+use crate::{
+    Area, CredentialSource, Finished, Listed, ObjectName, Owner, OwnerStamp, Space, Store, StoreError,
+    Upload, dir::marker, owner::OWNER,
+};
+use access::Access;
+use async_trait::async_trait;
+use bytes::Bytes;
+use directory::Directory;
+use holdfast_core::{ClusterId, StoreId};
+use parking_lot::Mutex;
+use session::Session;
+use std::{
+    collections::{HashMap, VecDeque},
+    sync::Arc,
+    time::Duration,
+};
+use tokio::{sync::Semaphore, time::Instant};
+
+const SCHEME: &str = "sftp://";
+/// Maximum number of concurrent operations. It bounds the pending requests and the files that are open on the server.
+const OPERATIONS_MAX: usize = 32;
+/// How long an offline restore waits for a server that has become unreachable.
+const OUTAGE_MAX: Duration = Duration::from_secs(300);
+/// After a failed connection attempt, its error is reused for this long. Servers block clients that retry quickly.
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(5);
+
+type Result<T> = std::result::Result<T, StoreError>;
+
+/// A store on an SSH server. Cheap to clone; clones share one connection, which is reopened when it breaks.
+#[derive(Clone)]
+pub struct SftpStore {
+    server: Arc<Server>,
+    id: StoreId,
+    /// How long an operation is retried after the connection breaks. It is always retried once.
+    outage_max: Duration,
+    /// For each area, the last name of the newest page, and the objects after it that were read with that page.
+    continuations: Arc<Mutex<HashMap<Area, Continuation>>>,
+}
+
+type Continuation = (ObjectName, VecDeque<Listed>);
+
+struct Server {
+    location: Arc<str>,
+    access: Arc<Access>,
+    connection: tokio::sync::Mutex<Connection>,
+    operations: Semaphore,
+}
+
+enum Connection {
+    Unopened,
+    Open(Directory),
+    Failed { at: Instant, reason: String },
+}
+
+impl SftpStore {
+    /// Whether a store's location refers to an SSH server.
+    #[must_use]
+    pub fn is_location(location: &str) -> bool {
+        location.starts_with(SCHEME)
+    }
+
+    /// Describes the credentials for the store at `location`, without the private key.
+    ///
+    /// # Errors
+    /// If the location or a setting is invalid.
+    pub fn describe(location: &str, credentials: &CredentialSource) -> std::result::Result<String, String> {
+        let access = Access::load(location, credentials, false)?;
+        Ok(format!(
+            "{}, host key {}",
+            access.address.host,
+            access.fingerprints()
+        ))
+    }
+
+    /// Opens the store at `sftp://USER@HOST[:PORT]/PATH`.
+    ///
+    /// # Errors
+    /// [`StoreError::Remote`] if the server is unreachable, has another host key or refuses the key;
+    /// [`StoreError::Offline`] if the marker is missing.
+    pub async fn open(location: &str, credentials: impl Into<CredentialSource>) -> Result<Self> {
+        Self::from_server(Server::new(location, credentials.into(), true).await?).await
+    }
+
+    /// Opens a store for an offline restore. The store waits out outages, and accepts a credentials file with any mode,
+    /// because the file may be on a medium without permissions.
+    ///
+    /// # Errors
+    /// As [`Self::open`].
+    pub async fn open_for_recovery(location: &str, credentials: impl Into<CredentialSource>) -> Result<Self> {
+        let store = Self::from_server(Server::new(location, credentials.into(), false).await?).await?;
+        Ok(Self {
+            outage_max: OUTAGE_MAX,
+            ..store
+        })
+    }
+
+    /// Opens the store, first creating it with `id` if the directory is empty or missing.
+    ///
+    /// # Errors
+    /// As [`Self::open`]; [`StoreError::Conflict`] if the directory contains other files, or if the server cannot write
+    /// durably.
+    pub async fn open_or_create(
+        location: &str,
+        credentials: impl Into<CredentialSource>,
+        id: StoreId,
+    ) -> Result<Self> {
+        let server = Server::new(location, credentials.into(), true).await?;
+        if server.is_creatable().await? {
+            server.directory().await?.create(id).await?;
+        }
+        Self::from_server(server).await
+    }
+
+    /// Runs the checks of [`Self::open_or_create`] without writing. Returns `None` if that would create the store.
+    ///
+    /// # Errors
+    /// As [`Self::open_or_create`].
+    pub async fn inspect(location: &str, credentials: CredentialSource) -> Result<Option<Self>> {
+        let server = Server::new(location, credentials, true).await?;
+        if server.is_creatable().await? {
+            return Ok(None);
+        }
+        Self::from_server(server).await.map(Some)
+    }
+
+    /// Writes the owner file.
+    ///
+    /// # Errors
+    /// If the store cannot be written.
+    pub async fn set_owner(&self, cluster: ClusterId) -> Result<()> {
+        self.write_owner(format!("{cluster}\n")).await
+    }
+
+    /// Writes a small file, reads it back and deletes it.
+    ///
+    /// # Errors
+    /// If the store cannot be written or read.
+    pub async fn probe(&self) -> Result<()> {
+        let name = format!("{}/probe-{}", marker::TMP, StoreId::generate());
+        let body = Bytes::from(name.clone());
+        self.write(&name, &body, true).await?;
+        let directory = self.server.directory().await?;
+        let read = directory.read_small(&name, body.len()).await;
+        // A failed deletion is only a warning, because restores do not need deletion.
+        if let Err(error) = directory.delete(&name, marker::TMP).await {
+            tracing::warn!(object = name, %error, "the test object could not be deleted");
+        }
+        match read? {
+            Some(read) if read == body => Ok(()),
+            _ => Err(directory.unusable("a test file could not be read back".into())),
+        }
+    }
+
+    async fn from_server(server: Server) -> Result<Self> {
+        let directory = server.directory().await?;
+        let Some(id) = directory.read_marker().await? else {
+            return Err(directory.missing_marker(None).await);
+        };
+        Ok(Self {
+            server: Arc::new(server),
+            id,
+            outage_max: Duration::ZERO,
+            continuations: Arc::default(),
+        })
+    }
+
+    /// Runs an operation, and repeats it on a new connection if the connection breaks. Every operation is safe to repeat.
+    async fn run<T, F: Future<Output = Result<T>>>(&self, operation: impl Fn(Directory) -> F) -> Result<T> {
+        // The semaphore is never closed.
+        let _permit = self.server.operations.acquire().await;
+        let mut first_failure: Option<Instant> = None;
+        loop {
+            let error = match self.server.directory().await {
+                Ok(directory) => match operation(directory.clone()).await {
+                    Err(error) if !directory.session.is_open() => error,
+                    outcome => return outcome,
+                },
+                Err(error) => error,
+            };
+            match first_failure {
+                None => first_failure = Some(Instant::now()),
+                Some(at) if at.elapsed() >= self.outage_max => return Err(error),
+                Some(_) => {
+                    tracing::warn!(%error, "the server is unavailable; retrying");
+                    tokio::time::sleep(RECONNECT_INTERVAL).await;
+                }
+            }
+        }
+    }
+
+    async fn write(&self, name: &str, body: &Bytes, replaces: bool) -> Result<Finished> {
+        self.run(|directory| async move {
+            directory.check_online(self.id).await?;
+            directory.write(name, body, replaces).await
+        })
+        .await
+    }
+
+    /// Only the store's owner calls this, and does so regularly. It is therefore also the time to clean up.
+    async fn write_owner(&self, text: String) -> Result<()> {
+        let cleaned = self.run(|directory| async move {
+            directory.check_online(self.id).await?;
+            directory.remove_stale_uploads().await
+        });
+        if let Err(error) = cleaned.await {
+            tracing::debug!(%error, "interrupted uploads could not be removed");
+        }
+        self.write(OWNER, &text.into(), true).await.map(drop)
+    }
+}
+
+impl Server {
+    async fn new(location: &str, credentials: CredentialSource, checks_permissions: bool) -> Result<Self> {
+        let text = location.to_owned();
+        let access =
+            tokio::task::spawn_blocking(move || Access::load(&text, &credentials, checks_permissions))
+                .await
+                .map_err(|_| StoreError::Worker("reading credentials"))?
+                .map_err(|reason| StoreError::Conflict {
+                    path: location.into(),
+                    reason,
+                })?;
+        Ok(Self {
+            location: location.into(),
+            access: Arc::new(access),
+            connection: Connection::Unopened.into(),
+            operations: Semaphore::new(OPERATIONS_MAX),
+        })
+    }
+
+    /// Returns the store's directory through the open session, or through a new one.
+    async fn directory(&self) -> Result<Directory> {
+        let unavailable = |reason| StoreError::Remote {
+            location: self.location.to_string(),
+            reason,
+        };
+        let mut connection = self.connection.lock().await;
+        match &*connection {
+            Connection::Open(directory) if directory.session.is_open() => return Ok(directory.clone()),
+            Connection::Failed { at, reason } if at.elapsed() < RECONNECT_INTERVAL => {
+                return Err(unavailable(reason.clone()));
+            }
+            _ => {}
+        }
+        match Session::connect(&self.access).await {
+            Ok(session) => {
+                let directory = Directory {
+                    session,
+                    location: Arc::clone(&self.location),
+                    root: self.access.address.root.as_path().into(),
+                };
+                *connection = Connection::Open(directory.clone());
+                Ok(directory)
+            }
+            Err(failure) => {
+                let (at, reason) = (Instant::now(), failure.to_string());
+                *connection = Connection::Failed { at, reason };
+                Err(unavailable(failure.to_string()))
+            }
+        }
+    }
+
+    /// Returns `false` if the location already holds a store, and fails if it cannot hold one.
+    async fn is_creatable(&self) -> Result<bool> {
+        let directory = self.directory().await?;
+        if directory.read_marker().await?.is_some() {
+            return Ok(false);
+        }
+        directory.check_creatable().await.map(|()| true)
+    }
+}
+
+#[async_trait]
+impl Store for SftpStore {
+    fn id(&self) -> StoreId {
+        self.id
+    }
+
+    async fn stamp_owner(&self, cluster: ClusterId, stamp: OwnerStamp) -> Result<()> {
+        self.write_owner(stamp.file_content(cluster)).await
+    }
+
+    async fn owner(&self) -> Result<Owner> {
+        self.run(|directory| async move {
+            let text = directory.read_small(OWNER, Owner::FILE_MAX).await?;
+            directory.check_online(self.id).await?;
+            Ok(text.map_or(Owner::Nobody, |text| Owner::parse(&text)))
+        })
+        .await
+    }
+
+    async fn begin_upload(&self) -> Result<Box<dyn Upload>> {
+        Ok(Box::new(SftpUpload {
+            store: self.clone(),
+            pieces: Vec::new(),
+        }))
+    }
+
+    async fn get_range(&self, name: &ObjectName, offset: u64, len: usize) -> Result<Bytes> {
+        let select = |has| match offset.checked_add(len as u64) {
+            Some(end) if end <= has => Ok((offset, len)),
+            _ => Err(StoreError::Short {
+                name: name.clone(),
+                offset,
+                len: len as u64,
+                has,
+            }),
+        };
+        self.run(|directory| async move { directory.read(self.id, name, select).await })
+            .await
+    }
+
+    async fn get(&self, name: &ObjectName, max: usize) -> Result<Bytes> {
+        let select = |len| match usize::try_from(len) {
+            Ok(len) if len <= max => Ok((0, len)),
+            _ => Err(StoreError::TooLarge {
+                name: name.clone(),
+                len,
+                max: max as u64,
+            }),
+        };
+        self.run(|directory| async move { directory.read(self.id, name, select).await })
+            .await
+    }
+
+    async fn head(&self, name: &ObjectName) -> Result<Option<u64>> {
+        self.run(|directory| async move { directory.head(self.id, name).await })
+            .await
+    }
+
+    /// A directory can only be read as a whole, so the objects beyond `limit` are kept for the next page.
+    async fn list(&self, area: Area, after: Option<&ObjectName>, limit: usize) -> Result<Vec<Listed>> {
+        let continuation = self.continuations.lock().remove(&area);
+        let mut objects = match continuation {
+            Some((last, rest)) if after == Some(&last) && rest.len() >= limit => rest,
+            _ => {
+                let listed = self.run(|directory| async move {
+                    let listed = directory.list(area, after, limit).await?;
+                    directory.check_online(self.id).await.map(|()| listed)
+                });
+                listed.await?.into()
+            }
+        };
+        let page: Vec<_> = objects.drain(..limit.min(objects.len())).collect();
+        if let Some(last) = page.last().filter(|_| !objects.is_empty()) {
+            self.continuations
+                .lock()
+                .insert(area, (last.name.clone(), objects));
+        }
+        Ok(page)
+    }
+
+    async fn strays(&self, limit: usize) -> Result<Vec<String>> {
+        self.run(|directory| async move {
+            directory.check_online(self.id).await?;
+            directory.strays(limit).await
+        })
+        .await
+    }
+
+    async fn delete(&self, name: &ObjectName) -> Result<()> {
+        self.run(|directory| async move {
+            directory.check_online(self.id).await?;
+            directory.delete(name.as_str(), name.parent()).await
+        })
+        .await
+    }
+
+    async fn space(&self) -> Result<Space> {
+        self.run(|directory| async move {
+            directory.check_online(self.id).await?;
+            directory.space().await
+        })
+        .await
+    }
+}
+
+/// An upload that is buffered in memory, so that it can be repeated on a new connection.
+struct SftpUpload {
+    store: SftpStore,
+    pieces: Vec<Bytes>,
+}
+
+impl SftpUpload {
+    async fn send(self, name: &ObjectName, replaces: bool) -> Result<Finished> {
+        let body = match <[Bytes; 1]>::try_from(self.pieces) {
+            Ok([only]) => only,
+            Err(pieces) => pieces.concat().into(),
+        };
+        self.store.write(name.as_str(), &body, replaces).await
+    }
+}
+
+#[async_trait]
+impl Upload for SftpUpload {
+    async fn write(&mut self, bytes: Bytes) -> Result<()> {
+        self.pieces.push(bytes);
+        Ok(())
+    }
+
+    async fn finish(self: Box<Self>, name: &ObjectName) -> Result<Finished> {
+        self.send(name, false).await
+    }
+
+    async fn replace(self: Box<Self>, name: &ObjectName) -> Result<()> {
+        self.send(name, true).await.map(drop)
+    }
+
+    async fn abort(self: Box<Self>) {}
+}
