@@ -376,7 +376,8 @@ impl Cluster {
         }
     }
 
-    async fn vault(&self, vault: VaultId) -> Result<VaultRow> {
+    /// Fetches a vault with its key objects.
+    pub async fn vault(&self, vault: VaultId) -> Result<VaultRow> {
         let answer = self.call(Control::list_vaults, &v1::ListVaultsRequest {}).await?;
         let found = answer
             .vaults

@@ -6,6 +6,7 @@ use crate::{
     error::{Result, fault, lift},
     rows::SnapshotRow,
 };
+use bytes::Bytes;
 use holdfast_core::{ErrorKind, SnapshotId, SourceRef, VaultId};
 use holdfast_net::client::{ClientTls, ConnectOptions, Connection, connect_pool};
 use holdfast_proto::v1::{self, data_service_client::DataServiceClient};
@@ -80,6 +81,16 @@ impl<'c> Opener<'c> {
 
     /// Opens a page of a source's journal, and verifies that the returned root object is that of the requested page.
     pub async fn page(&self, source: &SourceRef, vault: VaultId, page: SnapshotId) -> Result<Snapshot> {
+        Ok(self.page_encoded(source, vault, page).await?.0)
+    }
+
+    /// Like [`Self::page`], and also returns the root object as it is stored.
+    pub async fn page_encoded(
+        &self,
+        source: &SourceRef,
+        vault: VaultId,
+        page: SnapshotId,
+    ) -> Result<(Snapshot, Bytes)> {
         let keys = self.keys(vault).await?;
         let (root, store) = GrpcSource::root(self.cluster.connection.clone(), page)
             .await
@@ -94,7 +105,7 @@ impl<'c> Opener<'c> {
             && cleartext.source == *source
             && cleartext.vault == vault
         {
-            Ok(opened)
+            Ok((opened, root))
         } else {
             let text = format!(
                 "requested journal page {page} of {source}, but the controller returned a different root object"
@@ -106,6 +117,11 @@ impl<'c> Opener<'c> {
     /// Opens a snapshot, and verifies that it is the requested one: a controller could return the genuine root object
     /// of another snapshot.
     pub async fn open(&self, row: &SnapshotRow) -> Result<Snapshot> {
+        Ok(self.open_encoded(row).await?.0)
+    }
+
+    /// Like [`Self::open`], and also returns the root object as it is stored.
+    pub async fn open_encoded(&self, row: &SnapshotRow) -> Result<(Snapshot, Bytes)> {
         let keys = self.keys(row.vault).await?;
         let (root, store) = GrpcSource::root(self.cluster.connection.clone(), row.id)
             .await
@@ -125,7 +141,7 @@ impl<'c> Opener<'c> {
                 self.cluster.is_named(row.id),
                 &self.cluster.notices,
             )?;
-            Ok(snapshot)
+            Ok((snapshot, root))
         } else {
             Err(fault(
                 ErrorKind::Corrupt,

@@ -108,7 +108,8 @@ pub(crate) fn refuse_rollback(at: At, chosen: SnapshotId, all: &[SnapshotRow]) -
 }
 
 /// Whether a snapshot can be the base from which a journal is replayed.
-pub(crate) fn is_base(row: &SnapshotRow) -> bool {
+#[must_use]
+pub fn is_base(row: &SnapshotRow) -> bool {
     row.is_visible() && candidate(row, Purpose::Restore).is_usable(Rule::complete(Measure::None))
 }
 

@@ -5,6 +5,7 @@
 //!
 //! The *inventory* lists what the store should contain, according to the newest catalog backup in it.
 
+mod export;
 mod gaps;
 mod inventory;
 mod refused;
@@ -13,6 +14,7 @@ mod streams;
 mod takeover;
 
 pub use crate::error::cause::Cause;
+pub use export::{Export, ExportedKeys, JournalSelection, ListedFile, ReplayStart, VerifiedExport};
 pub use gaps::Gaps;
 pub use refused::Refused;
 

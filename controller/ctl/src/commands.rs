@@ -7,6 +7,7 @@ pub(crate) mod browse;
 pub(crate) mod cluster;
 pub(crate) mod discover;
 pub(crate) mod doctor;
+pub(crate) mod export;
 pub(crate) mod get;
 pub(crate) mod init;
 pub(crate) mod logs;

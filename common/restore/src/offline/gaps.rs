@@ -39,6 +39,13 @@ impl OfflineRepository {
             .filter(|at| *at > 0)
     }
 
+    /// When the store was written, if it is an export.
+    #[must_use]
+    pub fn export_time(&self) -> Option<UnixMillis> {
+        let inventory = self.inventory.as_ref()?;
+        inventory.is_export.then_some(inventory.written_at)
+    }
+
     /// The cluster's generation in the newest catalog backup.
     #[must_use]
     pub fn catalog_generation(&self) -> Option<u64> {

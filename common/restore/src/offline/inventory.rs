@@ -9,17 +9,20 @@ use holdfast_net::{
     kit::RecoveryKit,
 };
 use holdfast_store::{Area, ObjectKind};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use std::collections::HashSet;
 
 /// A subset of the records in a catalog backup. Version 1 has no `written_at`, `contents` or `pages`.
-#[derive(Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 pub(super) struct Inventory {
     #[serde(default)]
     pub written_at: UnixMillis,
+    /// Whether this is the inventory of an export, which has no other records.
+    #[serde(default)]
+    pub is_export: bool,
     #[serde(default)]
     pub meta: Option<MetaRecord>,
-    vaults: Vec<VaultRecord>,
+    pub vaults: Vec<VaultRecord>,
     pub snapshots: Vec<SnapshotRecord>,
     #[serde(default)]
     pub contents: Vec<VaultContent>,
@@ -28,29 +31,29 @@ pub(super) struct Inventory {
     pub pages: Vec<(SourceRef, Vec<SnapshotId>)>,
 }
 
-#[derive(Deserialize)]
+#[derive(Serialize, Deserialize)]
 pub(super) struct MetaRecord {
     #[serde(default)]
     pub generation: u64,
 }
 
-#[derive(Deserialize)]
-struct VaultRecord {
-    id: VaultId,
-    name: Name,
+#[derive(Serialize, Deserialize)]
+pub(super) struct VaultRecord {
+    pub id: VaultId,
+    pub name: Name,
 }
 
-#[derive(Deserialize)]
+#[derive(Serialize, Deserialize)]
 pub(super) struct SnapshotRecord {
     pub id: SnapshotId,
     pub source: SourceRef,
     pub sequence: u64,
     pub finished_at: UnixMillis,
     pub deleted_at: UnixMillis,
-    root_len: u64,
+    pub root_len: u64,
 }
 
-#[derive(Deserialize)]
+#[derive(Serialize, Deserialize)]
 pub(super) struct VaultContent {
     pub vault: VaultId,
     pub key_objects: Vec<Vec<u8>>,
@@ -121,6 +124,7 @@ impl OfflineRepository {
                 && let Ok(bytes) = self.store.get(&listed.name, COPY_MAX).await
                 && let Ok(records) = catalog_copy::open(&bytes, &kit.recovery_key)
                 && let Ok(inventory) = rmp_serde::from_slice::<Inventory>(&records)
+                && !inventory.is_export
             {
                 catalogs.insert([a, b, c, d]);
                 let count = Some(

@@ -70,25 +70,10 @@ impl OfflineRepository {
         Ok(has_tails)
     }
 
-    /// Builds a journal from the pages and the tail that were read. If a name occurs twice, its first content is used.
+    /// Builds a journal from the pages and the tail that were read.
     pub(super) fn journal_with(&self, id: &TailId, reader: ChunkReader) -> Journal {
         let pages = self.pages_in(id);
-        let mut files = BTreeMap::new();
-        for page in &pages {
-            for tree in &page.sealed.trees {
-                let name = tree
-                    .path
-                    .strip_prefix(b"/")
-                    .and_then(|name| std::str::from_utf8(name).ok());
-                if let Some(name) = name {
-                    files.entry(name.to_owned()).or_insert(JournalFile {
-                        len: tree.entry.size(),
-                        page: page.clear.snapshot,
-                        kept_at: page.clear.finished_at,
-                    });
-                }
-            }
-        }
+        let files = files_of(pages.iter().copied());
         let roots = pages.into_iter().map(|page| (page.clear.snapshot, page.clone()));
         let tail = self.tail.as_ref().filter(|(owner, _)| owner == id);
         let tail = tail.map(|(_, tail)| Arc::clone(tail)).unwrap_or_default();
@@ -111,6 +96,27 @@ impl OfflineRepository {
         pages.sort_by_key(|page| page.clear.sequence);
         pages
     }
+}
+
+/// The files in a journal's pages, which must be in order. If a name occurs twice, its first content is used.
+pub(super) fn files_of<'r>(pages: impl IntoIterator<Item = &'r Root>) -> BTreeMap<String, JournalFile> {
+    let mut files = BTreeMap::new();
+    for page in pages {
+        for tree in &page.sealed.trees {
+            let name = tree
+                .path
+                .strip_prefix(b"/")
+                .and_then(|name| std::str::from_utf8(name).ok());
+            if let Some(name) = name {
+                files.entry(name.to_owned()).or_insert(JournalFile {
+                    len: tree.entry.size(),
+                    page: page.clear.snapshot,
+                    kept_at: page.clear.finished_at,
+                });
+            }
+        }
+    }
+    files
 }
 
 /// The journal to which a page belongs, or through which a snapshot recovers.

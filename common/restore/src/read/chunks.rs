@@ -143,6 +143,16 @@ impl BlobOpener {
     /// # Errors
     /// `Missing`; `Damaged` if every copy is corrupt; or an error of the source.
     pub fn open(&mut self, id: ChunkId, fetched: Option<&Fetched>, raw: &mut Vec<u8>) -> Result<BlobHeader> {
+        Ok(self.open_sealed(id, fetched, raw)?.0)
+    }
+
+    /// Like [`Self::open`], and also returns the intact blob.
+    pub(crate) fn open_sealed(
+        &mut self,
+        id: ChunkId,
+        fetched: Option<&Fetched>,
+        raw: &mut Vec<u8>,
+    ) -> Result<(BlobHeader, bytes::Bytes)> {
         let mut bad_packs = Vec::new();
         let mut fetched = match fetched {
             Some(fetched) => Some(fetched.clone()),
@@ -158,7 +168,7 @@ impl BlobOpener {
                 ));
             };
             let error = match self.opener.open(id, &blob, raw) {
-                Ok(header) => return Ok(header),
+                Ok(header) => return Ok((header, blob)),
                 Err(error) => error,
             };
             raw.clear();

@@ -1,4 +1,4 @@
-//! Arguments of `doctor`, `takeover` and `recover --rebuild`.
+//! Arguments of `doctor`, `export`, `takeover` and `recover --rebuild`.
 
 use super::OutputArgs;
 use clap::Args;
@@ -14,11 +14,29 @@ pub(crate) struct DoctorArgs {
 }
 
 #[derive(Debug, Args)]
+pub(crate) struct ExportArgs {
+    /// Snapshots to export: each an ID, AGENT/SOURCE for the latest one, or AGENT/SOURCE@TIME.
+    #[arg(required = true, value_name = "SNAPSHOT")]
+    pub(crate) snapshots: Vec<String>,
+    /// An empty or missing directory on this machine.
+    #[arg(long, value_name = "DIR")]
+    pub(crate) to: PathBuf,
+    /// Include WAL and Redis commands up to this time, or `latest` [default: up to the source's next snapshot].
+    #[arg(long, value_name = "TIME")]
+    pub(crate) wal_until: Option<String>,
+    /// Export only the snapshots, which then restore to the end of their backup.
+    #[arg(long, conflicts_with = "wal_until")]
+    pub(crate) no_wal: bool,
+    #[command(flatten)]
+    pub(crate) output: OutputArgs,
+}
+
+#[derive(Debug, Args)]
 pub(crate) struct TakeoverArgs {
     /// The controller's primary store, or a secondary store with later backups: a directory or URL.
     #[arg(long)]
     pub(crate) from: String,
-    /// Credentials file, if --from is a bucket.
+    /// Credentials file, if --from is a bucket or SSH server.
     #[arg(long, value_name = "FILE")]
     pub(crate) credentials: Option<PathBuf>,
     /// Recovery kit of the cluster that created the backups.

@@ -25,7 +25,10 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ),
     ("Cluster commands", &["cluster", "site", "address", "admin"]),
     ("Access commands", &["user", "approve"]),
-    ("Disaster recovery commands", &["plan", "recover", "takeover"]),
+    (
+        "Disaster recovery commands",
+        &["plan", "export", "recover", "takeover"],
+    ),
 ];
 
 const OTHER: &str = "Other commands";

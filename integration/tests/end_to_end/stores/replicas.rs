@@ -11,12 +11,15 @@ mod buckets;
 mod clones;
 mod cost;
 mod deletion;
+mod export;
 mod gateways;
 mod healing;
+mod immutability;
 mod locks;
 mod priorities;
 mod rebuild;
 mod settings;
+mod sftp;
 
 use crate::{
     sources::commands::random_bytes,

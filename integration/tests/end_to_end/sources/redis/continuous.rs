@@ -213,10 +213,18 @@ fn flushall_under_load_is_undone_by_every_kind_of_restore() {
         "--exclusive",
     );
 
+    let _ = ctl(&cluster, &format!("export {base} --wal-until {at} --to usb")).ok();
     cluster.kill_controller();
     let dir = new_dir(&cluster);
     let recover = ["recover", &base, "--at", &at, "--to", dir.to_str().unwrap()];
     let _ = with_kit(&cluster, &cluster.kit(), &recover).ok();
+    assert_eq!(Server::start(&dir, "").digest(), digest);
+    let dir = new_dir(&cluster);
+    let recover = format!(
+        "recover --from usb --kit kit.txt {base} --at {at} --to {}",
+        dir.display()
+    );
+    let _ = ctl(&cluster, &recover).ok();
     assert_eq!(Server::start(&dir, "").digest(), digest);
 }
 

@@ -1,0 +1,353 @@
+//! `export`: copies chosen snapshots, with their WAL, into a directory that `recover` reads.
+
+use crate::{
+    cli::ExportArgs,
+    cluster::Cluster,
+    commands::backup::snapshot::parse_time_option,
+    error::{Result, fault, lift, lift_display},
+    output::{self, bytes, count_of, short_time},
+    rows::SnapshotRow,
+    selector::Selector,
+};
+use holdfast_client::{
+    data::{Opener, report_local_restore},
+    journal, latest,
+    restore::RecoveryOptions,
+};
+use holdfast_core::{
+    ErrorKind, SnapshotId, SourceRef, StoreId, StreamPosition, UnixMillis, VaultId, message, shell,
+};
+use holdfast_net::sealed;
+use holdfast_restore::{
+    Export, ExportedKeys, JournalSelection, ListedFile, Progress, ReplayStart, Snapshot, TailState,
+    VerifiedExport,
+    postgres::{Backup, Generation, RecoverTo, RecoveryTarget, find_recovery_path},
+    read_tail,
+    redis::position_of,
+};
+use serde::Serialize;
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+/// Interval between reports of the progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
+
+/// How much of each journal is exported.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum WalEnd {
+    Omitted,
+    NextSnapshot,
+    Time(UnixMillis),
+    Latest,
+}
+
+struct Chosen {
+    row: SnapshotRow,
+    snapshot: Snapshot,
+    /// Set for a physical PostgreSQL backup.
+    backup: Option<Backup>,
+    /// Set if the snapshot's journal can be replayed on top of it.
+    start: Option<ReplayStart>,
+}
+
+#[derive(Serialize)]
+struct Report {
+    directory: String,
+    snapshots: Vec<SnapshotId>,
+    journals: Vec<JournalReport>,
+    bytes: u64,
+    /// Reasons why the exported WAL does not allow every expected recovery.
+    problems: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct JournalReport {
+    source: SourceRef,
+    pages: usize,
+    /// The time that the journal was exported up to; `None` if it was exported to its end.
+    until: Option<String>,
+    #[serde(skip)]
+    until_millis: Option<UnixMillis>,
+    #[serde(skip)]
+    has_tail: bool,
+}
+
+pub(crate) async fn run(cluster: &Cluster, args: &ExportArgs) -> Result<()> {
+    let progress = Arc::new(Progress::default());
+    let report = tokio::select! {
+        report = export(cluster, args, Arc::clone(&progress)) => report?,
+        never = show_progress(&progress) => match never {},
+    };
+    output::report_as(&report, args.output.output, || describe(&report))?;
+    if report.problems.is_empty() {
+        return Ok(());
+    }
+    for problem in &report.problems {
+        message!("warning: {problem}");
+    }
+    Err(fault(
+        ErrorKind::Findings,
+        "the snapshots were exported, but their WAL is incomplete",
+    )
+    .with_hint("to export only the snapshots, use --no-wal"))
+}
+
+async fn export(cluster: &Cluster, args: &ExportArgs, progress: Arc<Progress>) -> Result<Report> {
+    let end = match args.wal_until.as_deref() {
+        _ if args.no_wal => WalEnd::Omitted,
+        None => WalEnd::NextSnapshot,
+        Some("latest") => WalEnd::Latest,
+        Some(text) => WalEnd::Time(parse_time_option("--wal-until", text)?),
+    };
+    let mut rows = BTreeMap::new();
+    for text in &args.snapshots {
+        let address = text.parse::<Selector>()?.resolve(cluster).await?;
+        let row = cluster.resolve(&address).await?;
+        rows.insert(row.id, row);
+    }
+    let opener = Opener::new(cluster).await?;
+    let (mut chosen, mut roots) = (Vec::new(), Vec::new());
+    for row in rows.into_values() {
+        let (snapshot, encoded) = opener.open_encoded(&row).await?;
+        chosen.push(examine(row, snapshot).await?);
+        roots.push(encoded);
+    }
+    // Fail before copying if the keys cannot be exported.
+    vault_keys(cluster, &chosen).await?;
+
+    let mut report = Report {
+        directory: args.to.display().to_string(),
+        snapshots: chosen.iter().map(|chosen| chosen.row.id).collect(),
+        journals: Vec::new(),
+        bytes: 0,
+        problems: Vec::new(),
+    };
+    let id = export_id(&report.snapshots, end);
+    let mut export = Export::open(&args.to, id, progress).await.map_err(lift)?;
+    for (Chosen { row, snapshot, .. }, encoded) in chosen.iter().zip(roots) {
+        report_local_restore(
+            cluster,
+            &format!("export of {}@{}", row.source, row.id),
+            Some(&args.to),
+        )
+        .await;
+        if row.partial {
+            message!(
+                "warning: snapshot {} is partial: its backup could not read everything",
+                row.id
+            );
+        }
+        export.add(snapshot, encoded).await.map_err(lift)?;
+    }
+    let mut by_journal = BTreeMap::<_, Vec<_>>::new();
+    for chosen in chosen
+        .iter()
+        .filter(|chosen| chosen.start.is_some() && end != WalEnd::Omitted)
+    {
+        let generation = Generation::of_snapshot(chosen.row.sequence).0;
+        let key = (&chosen.row.source, chosen.row.vault, generation);
+        by_journal.entry(key).or_default().push(chosen);
+    }
+    let mut replayable = Vec::new();
+    for group in by_journal.into_values() {
+        let journal = add_journal(cluster, &mut export, &group, end, &mut report.problems).await?;
+        if journal.pages > 0 || journal.has_tail {
+            replayable.extend(group);
+        }
+        report.journals.push(journal);
+    }
+
+    // The keys are fetched last, so that they include the epoch of every page and frame.
+    let keys = vault_keys(cluster, &chosen).await?;
+    let verified = export.verify(keys).await.map_err(lift)?;
+    for chosen in replayable {
+        report.problems.extend(check_wal(&verified, chosen).await?);
+    }
+    let kit = cluster.context.recovery_recipient.clone();
+    report.bytes = verified.finish(kit).await.map_err(lift)?;
+    Ok(report)
+}
+
+async fn examine(row: SnapshotRow, snapshot: Snapshot) -> Result<Chosen> {
+    let backup = Backup::find(&snapshot).await.map_err(lift)?;
+    let start = match &backup {
+        Some(Backup { manifest, .. }) => {
+            Some(ReplayStart::Wal(manifest.start_lsn, manifest.wal_segment_size))
+        }
+        None => position_of(&snapshot).await.map_err(lift)?.and_then(|position| {
+            let (stream, offset) = (position.stream?, position.offset);
+            Some(ReplayStart::Stream(StreamPosition { stream, offset }))
+        }),
+    };
+    Ok(Chosen {
+        row,
+        snapshot,
+        backup,
+        start,
+    })
+}
+
+/// The same selection always has the same ID, so that a repeated command recognises its directory.
+fn export_id(snapshots: &[SnapshotId], end: WalEnd) -> StoreId {
+    let mut hasher = blake3::Hasher::new_derive_key("holdfast v1 export id");
+    for id in snapshots {
+        hasher.update(id.as_bytes());
+    }
+    hasher.update(format!("{end:?}").as_bytes());
+    let mut id = [0; 16];
+    hasher.finalize_xof().fill(&mut id);
+    StoreId(id)
+}
+
+/// Exports the journal of snapshots that share one. `group` is not empty.
+async fn add_journal(
+    cluster: &Cluster,
+    export: &mut Export,
+    group: &[&Chosen],
+    end: WalEnd,
+    problems: &mut Vec<String>,
+) -> Result<JournalReport> {
+    let newest = group.iter().max_by_key(|chosen| chosen.row.sequence);
+    let Chosen { row, snapshot, .. } =
+        newest.ok_or_else(|| fault(ErrorKind::Internal, "no snapshot was chosen"))?;
+    let (source, generation) = (&row.source, Generation::of_snapshot(row.sequence));
+    let until = match end {
+        // Every snapshot needs the WAL up to its own end.
+        WalEnd::Time(time) => Some(time.max(row.finished_millis)),
+        WalEnd::NextSnapshot => {
+            let is_later = |other: &SnapshotRow| {
+                latest::is_base(other)
+                    && other.sequence > row.sequence
+                    && Generation::of_snapshot(other.sequence) == generation
+            };
+            let all = cluster.snapshots(Some(source), false).await?;
+            all.into_iter()
+                .filter(is_later)
+                .map(|next| next.finished_millis)
+                .min()
+        }
+        WalEnd::Latest | WalEnd::Omitted => None,
+    };
+    // The stream tail is read first, because its frames may move into a page during the listing.
+    let tail = read_tail(cluster.connection.clone(), source, Some(generation)).await;
+    let tail = tail.map_err(lift)?;
+    let listing = journal::journal(cluster, source, Some(generation)).await?;
+    let spools = listing.open_tail();
+    let files = listing.files.into_iter().map(|file| ListedFile {
+        name: file.name,
+        page: file.page,
+        kept_at: file.kept_millis,
+        written_at: file.written_millis,
+    });
+    let starts: Vec<_> = group.iter().filter_map(|chosen| chosen.start).collect();
+    let selection = JournalSelection::new(&files.collect::<Vec<_>>(), &starts, until);
+    // A new opener fetches the keys again, so that they include the epoch of every listed page.
+    let opener = Opener::new(cluster).await?;
+    for page in &selection.pages {
+        let (page, encoded) = opener.page_encoded(source, row.vault, *page).await?;
+        export.add(&page, encoded).await.map_err(lift)?;
+    }
+    let has_tail = selection.reaches_end && !tail.frames.is_empty();
+    if selection.reaches_end {
+        export.add_tail(snapshot, &tail).map_err(lift)?;
+        if let TailState::Damaged(reason) = &tail.state {
+            problems.push(format!("the journal tail of {source} is damaged: {reason}"));
+        }
+        if let Some(spools) = spools {
+            message!(
+                "warning: {source} may have WAL that is not archived yet, and so is not exported: {spools}"
+            );
+        }
+    }
+    let until = until.filter(|_| !selection.reaches_end);
+    Ok(JournalReport {
+        source: source.clone(),
+        pages: selection.pages.len(),
+        until: until.and_then(output::time),
+        until_millis: until,
+        has_tail,
+    })
+}
+
+async fn vault_keys(cluster: &Cluster, chosen: &[Chosen]) -> Result<BTreeMap<VaultId, ExportedKeys>> {
+    let mut all = BTreeMap::new();
+    for Chosen { row, .. } in chosen {
+        if all.contains_key(&row.vault) {
+            continue;
+        }
+        let vault = cluster.vault(row.vault).await?;
+        // The kit opens the export only through a key object that an administrator signed.
+        cluster.context.check_signer(&vault)?;
+        let keys = cluster.context.current_keys(&vault)?;
+        let newest = cluster.context.newest_keys(&vault);
+        let Some((_, name, object)) =
+            newest.filter(|(.., object)| sealed::newest_epoch(&[object]) >= keys.current_epoch())
+        else {
+            let text = format!(
+                "vault {} has no trusted key object with its current keys",
+                vault.name
+            );
+            return Err(fault(ErrorKind::Corrupt, text).with_hint("holdfastctl doctor --kit FILE"));
+        };
+        let keys = ExportedKeys {
+            name: name.map_or_else(|| vault.name.parse().map_err(lift_display), Ok)?,
+            keys: Arc::new(keys),
+            objects: vec![object.to_vec()],
+        };
+        all.insert(row.vault, keys);
+    }
+    Ok(all)
+}
+
+/// Plans a recovery to the end of the exported journal, as `recover --latest` does. Returns the problem, if any.
+async fn check_wal(export: &VerifiedExport, chosen: &Chosen) -> Result<Option<String>> {
+    let journal = export.journal(&chosen.snapshot).await.map_err(lift)?;
+    let problem = match (&chosen.backup, chosen.start) {
+        (Some(backup), _) => {
+            let recovery = RecoveryOptions::default().recovery(RecoveryTarget::Latest)?;
+            match find_recovery_path(&RecoverTo { recovery, journal }, backup).await {
+                Ok(path) => path.missing,
+                Err(error) => Some(error.to_string()),
+            }
+        }
+        (None, Some(ReplayStart::Stream(start))) => {
+            let streams = journal.streams();
+            let mut spans = streams.spans().iter().filter(|span| span.stream == start.stream);
+            let is_continuous = spans
+                .next_back()
+                .is_some_and(|last| (last.start..=last.end).contains(&start.offset));
+            (!is_continuous).then(|| "some of the commands after it are no longer stored".to_owned())
+        }
+        (None, _) => None,
+    };
+    Ok(problem.map(|problem| format!("snapshot {} of {}: {problem}", chosen.row.id, chosen.row.source)))
+}
+
+async fn show_progress(progress: &Progress) -> std::convert::Infallible {
+    loop {
+        tokio::time::sleep(PROGRESS_INTERVAL).await;
+        message!("{} copied", bytes(progress.bytes().0));
+    }
+}
+
+fn describe(report: &Report) -> String {
+    let mut text = format!(
+        "exported {} to {} ({}), and read the data back\n",
+        count_of(report.snapshots.len(), "snapshot"),
+        report.directory,
+        bytes(report.bytes)
+    );
+    for journal in &report.journals {
+        let extent = match journal.until_millis {
+            _ if journal.pages == 0 && !journal.has_tail => {
+                "no WAL is archived after the snapshot".to_owned()
+            }
+            Some(until) => format!("WAL up to {}", short_time(until)),
+            None => "WAL up to the end of the archive".to_owned(),
+        };
+        text.push_str(&format!("{}: {extent}\n", journal.source));
+    }
+    let directory = shell::word(&report.directory);
+    text + &format!(
+        "To test it with the recovery kit: holdfastctl recover --from {directory} --kit KIT --list\n"
+    )
+}
