@@ -96,10 +96,10 @@ impl LocalMember {
         if !bucket.is_reconciled() && is_bucket(&catalog.view())? {
             // The comparison can take long, and an earlier failure no longer explains the wait.
             bucket.record_test(None);
+            backups.detect_rollback().await?;
             self.copy.update_index().await?;
             gc.reconcile_bucket(bucket.announced_deletions().await?, self.is_alone())
                 .await?;
-            backups.detect_rollback().await?;
             if self.is_alone() && Split::read(&catalog.view())?.is_none() {
                 backups.import_newer_keys().await?;
             }

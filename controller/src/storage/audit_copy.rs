@@ -166,7 +166,7 @@ impl AuditCopy {
             let object = signer(&identity)
                 .sign_settings(own.head, &content)
                 .map_err(from_net_error)?;
-            write(store, &meta, settings, &object).await?;
+            write(store, &meta, settings, &object, read_back).await?;
         }
         self.settings = Some(settings);
         wanted.insert(settings);
@@ -185,6 +185,7 @@ impl AuditCopy {
                         &meta,
                         id,
                         &read_segment(view, &identity, log, previous, head)?,
+                        read_back,
                     )
                     .await?;
                 }
@@ -286,8 +287,8 @@ fn missing_record(sequence: u64) -> Error {
     Error::corrupt("the audit log", format!("record {sequence} is missing"))
 }
 
-/// Writes an object, replacing a damaged one, and reads it back.
-async fn write(store: &dyn Store, meta: &Meta, id: Id, object: &Object) -> Result<()> {
+/// Writes an object, replacing a damaged one, and reads it back. `is_read_again` means that the next listing reads it too.
+async fn write(store: &dyn Store, meta: &Meta, id: Id, object: &Object, is_read_again: bool) -> Result<()> {
     let recipient = meta.recovery_recipient.parse().map_err(from_net_error)?;
     let (name, bytes) = (
         ObjectName::audit(id.0),
@@ -297,8 +298,8 @@ async fn write(store: &dyn Store, meta: &Meta, id: Id, object: &Object) -> Resul
     upload.write(bytes.clone()).await?;
     upload.replace(&name).await?;
     if store.get(&name, COPY_MAX).await? != bytes {
-        // The name is written again, so it must not be deleted from a bucket, where a deletion can arrive late.
-        if store.directory().is_some() {
+        // The name is written again, and a deletion from a primary bucket can arrive after that.
+        if store.directory().is_some() || !is_read_again {
             store.delete(&name).await?;
         }
         return Err(Error::corrupt(

@@ -89,7 +89,8 @@ impl Gc {
             self.check_after_forced_failover().await?;
             let unknown = self.roots_to_reimport(&view).await?;
             self.record_unknown(&view, &unknown, BTreeSet::new()).await
-        } else if is_alone {
+        } else if is_alone || view.retention_paused_at()?.is_some() {
+            // Retention is paused if the catalog was rolled back, so the bucket may be newer.
             self.take_back().await
         } else {
             Ok(())
