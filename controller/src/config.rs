@@ -63,6 +63,10 @@ pub struct Node {
     /// Whether this is a witness, which votes and keeps the catalog but has no store. Set by `join --witness`.
     #[serde(default)]
     pub witness: bool,
+    /// The bytes per second at which this member copies the objects that it lacks from the others.
+    pub catch_up_rate: Option<Size>,
+    /// A copy of another member's store, from which this member takes the objects that it lacks.
+    pub seed: Option<PathBuf>,
 }
 
 /// A directory that holds packs.

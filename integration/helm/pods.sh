@@ -10,7 +10,7 @@ if [ "${HOLDFAST_ISOLATED:-}" != 1 ]; then
 fi
 
 # The machine may be emulated.
-readonly TIMEOUT_SECONDS=600 POLL_SECONDS=3
+readonly TIMEOUT_SECONDS=1500 POLL_SECONDS=3
 repo=$(cd "$(dirname "$0")/../.." && pwd)
 runtime=$1 dir=$2
 mkdir "$dir"

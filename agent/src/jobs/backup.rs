@@ -288,7 +288,13 @@ impl BackupRun<'_> {
             let partial = stats.unreadable.load(Ordering::Relaxed) > 0;
             let root = self.encode_root(parent.as_ref(), outcome, capture, partial, started)?;
             let position = capture.position();
-            match self.commit(root, outcome, partial, position).await? {
+            let selection_hash = capture
+                .selection()
+                .map_or(self.labels.selection_hash, |text| measures::hash(&text));
+            match self
+                .commit(root, outcome, partial, position, selection_hash)
+                .await?
+            {
                 CommitOutcome::Committed(snapshot) => {
                     self.context
                         .state
@@ -414,6 +420,7 @@ impl BackupRun<'_> {
         outcome: &Outcome,
         partial: bool,
         position: Option<StreamPosition>,
+        selection_hash: u64,
     ) -> Result<CommitOutcome> {
         let request = CommitRequest {
             session: self.session.session.clone(),
@@ -426,7 +433,7 @@ impl BackupRun<'_> {
             partial,
             wal: outcome.wal.clone(),
             position,
-            measures: Some(measures::to_wire(&outcome.measures, self.labels.selection_hash)),
+            measures: Some(measures::to_wire(&outcome.measures, selection_hash)),
         };
         let mut backoff = Backoff::within(limits::INTERRUPTION_MAX).at_most(RETRY_PAUSE_MAX);
         let response = loop {

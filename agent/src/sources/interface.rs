@@ -67,6 +67,12 @@ pub trait Capture: Send {
         true
     }
 
+    /// What selected the data of the last `read`, if the source's settings alone do not say. Anomaly detection compares
+    /// only backups for which it is equal.
+    fn selection(&self) -> Option<String> {
+        None
+    }
+
     /// Notes on limitations of the data from the last `read`. Controllers can see them.
     fn notes(&self) -> Vec<String> {
         Vec::new()

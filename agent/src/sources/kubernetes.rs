@@ -44,6 +44,7 @@ impl Kubernetes {
             settings: self.0.clone(),
             cancel: Arc::clone(&context.cancel),
             state_dir: context.state.dir().into(),
+            elsewhere: Vec::new(),
             notes: Vec::new(),
             warnings: Vec::new(),
         })
@@ -105,6 +106,8 @@ struct Backup {
     settings: Settings,
     cancel: Arc<AtomicBool>,
     state_dir: PathBuf,
+    /// The claims that the last `read` left to other nodes.
+    elsewhere: Vec<String>,
     notes: Vec<String>,
     warnings: Vec<String>,
 }
@@ -192,6 +195,20 @@ impl Capture for Backup {
             outcome = contents;
         }
         if let Some(findings) = findings {
+            let elsewhere = findings
+                .records
+                .claims
+                .into_iter()
+                .filter(|(_, record)| record.source.is_some());
+            self.elsewhere = elsewhere.map(|(name, _)| name).collect();
+            outcome.file_counts.splice(0..0, findings.replaced);
+            outcome
+                .file_counts
+                .truncate(holdfast_core::limits::FILE_COUNTS_MAX);
+            // A claim may be empty, and its mount has been checked.
+            outcome
+                .mounts_left_out
+                .retain(|mount| outcome.trees.iter().all(|tree| tree.path != mount.path));
             summary.gaps.extend(findings.gaps);
             summary.notes.extend(findings.notes);
             self.warnings = findings.warnings;
@@ -216,6 +233,16 @@ impl Capture for Backup {
 
     fn warnings(&self) -> Vec<String> {
         self.warnings.clone()
+    }
+
+    /// A claim that moves to another node is not a loss of data.
+    fn selection(&self) -> Option<String> {
+        let is_shared = self
+            .settings
+            .claims
+            .as_ref()
+            .is_some_and(|claims| !claims.other_nodes.is_empty());
+        is_shared.then(|| serde_json::json!([self.settings, self.elsewhere]).to_string())
     }
 
     fn has_host_owners(&self) -> bool {

@@ -12,7 +12,12 @@ pub(crate) fn selection(work: &Work) -> u64 {
         Work::Postgres(postgres) => serde_json::json!([postgres.cluster, postgres.method]),
         Work::Other(spec) => serde_json::json!([spec.kind, spec.settings]),
     };
-    let [a, b, c, d, e, f, ..] = *blake3::hash(settings.to_string().as_bytes()).as_bytes();
+    hash(&settings.to_string())
+}
+
+/// The hash of a description of the selected data; never 0.
+pub(crate) fn hash(selection: &str) -> u64 {
+    let [a, b, c, d, e, f, ..] = *blake3::hash(selection.as_bytes()).as_bytes();
     // 48 bits of the hash. The fixed byte 1 keeps the result from being 0.
     u64::from_le_bytes([a, b, c, d, e, f, 1, 0])
 }

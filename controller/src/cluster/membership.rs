@@ -131,7 +131,7 @@ impl LocalMember {
         catalog: &Catalog,
         actor: Actor,
         name: Name,
-        (site, is_witness): (Option<Name>, bool),
+        (site, is_witness, is_async): (Option<Name>, bool, bool),
         leader_address: &str,
     ) -> Result<()> {
         let _guard = self.reconfiguring.lock().await;
@@ -225,6 +225,7 @@ impl LocalMember {
                 name,
                 site,
                 is_witness,
+                is_async,
             },
         )
         .await
@@ -445,7 +446,10 @@ pub(super) async fn record_reports(member: Arc<LocalMember>, catalog: Catalog) {
                 )
             } else if recorded.is_in_sync() && report.copy.missing > 0 {
                 ("a member is missing data", RosterChange::Missed { id })
-            } else if recorded.filled < recorded.missed && report.copy.filled >= recorded.missed {
+            } else if !recorded.is_async
+                && recorded.filled < recorded.missed
+                && report.copy.filled >= recorded.missed
+            {
                 (
                     "a member has caught up",
                     RosterChange::Filled {

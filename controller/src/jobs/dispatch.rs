@@ -5,6 +5,7 @@ use crate::{
     catalog::{
         Actor, CatalogView, Command, Queries as _,
         model::{Job, JobState, JobWork},
+        query::groups::{Condition, GroupQueries as _},
     },
     error::{Error, Result},
     fleet::Fleet as _,
@@ -17,7 +18,7 @@ use crate::{
 };
 use holdfast_core::limits;
 use holdfast_net::{host_limits, trace};
-use holdfast_proto::v1::{BackupWork, CheckWork, JobOffer, controller_message, job_offer};
+use holdfast_proto::v1::{BackupWork, CheckWork, JobOffer, SourceSpec, controller_message, job_offer};
 use std::{sync::Arc, time::Duration};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
@@ -129,6 +130,24 @@ pub(crate) async fn offer(catalog: &Catalog, hub: &Hub, job: &Job) -> Result<()>
     Ok(())
 }
 
+/// Tells a Kubernetes source that shares its claims with other nodes when its group's run started. It can then notice a
+/// claim that has moved to a node which was already read.
+fn with_run_start(view: &CatalogView, job: &Job, mut spec: SourceSpec) -> Result<SourceSpec> {
+    let mut settings: serde_json::Value = serde_json::from_str(&spec.settings).unwrap_or_default();
+    if spec.kind == "kubernetes"
+        && settings["claims"]["other_nodes"].is_object()
+        && let Some(group) = view.group_of(&job.source)?
+        && let Some(newest) = view.find_group_run(&group.spec.name, |_| true)?
+        && newest.condition == Condition::Running
+        // The first member has no predecessor.
+        && newest.run.started_at > 0
+    {
+        settings["claims"]["run_started_at"] = newest.run.started_at.into();
+        spec.settings = settings.to_string();
+    }
+    Ok(spec)
+}
+
 /// Builds the offer message. Returns `None` if the source has been deleted in the meantime.
 fn build_offer(view: &CatalogView, job: &Job) -> Result<Option<JobOffer>> {
     let work = match &job.work {
@@ -136,7 +155,12 @@ fn build_offer(view: &CatalogView, job: &Job) -> Result<Option<JobOffer>> {
             Some(source) => job_offer::Work::Backup(BackupWork {
                 files: source.files.as_ref().map(wire_files),
                 postgres: source.postgres.as_ref().map(wire_postgres),
-                spec: source.spec.as_ref().map(wire_opaque_spec),
+                spec: source
+                    .spec
+                    .as_ref()
+                    .map(wire_opaque_spec)
+                    .map(|spec| with_run_start(view, job, spec))
+                    .transpose()?,
             }),
             None => return Ok(None),
         },

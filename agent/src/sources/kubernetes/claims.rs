@@ -17,14 +17,14 @@ use crate::{
         },
     },
 };
-use holdfast_core::{ErrorKind, HasKind as _, count_of, escape};
+use holdfast_core::{ErrorKind, HasKind as _, UnixMillis, count_of, escape};
 use holdfast_kubernetes::{
     Client, ClusterConfig, Settings,
     claims::{ClaimSettings, Hook, NodeConfig, PodRef, Records, Survey, tree_path},
     layout::Gap,
 };
-use holdfast_proto::v1::FilesSpec;
-use holdfast_repo::RootTree;
+use holdfast_proto::v1::{FileCount, FilesSpec};
+use holdfast_repo::{EntryKind, RootTree};
 use std::{
     collections::BTreeMap,
     path::Path,
@@ -35,9 +35,6 @@ use std::{
 
 /// How often a backup checks whether the kubelet needs to unmount a volume.
 const POD_POLL_INTERVAL: Duration = Duration::from_secs(3);
-/// For how long after a claim's move to another node the backups of both nodes may have missed it. It is the default of
-/// a group's `max_spread`.
-const MOVE_WINDOW: Duration = Duration::from_secs(3600);
 /// Maximum number of claims that a note lists.
 const LISTED_MAX: usize = 5;
 
@@ -60,6 +57,8 @@ pub(super) struct Findings {
     pub records: Records,
     /// The subject is the path of the claim's tree.
     pub gaps: Vec<Gap>,
+    /// The previous file counts of the claims that were created again on another node.
+    pub replaced: Vec<FileCount>,
     pub notes: Vec<String>,
     pub warnings: Vec<String>,
 }
@@ -121,13 +120,15 @@ impl Claims {
                     ),
                 ));
             }
-            hooks.extend(
-                claim
-                    .hooks
-                    .iter()
-                    .filter(|_| config.hooks)
-                    .map(|hook| (hook.pod.to_string(), hook.clone())),
-            );
+            for hook in claim.hooks.iter().filter(|_| config.hooks) {
+                match hook.obstacle() {
+                    Some(why) => warnings.push((
+                        format!("claim {name} is read without its hooks, because {why}"),
+                        "repair the Pod, or correct its annotation holdfast/hook-container".into(),
+                    )),
+                    None => drop(hooks.insert(hook.pod.to_string(), hook.clone())),
+                }
+            }
         }
         let named: Vec<_> = found
             .iter()
@@ -172,12 +173,22 @@ impl Claims {
             (outcome, warnings) = (Some(stored), hook_warnings);
         }
         warnings.extend(self.warnings.iter().map(|(why, fix)| format!("{why}; {fix}")));
-        warnings.extend(
-            writer
-                .parent_trees()
-                .iter()
-                .filter_map(|previous| self.describe_loss(previous)),
-        );
+        let (mut replaced, previous_start) =
+            (Vec::new(), writer.parent.map_or(0, |root| root.clear.started_at));
+        for previous in writer.parent_trees() {
+            let Some((warning, is_replaced)) = self.describe_loss(previous, previous_start) else {
+                continue;
+            };
+            warnings.push(warning);
+            // The controller then tracks the loss, as it does for a claim that was emptied on this node.
+            if let (EntryKind::Dir { files, .. }, true) = (&previous.entry.kind, is_replaced) {
+                replaced.push(FileCount {
+                    path: previous.path.clone().into(),
+                    files: *files,
+                    is_lost: true,
+                });
+            }
+        }
         let Survey {
             records,
             gaps,
@@ -199,6 +210,7 @@ impl Claims {
         let findings = Findings {
             records,
             gaps: gaps.collect(),
+            replaced,
             notes: notes.into_iter().flatten().collect(),
             warnings,
         };
@@ -235,8 +247,12 @@ impl Claims {
             let result =
                 blocking(move || Ok(own.run_pre(&Client::connect(&cluster, Arc::default())?, timeout)?))
                     .await;
-            if hook.has_post() && result.as_ref().map_err(AgentError::kind) != Err(ErrorKind::Timeout) {
-                pending.confirm_pre().await?;
+            match result.as_ref().map_err(AgentError::kind) {
+                _ if !hook.has_post() => {}
+                Ok(()) | Err(ErrorKind::Io) => pending.confirm_pre().await?,
+                Err(ErrorKind::Timeout) => {}
+                // The command was not started, so there is nothing to undo.
+                Err(_) => pending.pop().await?,
             }
             result?;
             if context.is_cancelled() {
@@ -266,28 +282,31 @@ impl Claims {
         }
     }
 
-    /// A warning if this recovery point may lack a claim that the previous snapshot has.
-    fn describe_loss(&self, previous: &RootTree) -> Option<String> {
+    /// A warning if a claim of the previous snapshot, which started at `previous_start`, is gone. Also returns whether
+    /// another claim has taken its name.
+    fn describe_loss(&self, previous: &RootTree, previous_start: UnixMillis) -> Option<(String, bool)> {
         let name = std::str::from_utf8(&previous.path)
             .ok()?
             .strip_prefix(&tree_path(""))?;
-        let (survey, shown) = (&self.survey, escape(name));
-        if let Some(record) = survey.records.claims.get(name) {
-            let moved_at = survey.started_elsewhere.get(name)?;
-            let age = holdfast_core::now().duration_since((*moved_at).into());
-            return (age.unwrap_or_default() < MOVE_WINDOW).then(|| {
-                let node = escape(&record.node);
-                format!("claim {shown} has just moved to node {node}, whose last backup may lack it; run the group again")
-            });
-        }
-        let is_known = survey
+        let survey = &self.survey;
+        let mut omitted = survey
             .excluded
             .iter()
-            .chain(survey.gaps.iter().map(|gap| &gap.subject))
-            .any(|known| known == name);
-        (!is_known).then(|| {
-            format!("claim {shown} is missing or no longer selected; if it was lost, restore it from the previous snapshot")
-        })
+            .chain(survey.gaps.iter().map(|gap| &gap.subject));
+        let (problem, is_replaced) = match survey.created_elsewhere.get(name) {
+            Some(time) if time.as_millisecond().unsigned_abs() > previous_start => {
+                ("was deleted, and created again on another node".to_owned(), true)
+            }
+            _ if !survey.records.claims.contains_key(name) && omitted.all(|known| known != name) => {
+                ("is missing or no longer selected".into(), false)
+            }
+            _ => return None,
+        };
+        let warning = format!(
+            "claim {} {problem}; if its files were lost, restore it from the previous snapshot",
+            escape(name)
+        );
+        Some((warning, is_replaced))
     }
 }
 

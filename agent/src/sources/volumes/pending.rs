@@ -168,8 +168,13 @@ impl Pending {
         self.save().await
     }
 
-    /// Records that the `pre` command of the last entry, which is that of a Pod, has ended.
+    /// Records that the `pre` command of the last entry, which is that of a Pod, has ended. Its `post` command
+    /// replaces any that an earlier backup has left for that Pod, because the annotation may have been corrected.
     pub async fn confirm_pre(&mut self) -> Result<()> {
+        if let Some(last) = self.entries.pop() {
+            self.entries.retain(|earlier| earlier.id != last.id);
+            self.entries.push(last);
+        }
         if let Some(Action::PodPost {
             pre_may_run_until, ..
         }) = self.entries.last_mut().map(|entry| &mut entry.action)
@@ -179,8 +184,8 @@ impl Pending {
         self.save().await
     }
 
-    /// Removes the last entry, whose container turned out to be suspended by another program.
-    pub(super) async fn pop(&mut self) -> Result<()> {
+    /// Removes the last entry, whose container turned out not to be suspended by this backup.
+    pub async fn pop(&mut self) -> Result<()> {
         self.entries.pop();
         self.save().await
     }
@@ -320,7 +325,9 @@ async fn resume_entry(entry: &mut Entry) -> Result<Resumed> {
             blocking(move || Ok(hook.run_post(&Client::connect(&cluster, Arc::default())?, timeout)?)).await;
         match result.as_ref().map_err(AgentError::kind) {
             Err(ErrorKind::NotFound) => *failures = POST_ATTEMPTS_MAX,
-            Err(ErrorKind::Io | ErrorKind::Timeout | ErrorKind::Denied) => *failures += 1,
+            Err(ErrorKind::Io | ErrorKind::Timeout | ErrorKind::Denied | ErrorKind::Conflict) => {
+                *failures += 1
+            }
             Ok(()) if pre_may_run_until.is_some_and(|end| holdfast_core::now() < end) => {
                 return Err(failure(
                     ErrorKind::Conflict,

@@ -165,7 +165,7 @@ impl Files for SnapshotFiles<'_, '_> {
         self.job.snapshot.root().clear.snapshot.to_string()
     }
 
-    fn inspect_tree(&mut self, path: &str) -> holdfast_kubernetes::Result<Option<(u32, u32)>> {
+    fn inspect_tree(&mut self, path: &str) -> holdfast_kubernetes::Result<restore::Tree> {
         let job = &mut *self.job;
         let top = job
             .snapshot
@@ -194,7 +194,10 @@ impl Files for SnapshotFiles<'_, '_> {
             };
             entries(job.opener, node, 1, &mut visit).map_err(pass_on)?;
         }
-        Ok(owner.or(owner_of(&top)))
+        Ok(restore::Tree {
+            bytes,
+            owner: owner.or(owner_of(&top)),
+        })
     }
 
     fn write_archive(&mut self, path: &str, out: &mut dyn Write) -> holdfast_kubernetes::Result<()> {

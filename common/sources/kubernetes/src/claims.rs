@@ -38,6 +38,9 @@ pub struct ClaimSettings {
     /// The source that backs up the claims on each other node, by the node's name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub other_nodes: BTreeMap<String, SourceRef>,
+    /// When the group's run started, in Unix milliseconds. The controller adds it to a job's settings.
+    #[serde(skip_serializing)]
+    pub run_started_at: Option<i64>,
 }
 
 impl ClaimSettings {
@@ -188,6 +191,9 @@ pub struct User {
     pub tolerations: Value,
     /// Its `fsGroup`.
     pub fs_group: Option<u32>,
+    /// The `runAsUser` of its first container that mounts a claim.
+    #[serde(default)]
+    pub run_as_user: Option<u32>,
 }
 
 /// The path of a claim's tree in a snapshot. `claim` is `NAMESPACE/NAME`.

@@ -25,6 +25,8 @@ pub struct ClusterConfig {
     pub helper_image: Option<String>,
     /// Whether those Pods never run as root.
     pub unprivileged_helper: bool,
+    /// Whether restores request more space for a claim that is smaller than its files.
+    pub enlarge_claims: bool,
     /// The storage classes that restores use instead of the saved ones, by saved name.
     pub map_storage_classes: BTreeMap<String, String>,
     /// The nodes on which restores create volumes, by the name of the original node.

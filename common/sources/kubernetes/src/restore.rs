@@ -20,7 +20,7 @@ mod volumes;
 mod writer;
 
 pub use apply::run;
-pub use files::Files;
+pub use files::{Files, Tree};
 pub use options::{Existing, Options};
 pub use plan::test;
 pub use report::{Audience, Report};

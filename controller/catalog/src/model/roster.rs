@@ -5,11 +5,11 @@
 
 use holdfast_core::{Name, SnapshotId, UnixMillis, VaultId};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, ops::Not};
 
 /// The highest cluster level that this version implements. Members at one level apply every entry identically, so any
 /// change to what `apply` stores needs a new level.
-pub const CLUSTER_LEVEL: u8 = 5;
+pub const CLUSTER_LEVEL: u8 = 6;
 /// Maximum number of voters.
 pub const VOTERS_MAX: usize = 5;
 
@@ -34,6 +34,10 @@ pub struct Member {
     pub site: Name,
     /// A witness keeps the log and the catalog, but has no store and never becomes active.
     pub is_witness: bool,
+    /// An asynchronous member copies objects after their registration. It is never in sync, so it neither votes nor holds
+    /// up a write.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub is_async: bool,
     /// Whether it should vote. The leader brings Raft's membership in line with this.
     pub is_voter: bool,
     /// Its Raft log was rolled back, so it must be replaced.
@@ -49,7 +53,7 @@ impl Member {
     /// Whether its store holds every registered object.
     #[must_use]
     pub fn is_in_sync(&self) -> bool {
-        !self.is_witness && !self.is_failed && self.filled >= self.missed
+        !self.is_witness && !self.is_async && !self.is_failed && self.filled >= self.missed
     }
 }
 
@@ -142,6 +146,17 @@ impl Roster {
     /// The members that have a store.
     pub fn data_members(&self) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(|member| !member.is_witness)
+    }
+
+    /// The members that writes are mirrored to.
+    pub fn synchronous_members(&self) -> impl Iterator<Item = &Member> {
+        self.data_members().filter(|member| !member.is_async)
+    }
+
+    /// Whether all stores at that site belong to asynchronous members.
+    #[must_use]
+    pub fn is_async_site(&self, site: &Name) -> bool {
+        self.has_store_at(site) && self.synchronous_members().all(|member| member.site != *site)
     }
 
     /// Whether a member at that site has a store.
@@ -265,6 +280,8 @@ pub enum RosterChange {
         name: Name,
         site: Name,
         is_witness: bool,
+        #[serde(default, skip_serializing_if = "Not::not")]
+        is_async: bool,
     },
     /// Makes in-sync learners voters.
     Promote { ids: Vec<u64> },

@@ -65,6 +65,9 @@ pub(crate) struct KubernetesArgs {
     /// Do not restore the contents of claims. Claims are bound to their original volumes if possible.
     #[arg(long, conflicts_with = "to", help_heading = "Kubernetes")]
     pub(crate) no_claim_contents: bool,
+    /// Request more space for a claim that is smaller than its files.
+    #[arg(long, conflicts_with = "to", help_heading = "Kubernetes")]
+    pub(crate) enlarge_claims: bool,
     /// The image of the temporary Pods that fill claims. It needs GNU tar and coreutils [default: debian:stable-slim].
     #[arg(
         long,

@@ -56,6 +56,10 @@ pub(crate) struct AddMembersArgs {
     /// Add a controller that joined with --witness. It gets no CA, so the kit is not needed.
     #[arg(long, requires = "site", conflicts_with = "kit")]
     pub(crate) witness: bool,
+    /// Add distant controllers that copy backups afterwards. Writes never wait for them, and they lead only after a
+    /// forced failover.
+    #[arg(long = "async", requires = "site", conflicts_with = "witness")]
+    pub(crate) is_async: bool,
     /// Wait until they have copied all data.
     #[arg(long)]
     pub(crate) wait: bool,

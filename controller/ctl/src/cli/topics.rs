@@ -67,7 +67,7 @@ pub(super) const TOPICS: [Topic; 10] = [
     Topic {
         name: "kubernetes",
         about: "Kubernetes objects and claims",
-        options: "into kube-context namespace map-namespace resource exclude-resource existing replace restore-status map-storage-class map-node no-claim-contents helper-image unprivileged-helper",
+        options: "into kube-context namespace map-namespace resource exclude-resource existing replace restore-status map-storage-class map-node no-claim-contents enlarge-claims helper-image unprivileged-helper",
         restore_examples: examples::RESTORE_KUBERNETES,
         recover_arguments: "SNAPSHOT --into ~/.kube/config --namespace shop",
     },

@@ -2,6 +2,7 @@
 
 pub(crate) mod change_set;
 mod credentials;
+mod other_nodes;
 mod warnings;
 
 pub(crate) use change_set::ChangeSet;

@@ -23,6 +23,7 @@ pub(crate) struct MemberRow {
     problems: Vec<String>,
     site: String,
     witness: bool,
+    lag_ms: Option<u64>,
     free_bytes: Option<u64>,
     total_bytes: Option<u64>,
     full_at: Option<String>,
@@ -48,6 +49,8 @@ impl From<v1::Member> for MemberRow {
             problems,
             site,
             is_witness,
+            is_async,
+            lag_ms,
             free_bytes,
             total_bytes,
             full_at,
@@ -57,7 +60,8 @@ impl From<v1::Member> for MemberRow {
         Self {
             node,
             address,
-            role,
+            role: if is_async { "async".into() } else { role },
+            lag_ms,
             version,
             name,
             state,
@@ -93,8 +97,9 @@ impl MemberRow {
 
     /// Formats the member's line in `status`.
     pub(crate) fn line(&self, now: u64) -> String {
-        let lag = match self.state.as_str() {
-            "catching-up" => format!(
+        let lag = match (self.state.as_str(), self.lag_ms) {
+            (_, Some(lag @ 1..)) => format!("; {} behind", format_duration(lag)),
+            ("catching-up", _) => format!(
                 "; {} and {} behind",
                 count_of(self.lag_entries, "catalog entry"),
                 bytes(self.missing_bytes)
@@ -137,7 +142,9 @@ impl Row for MemberRow {
             self.name.clone(),
             self.site.clone(),
             self.state.clone(),
-            self.lag_entries.to_string(),
+            self.lag_ms
+                .filter(|lag| *lag > 0)
+                .map_or_else(|| self.lag_entries.to_string(), format_duration),
             bytes(self.missing_bytes),
             super::or_dash(&self.free_bytes.map(bytes)),
             format!("{} ms", self.log_sync_ms),

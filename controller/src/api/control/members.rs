@@ -48,6 +48,8 @@ impl Control {
                 problems: member.problems,
                 site: member.site.to_string(),
                 is_witness: member.is_witness,
+                is_async: member.is_async,
+                lag_ms: member.lag_ms,
             })
             .collect()
     }
@@ -122,7 +124,7 @@ impl Control {
                     &this.catalog,
                     actor,
                     name,
-                    (site, request.is_witness),
+                    (site, request.is_witness, request.is_async),
                     &request.leader_address,
                 )
                 .await?;

@@ -152,6 +152,7 @@ fn cannot_take_over(site: &Name, members: &[MemberStatus]) -> Error {
     let reason = |member: &MemberStatus| {
         let obstacle = match member.state {
             _ if member.is_witness => "is a witness and has no store",
+            _ if member.is_async => "is asynchronous, so it needs --force",
             MemberState::Unreachable => "is unreachable",
             MemberState::Failed => "has failed",
             MemberState::CatchingUp => "is still catching up",

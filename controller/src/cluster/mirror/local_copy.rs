@@ -262,8 +262,10 @@ impl LocalCopy {
         peers.sort_by_cached_key(|peer| (self.is_async(peer.id).unwrap_or(false), Some(peer.id) == leader));
         let is_async = self.is_async(self.peers.id)?;
         for peer in peers {
+            let id = peer.id;
             let pace = |len| async move {
-                if is_limited {
+                // After a forced failover, the frames that are still buffered must not delay the takeover.
+                if is_limited && self.peers.get(id).is_ok() {
                     self.refill.pace(len).await;
                 }
             };

@@ -255,7 +255,7 @@ impl StreamMirror {
     /// The other members that must receive a write.
     fn targets<'a>(&self, roster: &'a Roster) -> Vec<&'a Member> {
         let others = roster
-            .data_members()
+            .synchronous_members()
             .filter(|member| member.peer.id != self.copy.peers.id);
         others.filter(|member| !self.is_bypassed(member)).collect()
     }

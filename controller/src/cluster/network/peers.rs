@@ -297,6 +297,16 @@ impl Peers {
     /// Downloads a member's copy of an object or a stream tail, without verifying it. The result is empty if the member
     /// has none.
     pub(crate) async fn pull(&self, peer: &Peer, name: &str) -> Result<Bytes> {
+        self.pull_paced(peer, name, |_| async {}).await
+    }
+
+    /// Like [`Self::pull`], and awaits `pace` with the length of each frame.
+    pub(crate) async fn pull_paced<F: Future<Output = ()>>(
+        &self,
+        peer: &Peer,
+        name: &str,
+        pace: impl Fn(usize) -> F,
+    ) -> Result<Bytes> {
         let mut client = self.client(peer, Lane::Bulk)?;
         let mut frames = within(STALL_TIMEOUT, client.pull(encode(&name)?))
             .await?
@@ -310,6 +320,7 @@ impl Peers {
                 ));
             }
             bytes.extend_from_slice(&frame.payload);
+            pace(frame.payload.len()).await;
         }
         Ok(bytes.freeze())
     }

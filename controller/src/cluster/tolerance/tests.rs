@@ -24,6 +24,8 @@ fn model(layout: &str, min_copies: usize) -> Model {
             address: format!("host{id}:1"),
             site: name(&format!("site{site}")),
             is_witness: "wx".contains(kind),
+            is_async: false,
+            lag_ms: Option::None,
             is_leader: kind == 'L',
             is_voter: kind != 'l',
             state: match kind {

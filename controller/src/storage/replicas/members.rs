@@ -46,7 +46,7 @@ impl StoreSet {
                 } else {
                     ErrorKind::Unavailable
                 };
-                return Err(waiting_error(kind, &policy, &site));
+                return Err(waiting_error(&view, kind, &policy, &site));
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -83,7 +83,7 @@ pub(crate) fn stream_sites(
 /// Refuses while a member site in the policy's `after` has no in-sync member.
 pub(super) fn check_in_sync(view: &CatalogView, policy: &Policy) -> Result<()> {
     lagging_site(view, policy, true)?.map_or(Ok(()), |site| {
-        Err(waiting_error(ErrorKind::Unavailable, policy, &site))
+        Err(waiting_error(view, ErrorKind::Unavailable, policy, &site))
     })
 }
 
@@ -99,7 +99,14 @@ fn lagging_site(view: &CatalogView, policy: &Policy, is_root_stored: bool) -> Re
         .cloned())
 }
 
-fn waiting_error(kind: ErrorKind, policy: &Policy, site: &Name) -> Error {
+fn waiting_error(view: &CatalogView, kind: ErrorKind, policy: &Policy, site: &Name) -> Error {
+    if matches!(view.roster(), Ok(Some(roster)) if roster.is_async_site(site)) {
+        let text = format!(
+            "policy {} waits for site {site}, whose controllers are asynchronous; remove the site from `after`",
+            policy.name
+        );
+        return Error::refused(ErrorKind::Invalid, text);
+    }
     let text = format!(
         "policy {} is waiting for site {site}: no controller there holds all data; see `holdfastctl cluster members`",
         policy.name

@@ -1,7 +1,11 @@
 //! Commands that the annotations of a Pod request before and after the backup of its claims.
 
 use super::PodRef;
-use crate::{Client, KubeError, Result, client::Command, object::text};
+use crate::{
+    Client, KubeError, Result,
+    client::Command,
+    object::{items, text},
+};
 use holdfast_core::{ErrorKind, HasKind as _, escape};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -23,19 +27,40 @@ pub struct Hook {
     container: String,
     pre: Option<String>,
     post: Option<String>,
+    /// Whether the Pod has that container, and it was running when the Pod was read.
+    #[serde(skip)]
+    is_runnable: bool,
 }
 
 impl Hook {
     pub(super) fn of(pod: &Value, id: &PodRef) -> Option<Self> {
         let annotation = |key: &str| pod["metadata"]["annotations"][key].as_str().map(String::from);
         let container = CONTAINER.into_iter().find_map(annotation);
+        let container = container.unwrap_or_else(|| text(pod, "/spec/containers/0/name").into());
+        let mut statuses = items(pod, "/status/containerStatuses")
+            .iter()
+            .chain(items(pod, "/status/initContainerStatuses"));
         let hook = Self {
             pod: id.clone(),
-            container: container.unwrap_or_else(|| text(pod, "/spec/containers/0/name").into()),
+            is_runnable: statuses
+                .any(|status| status["name"] == container.as_str() && status["state"]["running"].is_object()),
+            container,
             pre: annotation(PRE),
             post: annotation(POST),
         };
         (hook.pre.is_some() || hook.post.is_some()).then_some(hook)
+    }
+
+    /// Why the commands cannot be run, if they cannot.
+    #[must_use]
+    pub fn obstacle(&self) -> Option<String> {
+        (!self.is_runnable).then(|| {
+            format!(
+                "Pod {} has no running container {}",
+                self.pod,
+                escape(&self.container)
+            )
+        })
     }
 
     /// Whether there is a command for the end of the backup.
@@ -47,8 +72,8 @@ impl Hook {
     /// Runs the command that precedes the backup, if any.
     ///
     /// # Errors
-    /// If it cannot be started or fails; `Timeout` if it may still be running. Its output is discarded, because it may
-    /// contain secrets.
+    /// `Io` if it failed, `Timeout` if it may still be running, and another kind if it was not started. Its output is
+    /// discarded, because it may contain secrets.
     pub fn run_pre(&self, client: &Client, timeout: Duration) -> Result<()> {
         self.run(client, PRE, self.pre.as_deref(), timeout)
     }

@@ -66,6 +66,7 @@ pub(super) struct Pod {
     /// Empty until the Pod is scheduled.
     pub node: String,
     pub is_running: bool,
+    /// When its volumes were mounted, or else when it was started.
     started_at: Option<jiff::Timestamp>,
     claims: Vec<String>,
     user: User,
@@ -81,10 +82,30 @@ impl Pod {
             uid: field("/metadata/uid"),
         };
         let fs_group = spec["securityContext"]["fsGroup"].as_u64();
+        let conditions = items(pod, "/status/conditions").iter();
+        let mounted = conditions.filter(|condition| condition["type"] == "PodReadyToStartContainers");
+        let times = mounted
+            .map(|condition| text(condition, "/lastTransitionTime"))
+            .chain([text(pod, "/status/startTime")]);
+        let is_claim = |name: &Value| {
+            items(spec, "/volumes")
+                .iter()
+                .any(|volume| volume["name"] == *name && volume["persistentVolumeClaim"].is_object())
+        };
+        let mut containers = items(spec, "/containers").iter();
+        let container = containers.find(|container| {
+            items(container, "/volumeMounts")
+                .iter()
+                .any(|mount| is_claim(&mount["name"]))
+        });
+        let run_as_user = container
+            .into_iter()
+            .chain([spec])
+            .find_map(|owner| owner["securityContext"]["runAsUser"].as_u64());
         Self {
             node: field("/spec/nodeName"),
             is_running: pod["status"]["phase"] == "Running" && !object::is_terminating(pod),
-            started_at: text(pod, "/status/startTime").parse().ok(),
+            started_at: times.filter_map(|time| time.parse().ok()).max(),
             claims: used_by(pod)
                 .map(|name| format!("{}/{name}", id.namespace))
                 .collect(),
@@ -95,6 +116,7 @@ impl Pod {
                     spec["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"].clone(),
                 tolerations: spec["tolerations"].clone(),
                 fs_group: fs_group.and_then(|id| id.try_into().ok()),
+                run_as_user: run_as_user.and_then(|id| id.try_into().ok()),
             },
             hook: Hook::of(pod, &id),
             id,
@@ -126,8 +148,8 @@ pub struct Survey {
     pub gaps: Vec<Gap>,
     /// The claims that `exclude` omits.
     pub excluded: Vec<String>,
-    /// When the Pod of each claim on another node was started.
-    pub started_elsewhere: BTreeMap<String, jiff::Timestamp>,
+    /// When each claim on another node was created.
+    pub created_elsewhere: BTreeMap<String, jiff::Timestamp>,
 }
 
 impl Survey {
@@ -160,6 +182,7 @@ impl Survey {
             for BoundClaim {
                 name,
                 volume,
+                created_at,
                 is_incomplete,
             } in bound
             {
@@ -188,6 +211,29 @@ impl Survey {
                     }
                 };
                 let user = assigned.pod.and_then(|index| users.get(index));
+                if let Some(time) = created_at.filter(|_| assigned.node != node) {
+                    survey.created_elsewhere.insert(name.clone(), time);
+                }
+                // The other node may have been read before the claim arrived. Kubernetes records whole seconds.
+                let started = user
+                    .and_then(|pod| pod.started_at)
+                    .max(created_at)
+                    .map(jiff::Timestamp::as_second);
+                if assigned.node != node
+                    && claims
+                        .run_started_at
+                        .is_some_and(|run| started >= Some(run / 1000))
+                {
+                    let reason = format!(
+                        "it or its Pod appeared on node {} during this run, so that node's snapshot may lack it; run the group again",
+                        escape(assigned.node)
+                    );
+                    survey.gaps.push(Gap {
+                        subject: name,
+                        reason,
+                    });
+                    continue;
+                }
                 let record = Record {
                     volume: volume.clone(),
                     node: assigned.node.into(),
@@ -203,8 +249,6 @@ impl Survey {
                         location: assigned.location,
                         hooks: running.filter_map(|pod| pod.hook.clone()).collect(),
                     });
-                } else if let Some(time) = user.and_then(|pod| pod.started_at) {
-                    survey.started_elsewhere.insert(name, time);
                 }
             }
         }
@@ -222,6 +266,7 @@ struct BoundClaim {
     /// `NAMESPACE/NAME`.
     name: String,
     volume: String,
+    created_at: Option<jiff::Timestamp>,
     is_incomplete: bool,
 }
 
@@ -256,6 +301,7 @@ fn bound_claims(client: &Client, settings: &Settings) -> Result<BTreeMap<String,
                 found.entry(namespace.to_owned()).or_default().push(BoundClaim {
                     name,
                     volume: volume.into(),
+                    created_at: text(&claim, "/metadata/creationTimestamp").parse().ok(),
                     is_incomplete: claim["metadata"]["annotations"][INCOMPLETE].is_string(),
                 });
             }

@@ -76,6 +76,7 @@ pub fn run(
             owners: Owners::new(items.iter().map(|item| item.uid.as_str())),
             served: ServedResources::default(),
             volumes: volumes.map(|item| item.id.name.clone()).collect(),
+            new_sizes: filler.new_sizes(),
             notes,
         },
         items: &items,
@@ -419,6 +420,9 @@ impl RestoreRun<'_> {
             notes.push("the contents of persistent volumes were not restored".into());
         } else if has_claims && !has_contents {
             notes.push("the contents of persistent volumes are not part of this snapshot".into());
+        }
+        if filled > 0 && !options.map_storage_classes.is_empty() && options.drill.is_none() {
+            notes.push("storage classes were mapped; change them in your charts or manifests too, or applying those fails".into());
         }
         if options.drill.is_some()
             && self

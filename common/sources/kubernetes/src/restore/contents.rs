@@ -9,7 +9,7 @@ use super::{
     options::{Existing, Options},
     plan::Item,
     report::{Audience, Notes},
-    storage::{Supply, retain_volume},
+    storage::{Supply, needed_size, retain_volume},
 };
 use crate::{
     Client, KubeError, Result,
@@ -45,8 +45,11 @@ pub(super) struct Contents {
     pub record: Record,
 }
 
-/// Makes a saved claim request a new, empty volume, and marks it as incomplete.
-pub(super) fn request_new_volume(claim: &mut Value) {
+/// Makes a saved claim request a new, empty volume, optionally of another size in MiB, and marks it as incomplete.
+pub(super) fn request_new_volume(claim: &mut Value, size: Option<u64>) {
+    if let Some(size) = size {
+        object::set(claim, "/spec/resources/requests", "storage", format!("{size}Mi"));
+    }
     remove(claim, "/spec", &["volumeName", "dataSource", "dataSourceRef"]);
     remove(claim, "/metadata/annotations", &PROVISIONER);
     if !claim["metadata"]["annotations"].is_object() {
@@ -60,6 +63,8 @@ struct Target<'t> {
     id: &'t Identity,
     contents: &'t Contents,
     owner: Option<(u32, u32)>,
+    /// The size in MiB that it needs, if its saved request is smaller than its files.
+    needed: Option<u64>,
 }
 
 /// The claims of one restore.
@@ -141,10 +146,34 @@ impl<'f> Filler<'f> {
                 }
             }
             filler.check_unused(id)?;
-            let owner = files.inspect_tree(&tree_path(&contents.name))?;
-            filler.targets.push(Target { id, contents, owner });
+            filler.check_node(&contents.record)?;
+            let tree = files.inspect_tree(&tree_path(&contents.name))?;
+            let needed = needed_size(&item.load(files, options)?, tree.bytes);
+            if let Some(size) = needed {
+                let note = match options.enlarge_claims {
+                    true => "claims that request more space than before",
+                    false => {
+                        "claims that are smaller than their files, which fails if the storage enforces sizes (use --enlarge-claims)"
+                    }
+                };
+                notes.add(note, format!("{id} ({size} MiB needed)"));
+            }
+            filler.targets.push(Target {
+                id,
+                contents,
+                owner: tree.owner,
+                needed,
+            });
         }
         Ok(filler)
+    }
+
+    /// The new size in MiB of each claim that is enlarged.
+    pub(super) fn new_sizes(&self) -> BTreeMap<Identity, u64> {
+        let targets = self.targets.iter().filter(|_| self.options.enlarge_claims);
+        targets
+            .filter_map(|target| Some((target.id.clone(), target.needed?)))
+            .collect()
     }
 
     /// The number of claims to fill.
@@ -162,7 +191,7 @@ impl<'f> Filler<'f> {
         for target in &self.targets {
             notes.add("would fill", target.id);
             notes.add(
-                "not tried: provisioning a volume and starting a helper Pod for",
+                "not tried: provisioning a volume, and starting a helper Pod that may restore owners, for",
                 target.id,
             );
         }
@@ -230,28 +259,35 @@ impl<'f> Filler<'f> {
         let path = tree_path(&target.contents.name);
         let (code, stderr) = helper.extract(&id.name, &mut |out| files.write_archive(&path, out))?;
         let detail = match self.audience {
-            Audience::Local => format!(" ({})", escape(stderr.trim())),
+            Audience::Local => format!(" ({})", escape(&stderr.trim().replace('\n', "; "))),
             Audience::Controller => String::new(),
         };
         if code != 0 {
-            let message = format!(
-                "tar or sync exited with status {code}{detail}; check the volume's size and the helper's image"
-            );
+            let advice = match target.needed {
+                Some(size) => format!(
+                    "its files need {size} MiB, so if the volume is full, delete the claim and use --enlarge-claims"
+                ),
+                None => "check the volume's free space and the helper's image".into(),
+            };
+            let message = format!("tar or sync exited with status {code}{detail}; {advice}");
             return Err(KubeError::new(ErrorKind::Io, message));
         }
         self.check_unused(id)?;
         self.set_state(id, &live, Value::Null)?;
-        notes.add("filled", id);
+        // Recovery plans show notes as warnings.
+        if self.audience == Audience::Local {
+            notes.add("filled", id);
+        }
         if !stderr.is_empty() {
             notes.add(
                 "filled with warnings from tar, so access control lists or extended attributes may be missing",
                 format!("{id}{detail}"),
             );
         }
-        if !helper.is_root {
+        if let Some(user) = helper.user {
             notes.add(
                 "filled without root, so one user owns all files, which lack the attributes user.*",
-                id,
+                format!("{id} (user {user})"),
             );
         }
         Ok(())
@@ -322,6 +358,19 @@ impl<'f> Filler<'f> {
             self.client.delete(&id, pod)?;
         }
         Ok(())
+    }
+
+    /// A helper Pod for a node that does not exist would never be scheduled.
+    fn check_node(&self, record: &Record) -> Result<()> {
+        match self.options.map_nodes.get(&record.node) {
+            Some(node) if self.read(&Identity::cluster_scoped("nodes", node))?.is_none() => {
+                Err(conflict(format!(
+                    "the target has no node {}; correct the mapping of nodes",
+                    escape(node)
+                )))
+            }
+            _ => Ok(()),
+        }
     }
 
     fn require_foreign(&mut self, id: &'f Identity, record: &Record) -> Result<()> {

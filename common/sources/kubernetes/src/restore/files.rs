@@ -10,6 +10,15 @@ use holdfast_core::{ErrorKind, escape};
 use serde_json::Value;
 use std::io::Write;
 
+/// The files of one claim.
+#[derive(Debug, Clone, Copy)]
+pub struct Tree {
+    /// Their total length, including holes.
+    pub bytes: u64,
+    /// The user and group of the first that does not belong to root.
+    pub owner: Option<(u32, u32)>,
+}
+
 /// The files of a snapshot.
 pub trait Files {
     /// The files' paths, relative to [`layout::ROOT`].
@@ -26,12 +35,11 @@ pub trait Files {
         String::new()
     }
 
-    /// Checks that the tree of a claim is stored, without reading its content. Returns the user and group of its first
-    /// entry that does not belong to root.
+    /// Checks that the tree of a claim is stored, without reading its content.
     ///
     /// # Errors
     /// `Corrupt` if the tree is incomplete.
-    fn inspect_tree(&mut self, _path: &str) -> Result<Option<(u32, u32)>> {
+    fn inspect_tree(&mut self, _path: &str) -> Result<Tree> {
         Err(no_trees())
     }
 

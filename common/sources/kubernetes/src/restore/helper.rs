@@ -65,13 +65,28 @@ pub(super) struct Request<'r> {
     pub owner: Option<(u32, u32)>,
 }
 
+impl Request<'_> {
+    /// The user and group of a Pod that does not run as root. The application's own user takes precedence.
+    pub(super) fn unprivileged_ids(&self) -> (u32, u32) {
+        let user = self.record.user.as_ref();
+        match (
+            user.and_then(|user| user.run_as_user).filter(|uid| *uid != 0),
+            self.owner,
+        ) {
+            (Some(uid), Some(owner)) if owner.0 == uid => owner,
+            (Some(uid), _) => (uid, user.and_then(|user| user.fs_group).unwrap_or(uid)),
+            (None, owner) => owner.unwrap_or((NOBODY, NOBODY)),
+        }
+    }
+}
+
 /// A helper Pod that exists.
 pub(super) struct Helper<'h> {
     client: &'h Client,
     id: Identity,
     pod: Value,
-    /// Whether it runs as root, which is needed to restore owners.
-    pub is_root: bool,
+    /// Its user, unless that is root, which alone can restore owners.
+    pub user: Option<u32>,
 }
 
 impl<'h> Helper<'h> {
@@ -95,7 +110,7 @@ impl<'h> Helper<'h> {
                         client,
                         id,
                         pod,
-                        is_root,
+                        user: (!is_root).then(|| request.unprivileged_ids().0),
                     });
                 }
                 Err(Failure::Refused(refusal)) => refusal,
@@ -171,7 +186,7 @@ impl<'h> Helper<'h> {
     pub(super) fn extract(&self, claim: &str, archive: Input<'_>) -> Result<(i32, String)> {
         let directory = format!("--directory={claim}");
         let mut arguments = vec![MOUNTS, claim, "--xattrs-include=system.posix_acl_*"];
-        match self.is_root {
+        match self.user.is_none() {
             // Without root, tar cannot give these to a read-only file.
             true => arguments.push("--xattrs-include=user.*"),
             // Only its owner can change the top directory.
@@ -231,7 +246,7 @@ fn manifest(request: &Request<'_>, options: &Options, is_root: bool, has_limits:
         })),
     });
     if !is_root {
-        let (uid, gid) = request.owner.unwrap_or((NOBODY, NOBODY));
+        let (uid, gid) = request.unprivileged_ids();
         let ids = [
             ("runAsUser", uid),
             ("runAsGroup", gid),

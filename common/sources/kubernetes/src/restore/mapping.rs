@@ -1,4 +1,4 @@
-//! Renames namespaces and storage classes in the fields that Kubernetes and Helm define. Other text is not changed.
+//! Renames namespaces, storage classes and nodes in the fields that Kubernetes and Helm define. Other text is not changed.
 
 use crate::object::{CLAIMS, VOLUMES, items_mut, remove};
 use serde_json::Value;
@@ -27,6 +27,22 @@ pub(super) fn apply_to_classes(mapping: &Mapping, resource: &str, object: &mut V
         CLAIMS | VOLUMES => rename(object),
         "statefulsets.apps" => items_mut(object, "/spec/volumeClaimTemplates").for_each(rename),
         _ => {}
+    }
+}
+
+/// Renames the node that the `nodeSelector` of a Pod or of a workload names.
+pub(super) fn apply_to_nodes(mapping: &Mapping, object: &mut Value) {
+    for pod in [
+        "/spec",
+        "/spec/template/spec",
+        "/spec/jobTemplate/spec/template/spec",
+    ] {
+        if let Some(Value::String(name)) =
+            object.pointer_mut(&format!("{pod}/nodeSelector/kubernetes.io~1hostname"))
+            && let Some(new) = mapping.get(name.as_str())
+        {
+            name.clone_from(new);
+        }
     }
 }
 

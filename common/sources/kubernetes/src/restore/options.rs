@@ -38,6 +38,9 @@ pub struct Options {
     /// Whether helper Pods never run as root.
     #[serde(skip_serializing_if = "Not::not")]
     pub unprivileged_helper: bool,
+    /// Whether a claim that is smaller than its files requests more space.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub enlarge_claims: bool,
     /// The sources that the same operation restores. Workloads wait for their claims.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub with_sources: Vec<SourceRef>,
@@ -88,6 +91,7 @@ impl Options {
             map_storage_classes: merge(&cluster.map_storage_classes, &self.map_storage_classes),
             map_nodes: merge(&cluster.map_nodes, &self.map_nodes),
             unprivileged_helper: self.unprivileged_helper || cluster.unprivileged_helper,
+            enlarge_claims: self.enlarge_claims || cluster.enlarge_claims,
             helper_image: self.helper_image.clone().or_else(|| cluster.helper_image.clone()),
             ..self.clone()
         }

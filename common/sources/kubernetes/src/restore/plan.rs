@@ -436,6 +436,7 @@ impl Selection<'_> {
 fn adapt(options: &Options, id: &Identity, mut object: Value) -> Result<(Identity, Value)> {
     mapping::apply(&options.map_namespaces, &mut object);
     mapping::apply_to_classes(&options.map_storage_classes, &id.resource, &mut object);
+    mapping::apply_to_nodes(&options.map_nodes, &mut object);
     if options.drill.is_some() {
         scratch::confine(&id.resource, &mut object);
     }

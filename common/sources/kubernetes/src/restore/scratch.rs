@@ -5,7 +5,7 @@
 
 use super::{
     contents::is_unchecked,
-    files::Files,
+    files::{Files, read_object},
     options::{Existing, Options},
     storage::retain_volume,
 };
@@ -25,6 +25,7 @@ pub(super) const NOT_STARTED: &str =
 
 /// The label of a drill's namespaces. Its value identifies the drill.
 const LABEL: &str = "holdfast/drill";
+const SECURITY_LABEL: &str = "pod-security.kubernetes.io/enforce";
 const PREFIX: &str = "drill-";
 const WORKLOADS: [&str; 2] = ["deployments.apps", "statefulsets.apps"];
 const PASSIVE: [&str; 5] = [CLAIMS, "serviceaccounts", "secrets", "configmaps", "services"];
@@ -88,11 +89,16 @@ impl Drill {
     }
 
     /// Redirects a restore into the drill's namespaces, and creates them.
-    pub(super) fn prepare(&self, client: &Client, files: &dyn Files, options: &Options) -> Result<Options> {
+    pub(super) fn prepare(
+        &self,
+        client: &Client,
+        files: &mut dyn Files,
+        options: &Options,
+    ) -> Result<Options> {
         let saved = files.paths().iter().filter_map(|path| layout::parse(path)?.0);
         let selected = saved
             .filter(|name| options.namespaces.is_empty() || options.namespaces.iter().any(|n| n == name));
-        let options = Options {
+        let mut options = Options {
             map_namespaces: selected
                 .map(|name| (name.to_owned(), self.namespace(name)))
                 .collect(),
@@ -100,7 +106,13 @@ impl Drill {
             status: false,
             ..options.clone()
         };
-        for name in options.map_namespaces.values() {
+        for (original, name) in &options.map_namespaces {
+            // Test the helper that a real restore of the namespace would get.
+            let path = layout::path_of(&Identity::cluster_scoped(NAMESPACES, original));
+            if let Some(file) = files.paths().iter().position(|saved| *saved == path) {
+                options.unprivileged_helper |=
+                    read_object(files, file)?.1["metadata"]["labels"][SECURITY_LABEL] == "restricted";
+            }
             self.create_namespace(client, name)?;
         }
         Ok(options)
@@ -115,7 +127,7 @@ impl Drill {
             }
             .map_err(|failure| failure.into_error(&format!("create {id}")))
         };
-        let labels = json!({LABEL: self.label, "pod-security.kubernetes.io/enforce": "baseline"});
+        let labels = json!({LABEL: self.label, SECURITY_LABEL: "baseline"});
         let namespace = create(
             &Identity::cluster_scoped(NAMESPACES, name),
             json!({"metadata": {"name": name, "labels": labels}}),

@@ -84,6 +84,19 @@ impl Supply {
     }
 }
 
+/// The size in MiB that a claim needs for `bytes` of files, if its request is smaller than they are.
+pub(super) fn needed_size(claim: &Value, bytes: u64) -> Option<u64> {
+    let request = text(claim, "/spec/resources/requests/storage");
+    let (number, unit) = request.split_at(request.find(char::is_alphabetic).unwrap_or(request.len()));
+    let power = ["", "k", "m", "g", "t", "p"]
+        .iter()
+        .position(|prefix| unit.trim_end_matches('i').eq_ignore_ascii_case(prefix))?;
+    let base: f64 = if unit.ends_with('i') { 1024.0 } else { 1000.0 };
+    let requested = number.parse::<f64>().ok()? * base.powi(i32::try_from(power).ok()?);
+    // A quarter more leaves space for the file system's own data.
+    (bytes as f64 > requested).then(|| (bytes + bytes / 4).div_ceil(1 << 20))
+}
+
 /// Makes a claim's volume outlive it. Some provisioners derive a volume's directory from the claim's name alone, so a new
 /// volume that is not known to have been empty may be the original's storage.
 pub(super) fn retain_volume(client: &Client, claim: &Value) -> Result<()> {
@@ -99,4 +112,25 @@ pub(super) fn retain_volume(client: &Client, claim: &Value) -> Result<()> {
     patched
         .map(drop)
         .map_err(|failure| failure.into_error(&format!("retain {volume}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_claim_that_is_smaller_than_its_files_needs_more_space() {
+        let needed = |request: &str| {
+            needed_size(
+                &json!({"spec": {"resources": {"requests": {"storage": request}}}}),
+                8 << 20,
+            )
+        };
+        for request in ["5Mi", "8M", "8000k", "1000000"] {
+            assert_eq!(needed(request), Some(10), "{request}");
+        }
+        for request in ["8Mi", "0.5Gi", "1Ei", "1e9", ""] {
+            assert_eq!(needed(request), None, "{request}");
+        }
+    }
 }

@@ -18,7 +18,7 @@ use crate::{
     object::{self, CLAIMS, Identity, items, items_mut},
 };
 use serde_json::{Value, json};
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 
 /// The field manager of a restore's writes. `complete` removes it, so an object that still has it comes from an
 /// interrupted restore.
@@ -47,6 +47,8 @@ pub(super) struct Writer<'w> {
     pub served: ServedResources,
     /// The volumes that are part of the restore.
     pub volumes: HashSet<String>,
+    /// The sizes in MiB of the claims that are enlarged.
+    pub new_sizes: BTreeMap<Identity, u64>,
     pub notes: Notes,
 }
 
@@ -138,7 +140,7 @@ impl Writer<'_> {
         let id = &item.id;
         let (action, mut saved, live) = self.inspect(item)?;
         if item.contents.is_some() {
-            contents::request_new_volume(&mut saved);
+            contents::request_new_volume(&mut saved, self.new_sizes.get(id).copied());
         }
         let stored = match action {
             Action::Create => self.create(id, saved)?,

@@ -53,6 +53,14 @@ fn prefer(roster: &mut Roster, site: &Name) -> Outcome<()> {
             format!("site {site} has no controller with a store; see `holdfastctl site list`"),
         );
     }
+    if roster.is_async_site(site) {
+        return refuse(
+            ErrorKind::Conflict,
+            format!(
+                "site {site} has only asynchronous controllers, which can lead only after a forced failover"
+            ),
+        );
+    }
     (roster.preferred_site, roster.return_after) = (site.clone(), 0);
     Ok(())
 }

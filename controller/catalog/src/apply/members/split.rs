@@ -78,6 +78,7 @@ fn force<R: Read>(cx: &mut Context<'_, '_, R>, id: u64, generation: u64) -> Outc
     // clients.
     roster.members = vec![Member {
         is_voter: true,
+        is_async: false,
         filled: cx.index,
         ..survivor
     }];

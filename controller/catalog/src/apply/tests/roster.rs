@@ -55,6 +55,7 @@ fn cluster_with(witness: Option<u64>) -> (World, SessionId, u64) {
             name,
             site,
             is_witness,
+            is_async: false,
         }));
         world.report_filled(id, world.index);
         world.refused_with_audit(activate(id));

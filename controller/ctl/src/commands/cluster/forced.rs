@@ -224,7 +224,7 @@ fn consequences(survivor: &Preview) -> String {
         .iter()
         .map(|member| format!("{} (site {})", member.name, member.site))
         .collect();
-    let missing = match survivor.missing_objects {
+    let mut missing = match survivor.missing_objects {
         0 => String::new(),
         count => format!(
             "\n  - Earlier backups that need the {} ({}) which {name} has not received, unless a secondary store has them.",
@@ -232,6 +232,9 @@ fn consequences(survivor: &Preview) -> String {
             output::bytes(survivor.missing_bytes)
         ),
     };
+    if let Some(time) = output::time(survivor.complete_at).filter(|_| survivor.missing_objects > 0) {
+        missing += &format!(" It has all backups until {time}; restore them as SOURCE@{time}.");
+    }
     format!(
         "{name} will become the only controller. These members will be removed: {}.\n\
          What may be lost, unless their stores are imported later:\n  \

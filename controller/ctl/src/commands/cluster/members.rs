@@ -73,7 +73,7 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, command: ClusterCommand) ->
             message!("warning: controller {}: {problem}", member.name);
         }
     }
-    if members.len() == 2 {
+    if members.iter().filter(|member| !member.is_async).count() == 2 {
         message!("warning: a cluster of two controllers cannot fail over; add a third one");
     }
     let rows: Vec<MemberRow> = members.into_iter().map(MemberRow::from).collect();
@@ -156,10 +156,26 @@ async fn add(cluster: &Cluster, args: &AddMembersArgs) -> Result<()> {
             leader_address,
             site: site.clone(),
             is_witness: args.witness,
+            is_async: args.is_async,
         };
         cluster.call(Control::add_member, &request).await?;
         let store = if args.witness { "" } else { " and the store" };
         message!("Added controller {name}; it is copying the catalog{store}.");
+    }
+    // The member existed before, or an older controller has ignored the request's field.
+    let members = cluster.members().await?;
+    if let Some(member) = members
+        .iter()
+        .find(|member| args.is_async && names.contains(&member.name) && !member.is_async)
+    {
+        let name = &member.name;
+        return Err(fault(
+            ErrorKind::Conflict,
+            format!("controller {name} is a member, but not an asynchronous one"),
+        )
+        .with_hint(format!(
+            "run `holdfastctl cluster remove {name}` and `holdfastctl cluster upgrade`, and join it again"
+        )));
     }
     wait_for_members(cluster, &names, args.wait).await
 }
@@ -191,7 +207,9 @@ async fn wait_for_members(cluster: &Cluster, names: &[String], until_in_sync: bo
     loop {
         let members = cluster.members().await?;
         let is_done = |member: &v1::Member| {
-            member.state == "in-sync" || (!until_in_sync && member.state == "catching-up")
+            // An asynchronous member has a lag once it has been complete.
+            member.state == "in-sync"
+                || ((!until_in_sync || member.lag_ms.is_some()) && member.state == "catching-up")
         };
         let Some(member) = members
             .iter()
@@ -239,7 +257,7 @@ fn is_promotion_due(members: &[v1::Member]) -> bool {
     let voters = members.iter().filter(|member| member.role != "learner").count();
     let ready = members
         .iter()
-        .filter(|member| member.role != "learner" || member.state == "in-sync")
+        .filter(|member| member.role != "learner" || (member.state == "in-sync" && !member.is_async))
         .count();
     let next_odd = (voters + 1) | 1;
     next_odd <= ready.min(VOTERS_MAX)

@@ -82,6 +82,7 @@ fn options(args: &KubernetesArgs, server_args: &ServerArgs) -> Result<Options> {
         map_nodes: mapping("--map-node", &args.map_nodes)?,
         no_claim_contents: args.no_claim_contents,
         unprivileged_helper: args.unprivileged_helper,
+        enlarge_claims: args.enlarge_claims,
         with_sources: args.with_sources.clone(),
         helper_image: args.helper_image.clone(),
         drill: None,

@@ -15,6 +15,17 @@ use std::{fs, path::Path, process::Command, sync::atomic::Ordering};
 const POPULATE: &str = "mkdir -p sub/$(printf 'd%.0s' $(seq 120)) && head -c 3000000 /dev/urandom >large && echo a >sub/a \
     && ln sub/a sub/ddd*/ && ln -s /etc/passwd link && chown -hR 1000:1001 . && chmod 2750 sub && chmod 750 .";
 
+const MAIN_SOURCE: &str =
+    "kind: Source\nname: n1/shop\nkubernetes: {namespaces: [shop], claims: {other_nodes: {n2: n2/shop}}}\n";
+
+fn two_nodes() -> String {
+    format!(
+        "{MAIN_SOURCE}---\nkind: Source\nname: n2/shop\n\
+         kubernetes: {{namespaces: [shop], resources: [persistentvolumeclaims], claims: {{other_nodes: {{n1: n1/shop}}}}}}\n\
+         ---\nkind: Group\nname: shop\nmembers: [n1/shop, n2/shop]\npolicy: none\n"
+    )
+}
+
 struct Site {
     nodes: Nodes,
     plane: ControlPlane,
@@ -82,6 +93,12 @@ impl Site {
         describe(&self.nodes.dir_of(claim))
     }
 
+    /// Runs the group without any warning. A run fails if it starts in the same second as a Pod.
+    fn back_up_group(&self) {
+        wait::pause_for(std::time::Duration::from_secs(1));
+        self.assert("backup run --group shop --wait", 0, &[]);
+    }
+
     fn names(&self, arguments: &str) -> String {
         self.plane
             .kubectl(&format!("get {arguments} -o name"))
@@ -142,6 +159,7 @@ fn claims_are_filled_before_their_workloads_start() {
         11,
         &["storage class \"typo\""],
     );
+    site.assert(&copy("--map-node n1=typo"), 11, &["no node typo"]);
     site.assert(&copy("--dry-run"), 0, &["would fill 2 claims"]);
     assert_eq!(site.names("namespace copy --ignore-not-found"), "");
 
@@ -256,15 +274,10 @@ fn a_group_covers_two_nodes_and_a_drill_restores_it_into_a_scratch_namespace() {
         &["/claims/shop/second", "node n2, which no source covers"],
     );
 
-    let main = "kind: Source\nname: n1/shop\nkubernetes: {namespaces: [shop], claims: {other_nodes: {n2: n2/shop}}}\n";
-    fs::write(site.cluster.dir().join("main.yaml"), main).unwrap();
+    fs::write(site.cluster.dir().join("main.yaml"), MAIN_SOURCE).unwrap();
     site.assert("apply -f main.yaml", 2, &["n2/shop is not a Kubernetes source"]);
-    site.cluster.apply(&format!(
-        "{main}---\nkind: Source\nname: n2/shop\n\
-         kubernetes: {{namespaces: [shop], resources: [persistentvolumeclaims], claims: {{other_nodes: {{n1: n1/shop}}}}}}\n\
-         ---\nkind: Group\nname: shop\nmembers: [n1/shop, n2/shop]\npolicy: none\n"
-    ));
-    site.assert("backup run --group shop --wait", 0, &[]);
+    site.cluster.apply(&two_nodes());
+    site.back_up_group();
 
     let copy = "--into admin.kubeconfig --map-namespace shop=copy";
     site.assert(
@@ -355,6 +368,73 @@ fn a_group_covers_two_nodes_and_a_drill_restores_it_into_a_scratch_namespace() {
     site.wait_for_pod("real", "second");
     assert_eq!(site.describe("real/second"), second);
     assert_eq!(site.describe("shop/first"), first);
+}
+
+#[test]
+#[ignore = "needs a Kubernetes control plane and root"]
+fn a_claim_that_changes_its_node_never_disappears_from_a_good_run() {
+    let site = Site::start();
+    let hook = "touch data/waiting; until [ -e data/go ]; do sleep 0.2; done";
+    site.add_application("first", "local-path", "n1", json!({"holdfast/pre-backup": hook}));
+    site.add_application(
+        "second",
+        "csi",
+        "n2",
+        json!({"holdfast/pre-backup": "true", "holdfast/hook-container": "typo"}),
+    );
+    shell(
+        &site.nodes.dir_of("shop/second"),
+        "for n in $(seq 300); do echo $n >$n; done",
+    );
+    site.cluster.apply(&two_nodes());
+    site.assert("check n2/shop", 4, &["no running container typo"]);
+    let (first, moved_to) = (site.nodes.dir_of("shop/first"), |node: &str| {
+        let patch = json!({"spec": {"template": {"metadata": {"annotations": null}, "spec": {"nodeSelector": {"kubernetes.io/hostname": node}}}}});
+        let _ = site
+            .plane
+            .kubectl("-n shop scale deployment second --replicas 0")
+            .ok();
+        wait::until("the Pod's end", || {
+            site.names("pods -n shop -l app=second").is_empty().then_some(())
+        });
+        let _ = site
+            .plane
+            .kubectl(&format!("-n shop patch deployment second --patch {patch}"))
+            .ok();
+        let _ = site
+            .plane
+            .kubectl("-n shop scale deployment second --replicas 1")
+            .ok();
+        site.wait_for_pod("shop", "second");
+    });
+    moved_to("n2");
+    fs::write(first.join("go"), "").unwrap();
+    site.back_up_group();
+
+    // It moves to the node that has already been read.
+    shell(&first, "rm go waiting");
+    std::thread::scope(|scope| {
+        scope.spawn(|| site.assert("backup run --group shop --wait", 3, &[]));
+        wait::until("the hook", || first.join("waiting").exists().then_some(()));
+        moved_to("n1");
+        fs::write(first.join("go"), "").unwrap();
+    });
+    site.back_up_group();
+    site.assert("cat n1/shop /claims/shop/second/300", 0, &["300"]);
+
+    // It is lost, and created again on the other node.
+    wait::pause_for(std::time::Duration::from_secs(1));
+    let _ = site
+        .plane
+        .kubectl("-n shop delete deployment/second pvc/second")
+        .ok();
+    site.add_application("second", "csi", "n2", json!({}));
+    wait::until("a suspect run", || {
+        let _ = ctl(&site.cluster, "backup run --group shop --wait");
+        let runs = ctl(&site.cluster, "get group-runs shop -o json").ok().rows();
+        assert_ne!(runs[0]["state"], "good");
+        (runs[0]["state"] == "suspect").then_some(())
+    });
 }
 
 #[test]

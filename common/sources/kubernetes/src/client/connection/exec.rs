@@ -185,8 +185,17 @@ fn refusal(error: &kube::Error) -> KubeError {
             ErrorKind::Denied,
             "the cluster refused the command; the verbs `get` and `create` on pods/exec are required",
         ),
-        kube::Error::Api(status) => broken(&Refusal::of(status.code, &[]).summary),
-        kube::Error::UpgradeConnection(_) => broken("the API server or a proxy did not accept a WebSocket"),
+        kube::Error::Api(status) => KubeError::new(
+            ErrorKind::Conflict,
+            format!(
+                "the cluster did not start it ({}); check that the container is running",
+                Refusal::of(status.code, &[]).summary
+            ),
+        ),
+        kube::Error::UpgradeConnection(_) => KubeError::new(
+            ErrorKind::Unsupported,
+            "the API server or a proxy did not accept a WebSocket",
+        ),
         other => explain(other),
     }
 }

@@ -256,6 +256,7 @@ impl State {
         name
     }
 
+    #[allow(clippy::disallowed_methods, reason = "the test needs no durability")]
     fn attach(&self, volume: &str, mount: PathBuf) {
         fs::create_dir_all(mount.parent().unwrap()).unwrap();
         let mut volumes = self.volumes.lock().unwrap();
