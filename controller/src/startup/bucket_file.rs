@@ -39,8 +39,12 @@ pub(crate) async fn adopt(catalog: &Catalog, identity_dir: &Path) -> Result<()> 
     let Some(address) = load(identity_dir)? else {
         return Ok(());
     };
-    let is_older = PrimaryBucket::read(&catalog.read().await?)?
-        .is_none_or(|record| record.phase == Phase::ToBucket && record.address.id == address.id);
+    let is_older = PrimaryBucket::read(&catalog.read().await?)?.is_none_or(|record| match record.phase {
+        Phase::ToBucket => record.address.id == address.id,
+        // Each migration to a bucket has a new ID, so this record is about an earlier one.
+        Phase::Directory => record.address.id != address.id,
+        _ => false,
+    });
     if is_older {
         let command = Command::Primary(PrimaryChange::Adopt { address });
         catalog.propose(Actor::System, None, command).await?;

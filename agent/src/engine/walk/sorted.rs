@@ -13,10 +13,13 @@ use crate::{
         },
         stats::add,
     },
-    error::Result,
+    error::{AgentError, Result},
 };
 use holdfast_core::{ChunkId, limits::CHUNK_MIN};
-use holdfast_repo::{Attributes, ChunkRef, Content, DirBuilder, Entry, EntryKind, Timestamp, VaultKeys};
+use holdfast_repo::{
+    Attributes, ChunkRef, Content, DirBuilder, Entry, EntryKind, FileNode, Node, Segment, Timestamp,
+    VaultKeys,
+};
 use std::{io::Read, sync::Arc};
 
 /// Small files are stored in batches of at most this size and count, each with one deduplication lookup.
@@ -94,16 +97,44 @@ impl SortedTree {
     }
 
     /// Whether an entry of the parent snapshot can be reused, because the controllers have lost none of its chunks.
-    pub fn is_reusable(streams: &StreamWriter<'_>, previous: &Entry) -> bool {
+    /// An archived object could not be downloaded again, so a large file's nodes are searched for such chunks.
+    pub fn is_reusable(streams: &mut StreamWriter<'_>, previous: &Entry) -> Result<bool> {
         let missing = &streams.shared.settings.missing;
-        match &previous.kind {
+        let mut nodes = match &previous.kind {
             EntryKind::File { content, .. } if !missing.is_empty() => match content {
-                Content::Inline(chunks) => !chunks.iter().any(|chunk| missing.contains(&chunk.id)),
-                // The chunk IDs are in nodes that are not loaded here, so any of them may be missing.
-                Content::Node(_) => false,
+                Content::Inline(chunks) => {
+                    return Ok(!chunks.iter().any(|chunk| missing.contains(&chunk.id)));
+                }
+                Content::Node(top) => vec![*top],
             },
-            _ => true,
+            _ => Vec::new(),
+        };
+        while let Some(id) = nodes.pop() {
+            streams.shared.check_cancelled()?;
+            if missing.contains(&id) {
+                return Ok(false);
+            }
+            match streams.sink.load_node(streams.shared, id) {
+                Ok(Node::File(FileNode::Index(children))) => {
+                    nodes.extend(children.into_iter().map(|(id, _)| id))
+                }
+                Ok(Node::File(FileNode::Leaf(segments))) => {
+                    let is_missing = |segment: &Segment| match segment {
+                        Segment::Whole(chunk) => missing.contains(&chunk.id),
+                        Segment::Parts(parts) => {
+                            parts.extents.iter().any(|extent| missing.contains(&extent.chunk))
+                        }
+                        Segment::Hole(_) => false,
+                    };
+                    if segments.iter().any(is_missing) {
+                        return Ok(false);
+                    }
+                }
+                Err(error @ (AgentError::Remote(_) | AgentError::Interrupted(_))) => return Err(error),
+                Ok(Node::Dir(_)) | Err(_) => return Ok(false),
+            }
         }
+        Ok(true)
     }
 
     /// Adds a directory with attributes. Other directories are created for the files in them.

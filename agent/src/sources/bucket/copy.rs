@@ -80,7 +80,7 @@ pub(super) fn run(session: &Session, streams: &mut StreamWriter<'_>, stats: &Sta
             && let Some(item) = inventory.next().map_err(|error| session.sort_error(error))?
         {
             let action = match parent.take(streams, &item.path())? {
-                Some(entry) if is_unchanged(&item, &entry) && SortedTree::is_reusable(streams, &entry) => {
+                Some(entry) if is_unchanged(&item, &entry) && SortedTree::is_reusable(streams, &entry)? => {
                     Action::Reuse(entry)
                 }
                 previous => {

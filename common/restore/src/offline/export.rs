@@ -93,6 +93,18 @@ impl Export {
         })
     }
 
+    /// Whether an earlier command has completed this export.
+    ///
+    /// # Errors
+    /// Store errors.
+    pub async fn is_finished(&self) -> Result<bool> {
+        Ok(!self
+            .store
+            .list(holdfast_store::Area::Catalog, None, 1)
+            .await?
+            .is_empty())
+    }
+
     /// Copies a snapshot or a journal page. `encoded` is its root object.
     ///
     /// # Errors
@@ -159,6 +171,7 @@ impl Export {
                 upload.write(object.clone().into()).await?;
                 upload.replace(&ObjectName::key(&vault, number)).await?;
             }
+            drop_cached(self.store.path(), 0);
             let source = StoreSource::open(Arc::new(self.store.clone()), vault).await?;
             let reader = ChunkReader::new(Arc::new(source), Arc::clone(&vault_keys.keys));
             let verifier = Verifier::new(true, Arc::default(), Arc::default());
@@ -188,6 +201,22 @@ impl Export {
             &self.store.get(&name, ROOT_MAX).await?,
             reader.keys(),
         )?)
+    }
+}
+
+/// Drops the cached pages of the export's files, which are synced, so that they are read from the disk.
+fn drop_cached(path: &Path, depth: usize) {
+    /// The deepest files are `AREA/DIRECTORY/NAME`.
+    const DEPTH_MAX: usize = 3;
+    match std::fs::read_dir(path) {
+        Ok(entries) if depth < DEPTH_MAX => entries
+            .flatten()
+            .for_each(|entry| drop_cached(&entry.path(), depth + 1)),
+        _ => {
+            if let Ok(file) = std::fs::File::open(path) {
+                let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed);
+            }
+        }
     }
 }
 
@@ -254,6 +283,16 @@ impl VerifiedExport {
             is_export: true,
             ..Inventory::default()
         };
+        for file in std::fs::read_dir(store.path().join(TAIL_DIR))
+            .into_iter()
+            .flatten()
+            .flatten()
+        {
+            let name = file.file_name().to_string_lossy().into_owned();
+            if let (Some(id), Ok(found)) = (TailId::from_file_name(&name), file.metadata()) {
+                inventory.tails.push((id.source, name, found.len()));
+            }
+        }
         for (root, encoded) in self.export.snapshots {
             let clear = root.clear;
             let name = ObjectName::root(&clear.vault, &clear.snapshot);

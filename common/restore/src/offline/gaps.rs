@@ -52,7 +52,7 @@ impl OfflineRepository {
         Some(self.inventory.as_ref()?.meta.as_ref()?.generation)
     }
 
-    /// Reports the missing roots, without reading from the store.
+    /// Reports the missing roots, and the missing tails of an export, without reading any object.
     #[must_use]
     pub fn missing_roots(&self) -> Gaps {
         let mut gaps = Gaps::default();
@@ -85,6 +85,18 @@ impl OfflineRepository {
         for (source, pages) in &inventory.pages {
             if let count @ 1.. = pages.iter().filter(|id| is_absent(id)).count() {
                 gaps.pages.insert(source.clone(), count as u64);
+            }
+        }
+        for (source, name, len) in &inventory.tails {
+            let path = self
+                .store
+                .directory()
+                .map(|dir| dir.join(holdfast_repo::tail::TAIL_DIR).join(name));
+            if path
+                .and_then(|path| path.metadata().ok())
+                .is_none_or(|found| found.len() != *len)
+            {
+                *gaps.pages.entry(source.clone()).or_default() += 1;
             }
         }
         gaps

@@ -29,6 +29,9 @@ pub(super) struct Inventory {
     /// The journal pages of each source.
     #[serde(default)]
     pub pages: Vec<(SourceRef, Vec<SnapshotId>)>,
+    /// The stream tails of an export, each with its file's name and length.
+    #[serde(default, rename = "exported_tails")]
+    pub tails: Vec<(SourceRef, String, u64)>,
 }
 
 #[derive(Serialize, Deserialize)]

@@ -1,9 +1,12 @@
 //! A `[kubernetes.NAME]` section of `agent.toml`: how to reach one cluster.
 
-use crate::{KubeError, Result, claims::NodeConfig};
+use crate::{KubeError, Result};
 use holdfast_core::SourceRef;
 use serde::Deserialize;
-use std::{collections::BTreeMap, path::PathBuf};
+use std::{collections::BTreeMap, path::PathBuf, time::Duration};
+
+const HOOK_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+const BACKUP_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The connection to a cluster. `KUBECONFIG` and `~/.kube/config` are never used implicitly.
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -51,4 +54,93 @@ impl ClusterConfig {
             )),
         }
     }
+}
+
+/// The section `[kubernetes.NAME.claims]` of `agent.toml`, which allows the agent to read the volumes on its node.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct NodeConfig {
+    /// The name of the agent's node. Defaults to the environment variable `HOLDFAST_NODE`.
+    pub node: Option<String>,
+    /// The directory below which the agent sees the node's directories.
+    pub host_root: PathBuf,
+    /// The kubelet's root directory on the node.
+    pub kubelet_dir: PathBuf,
+    /// The directories of the node that contain `hostPath` and `local` volumes.
+    pub volume_dirs: Vec<PathBuf>,
+    /// Whether the hooks in the annotations of Pods are run.
+    pub hooks: bool,
+    /// The limit for each hook, such as `10m`.
+    pub hook_timeout: Option<String>,
+    /// The limit for the time from the first hook until the volumes are read.
+    pub backup_timeout: Option<String>,
+}
+
+impl Default for NodeConfig {
+    fn default() -> Self {
+        Self {
+            node: None,
+            host_root: "/".into(),
+            kubelet_dir: "/var/lib/kubelet".into(),
+            volume_dirs: Vec::new(),
+            hooks: false,
+            hook_timeout: None,
+            backup_timeout: None,
+        }
+    }
+}
+
+impl NodeConfig {
+    pub(crate) fn check(&self) -> Result<()> {
+        let mut paths = self
+            .volume_dirs
+            .iter()
+            .chain([&self.host_root, &self.kubelet_dir]);
+        if let Some(path) = paths.find(|path| !path.is_absolute()) {
+            return Err(KubeError::invalid(format!("{path:?} is not an absolute path")));
+        }
+        self.hook_timeout().and(self.backup_timeout()).map(drop)
+    }
+
+    /// The name of the agent's node.
+    ///
+    /// # Errors
+    /// `Invalid` if it is not set.
+    pub fn node(&self) -> Result<String> {
+        (self.node.clone().or_else(|| std::env::var("HOLDFAST_NODE").ok())).ok_or_else(|| {
+            KubeError::invalid("set `node` in the `claims` section of agent.toml to the name of this node")
+        })
+    }
+
+    /// The limit for each hook.
+    ///
+    /// # Errors
+    /// `Invalid` if it is malformed.
+    pub fn hook_timeout(&self) -> Result<Duration> {
+        self.hook_timeout
+            .as_deref()
+            .map_or(Ok(HOOK_TIMEOUT), parse_timeout)
+    }
+
+    /// The limit for a backup that runs hooks.
+    ///
+    /// # Errors
+    /// `Invalid` if it is malformed.
+    pub fn backup_timeout(&self) -> Result<Duration> {
+        self.backup_timeout
+            .as_deref()
+            .map_or(Ok(BACKUP_TIMEOUT), parse_timeout)
+    }
+}
+
+fn parse_timeout(text: &str) -> Result<Duration> {
+    let duration = text.parse::<jiff::SignedDuration>().ok();
+    duration
+        .filter(|duration| duration.is_positive() && duration.as_hours() <= 7 * 24)
+        .map(jiff::SignedDuration::unsigned_abs)
+        .ok_or_else(|| {
+            KubeError::invalid(format!(
+                "{text:?} is not a valid timeout; use a value from 1s to 168h"
+            ))
+        })
 }

@@ -6,11 +6,13 @@
 //! namespaces/NAMESPACE/RESOURCE/NAME.yaml
 //! ```
 
-use crate::{claims::Records, object::Identity};
+use crate::object::Identity;
+use holdfast_core::SourceRef;
 use serde::{Deserialize, Serialize};
-use std::borrow::Cow;
+use serde_json::Value;
+use std::{borrow::Cow, collections::BTreeMap};
 
-/// The snapshot's tree of objects. The contents of claims are separate trees below [`crate::claims::ROOT`].
+/// The snapshot's tree of objects. The contents of claims are separate trees below `/claims`.
 pub const ROOT: &str = "/kubernetes";
 /// Maximum number of objects in a snapshot. Their paths are held in memory.
 pub const OBJECTS_MAX: usize = 200_000;
@@ -51,6 +53,46 @@ pub struct Gap {
     pub subject: String,
     /// Why it could not be read.
     pub reason: String,
+}
+
+/// What a snapshot records about its claims.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Records {
+    /// Whether other sources store the claims on other nodes.
+    pub has_other_nodes: bool,
+    /// The claims whose contents are in this snapshot or in that of another node, by `NAMESPACE/NAME`.
+    pub claims: BTreeMap<String, Record>,
+}
+
+/// One claim whose contents were backed up.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Record {
+    /// The name of its PersistentVolume.
+    pub volume: String,
+    /// The node whose agent reads it.
+    pub node: String,
+    /// The source that stores it, if that is not the snapshot's own.
+    pub source: Option<SourceRef>,
+    /// The Pod that used it.
+    pub user: Option<User>,
+}
+
+/// The settings of a claim's Pod that decide where a new volume must be, and who may write to it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct User {
+    /// The Pod's name.
+    pub pod: String,
+    /// Its `nodeSelector`.
+    pub node_selector: Value,
+    /// Its required node affinity.
+    pub node_affinity: Value,
+    /// Its tolerations.
+    pub tolerations: Value,
+    /// Its `fsGroup`.
+    pub fs_group: Option<u32>,
+    /// The `runAsUser` of its first container that mounts a claim.
+    #[serde(default)]
+    pub run_as_user: Option<u32>,
 }
 
 pub(crate) fn path_of(id: &Identity) -> String {

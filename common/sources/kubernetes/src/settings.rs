@@ -1,8 +1,9 @@
 //! The `kubernetes` section of a Source document. `holdfastctl` and the agent validate it with this type.
 
-use crate::{KubeError, Result, claims::ClaimSettings, object::CLAIMS};
-use holdfast_core::Name;
+use crate::{KubeError, Result, object::CLAIMS};
+use holdfast_core::{Name, SourceRef};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// The name of this source kind in the catalog and in snapshots.
 pub const KIND: &str = "kubernetes";
@@ -85,6 +86,45 @@ impl Settings {
     pub(crate) fn selects_namespace(&self, name: &str) -> bool {
         let lists = |names: &[String]| names.iter().any(|listed| listed == name);
         (self.namespaces.is_empty() || lists(&self.namespaces)) && !lists(&self.exclude_namespaces)
+    }
+}
+
+/// The `claims` section of a source.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct ClaimSettings {
+    /// The claims whose contents are not backed up, as `NAMESPACE/NAME`. A final `*` matches any text.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub exclude: Vec<String>,
+    /// The source that backs up the claims on each other node, by the node's name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub other_nodes: BTreeMap<String, SourceRef>,
+    /// When the group's run started, in Unix milliseconds. The controller adds it to a job's settings.
+    #[serde(skip_serializing)]
+    pub run_started_at: Option<i64>,
+}
+
+impl ClaimSettings {
+    pub(crate) fn check(&self) -> Result<()> {
+        match self
+            .exclude
+            .iter()
+            .find(|pattern| pattern.split('/').count() != 2)
+        {
+            Some(pattern) => Err(KubeError::invalid(format!(
+                "`claims.exclude` takes NAMESPACE/NAME, not {pattern:?}"
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    pub(crate) fn excludes(&self, claim: &str) -> bool {
+        self.exclude
+            .iter()
+            .any(|pattern| match pattern.strip_suffix('*') {
+                Some(prefix) => claim.starts_with(prefix),
+                None => claim == pattern,
+            })
     }
 }
 

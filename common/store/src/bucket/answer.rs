@@ -97,6 +97,18 @@ impl ServiceResponse {
         )
     }
 
+    /// Whether a successful `HEAD` describes an object that must be restored from an archive tier before it can be read.
+    pub fn describes_archived(&self) -> bool {
+        let header = |name| self.headers.get(name).and_then(|value| value.to_str().ok());
+        let is_restored =
+            header("x-amz-restore").is_some_and(|state| state.contains("ongoing-request=\"false\""));
+        let mut classes = ["x-amz-storage-class", "x-ms-access-tier"]
+            .into_iter()
+            .filter_map(header);
+        header("x-amz-archive-status").is_some()
+            || (!is_restored && classes.any(super::xml::is_archive_class))
+    }
+
     /// Whether the service is reachable and rejects this request.
     pub fn is_refusal(&self) -> bool {
         (400..=405).contains(&self.status) && !self.is_transient()

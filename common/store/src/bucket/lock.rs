@@ -60,6 +60,12 @@ impl BucketStore {
     pub async fn lock(&self, name: Option<&ObjectName>, until: UnixMillis) -> Result<(), StoreError> {
         extend_lock(&self.client, name.map_or(MARKER, ObjectName::as_str), until).await
     }
+
+    /// Whether an interrupted upload can leave an object without its lock.
+    #[must_use]
+    pub fn locks_in_two_steps(&self) -> bool {
+        self.client.is_azure()
+    }
 }
 
 /// Extends an object's lock to `until`, unless it already lasts that long, and reads the lock back.

@@ -5,7 +5,7 @@
 //! announcements. So either the first does not delete, or the second knows of the deletion.
 
 use super::{BucketStore, listing, request::Request};
-use crate::{Area, Store as _, StoreError};
+use crate::{Area, ObjectName, Store as _, StoreError};
 use holdfast_core::{ClusterId, PackId, UnixMillis};
 use reqwest::Method;
 use std::fmt;
@@ -58,6 +58,24 @@ impl fmt::Display for Claim {
 }
 
 impl BucketStore {
+    /// Like `Store::head`, but an object in an archive tier is `Unreadable`, so that no backup comes to rely on it.
+    ///
+    /// # Errors
+    /// That, and the service's errors.
+    pub async fn head_readable(&self, name: &ObjectName) -> Result<Option<u64>, StoreError> {
+        match self
+            .read_object(name, Request::object(Method::HEAD, name.as_str()))
+            .await?
+        {
+            Some(response) if response.describes_archived() => Err(StoreError::Unreadable {
+                name: name.clone(),
+                reason: "it is in an archive tier and must be restored by the provider first".into(),
+                is_archived: true,
+            }),
+            response => Ok(response.map(|response| response.len)),
+        }
+    }
+
     /// Lists the claims, the greatest last.
     ///
     /// # Errors

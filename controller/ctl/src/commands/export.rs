@@ -147,6 +147,14 @@ async fn export(cluster: &Cluster, args: &ExportArgs, progress: Arc<Progress>) -
         let key = (&chosen.row.source, chosen.row.vault, generation);
         by_journal.entry(key).or_default().push(chosen);
     }
+    // The journal may have expired since, and today's end would replace the only copy of the earlier one.
+    if !by_journal.is_empty() && export.is_finished().await.map_err(lift)? {
+        return Err(fault(
+            ErrorKind::Conflict,
+            "the directory holds a finished export with WAL, which is never changed",
+        )
+        .with_hint("check it with `holdfastctl recover --list`, or export into an empty directory"));
+    }
     let mut replayable = Vec::new();
     for group in by_journal.into_values() {
         let journal = add_journal(cluster, &mut export, &group, end, &mut report.problems).await?;
@@ -159,8 +167,10 @@ async fn export(cluster: &Cluster, args: &ExportArgs, progress: Arc<Progress>) -
     // The keys are fetched last, so that they include the epoch of every page and frame.
     let keys = vault_keys(cluster, &chosen).await?;
     let verified = export.verify(keys).await.map_err(lift)?;
-    for chosen in replayable {
-        report.problems.extend(check_wal(&verified, chosen).await?);
+    for one in &replayable {
+        // By default, the journal ends at the next snapshot, which may be the base of a new stream.
+        let others = (end != WalEnd::NextSnapshot).then_some(&replayable[..]);
+        report.problems.extend(check_wal(&verified, one, others).await?);
     }
     let kit = cluster.context.recovery_recipient.clone();
     report.bytes = verified.finish(kit).await.map_err(lift)?;
@@ -232,6 +242,19 @@ async fn add_journal(
     let tail = tail.map_err(lift)?;
     let listing = journal::journal(cluster, source, Some(generation)).await?;
     let spools = listing.open_tail();
+    let archived_until = listing
+        .files
+        .iter()
+        .map(|file| file.kept_millis)
+        .chain(tail.frames.iter().map(|frame| frame.range.last_time))
+        .max();
+    let recoverable_until = archived_until.unwrap_or_default().max(row.finished_millis);
+    if matches!(end, WalEnd::Time(time) if time > recoverable_until) {
+        problems.push(format!(
+            "the archive of {source} ends at {}, before the requested time",
+            short_time(recoverable_until)
+        ));
+    }
     let files = listing.files.into_iter().map(|file| ListedFile {
         name: file.name,
         page: file.page,
@@ -299,7 +322,12 @@ async fn vault_keys(cluster: &Cluster, chosen: &[Chosen]) -> Result<BTreeMap<Vau
 }
 
 /// Plans a recovery to the end of the exported journal, as `recover --latest` does. Returns the problem, if any.
-async fn check_wal(export: &VerifiedExport, chosen: &Chosen) -> Result<Option<String>> {
+/// With `all`, a later Redis stream needs one of those snapshots as its base.
+async fn check_wal(
+    export: &VerifiedExport,
+    chosen: &Chosen,
+    all: Option<&[&Chosen]>,
+) -> Result<Option<String>> {
     let journal = export.journal(&chosen.snapshot).await.map_err(lift)?;
     let problem = match (&chosen.backup, chosen.start) {
         (Some(backup), _) => {
@@ -315,7 +343,28 @@ async fn check_wal(export: &VerifiedExport, chosen: &Chosen) -> Result<Option<St
             let is_continuous = spans
                 .next_back()
                 .is_some_and(|last| (last.start..=last.end).contains(&start.offset));
-            (!is_continuous).then(|| "some of the commands after it are no longer stored".to_owned())
+            let has_base = |stream| {
+                let is_base = |other: &&Chosen| matches!(other.start, Some(ReplayStart::Stream(base)) if base.stream == stream);
+                all.is_none_or(|all| {
+                    all.iter()
+                        .filter(|other| other.row.source == chosen.row.source)
+                        .any(is_base)
+                })
+            };
+            if !is_continuous {
+                Some("some of the commands after it are no longer stored".to_owned())
+            } else if streams
+                .spans()
+                .iter()
+                .any(|span| span.stream > start.stream && !has_base(span.stream))
+            {
+                Some(
+                    "the server was resynchronised later; also export the snapshot that followed that"
+                        .to_owned(),
+                )
+            } else {
+                None
+            }
         }
         (None, _) => None,
     };

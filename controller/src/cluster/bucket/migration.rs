@@ -245,7 +245,10 @@ impl LocalMember {
                 _ if member.peer.id == self.id() => continue,
                 None => "is unreachable".to_owned(),
                 Some(report) if report.has_bucket_failure => "cannot use the bucket".to_owned(),
-                Some(report) if record.phase == Phase::ToBucket || report.migrated == record.began => {
+                Some(report)
+                    if record.phase == Phase::ToBucket
+                        || (report.migrated == record.began && report.migration_obstacle.is_empty()) =>
+                {
                     continue;
                 }
                 Some(report) if report.migration_obstacle.is_empty() => "is still copying".to_owned(),

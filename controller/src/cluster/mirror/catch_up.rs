@@ -94,7 +94,7 @@ impl LocalCopy {
 
         // Step 2: fetch them in catalog order, packs before root objects, so that the store stays usable for an offline
         // restore.
-        let (mut repaired, mut still_lost) = (0, Vec::new());
+        let (mut repaired, mut still_lost, mut is_overtaken) = (0, Vec::new(), false);
         // `run_pass` reports a seed that cannot be opened.
         let seed = self.refill.open_seed().ok().flatten();
         let seed = seed.as_ref();
@@ -122,6 +122,9 @@ impl LocalCopy {
             repaired += u64::from(is_repaired);
             if !is_repaired && Object::find(&self.view, object.kind)?.is_some() {
                 still_lost.push(object);
+            } else if !is_repaired {
+                // Garbage collection may have moved its live data to a pack that this scan does not know.
+                is_overtaken = true;
             }
             // The catalog is out of date if a pack recorded as corrupt was repaired, or one recorded as intact was not.
             // Queue the pack for verification, so that the active member updates the record.
@@ -156,7 +159,10 @@ impl LocalCopy {
         // journal pages. `filled` then tells the leader up to which Raft log index this store is complete.
         if is_async {
             let mut state = self.state.lock();
-            (state.filled, state.complete_at) = (applied_index, catalog_time.max(state.complete_at));
+            state.filled = applied_index;
+            if !is_overtaken {
+                state.complete_at = catalog_time.max(state.complete_at);
+            }
         } else if is_follower && (was_in_sync || self.fill_tails(applied_index).await?) {
             self.state.lock().filled = applied_index;
         }

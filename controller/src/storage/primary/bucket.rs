@@ -247,7 +247,7 @@ impl Store for Bucket {
     }
 
     async fn head(&self, name: &ObjectName) -> Result<Option<u64>, StoreError> {
-        self.observe(self.open().await?.head(name).await)
+        self.observe(self.open().await?.head_readable(name).await)
     }
 
     async fn list(

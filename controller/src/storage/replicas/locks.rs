@@ -88,6 +88,22 @@ impl StoreSet {
             })
             .await?;
         }
+        if let Some(period) = replica
+            .document
+            .lock_period()
+            .filter(|_| locker.bucket.locks_in_two_steps())
+        {
+            let (view, own) = (view.clone(), Arc::clone(replica));
+            let mut unlocked = Vec::new();
+            for object in blocking(move || objects::all(&view, |object| own.has(object))).await? {
+                if locker.bucket.lock_end(&object.name()).await?.is_none() {
+                    unlocked.push(object);
+                }
+            }
+            if !unlocked.is_empty() {
+                locker.lock(unlocked, now + period).await?;
+            }
+        }
         // A protected snapshot must be locked until its protection ends.
         let protected: HashMap<SnapshotId, UnixMillis> = view.all(&[keys::PROTECTION])?.into_iter().collect();
         for root in &roots {

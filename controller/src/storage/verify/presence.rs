@@ -90,7 +90,10 @@ impl Verify {
                 let store = Arc::clone(&self.store);
                 async move {
                     let len = store.head(&ObjectName::pack(&pack.id)).await;
-                    len.map(|len| (pack, len))
+                    match len {
+                        Err(error) if error.is_unreadable() => Ok((pack, None)),
+                        len => len.map(|len| (pack, len)),
+                    }
                 }
             })
             .buffer_unordered(LOOKUPS_AT_ONCE)

@@ -132,6 +132,11 @@ impl ObjectBucket {
             if response.status != 501 {
                 return self.require_written(response).map(Some);
             }
+            let name = request.object.clone().unwrap_or_default();
+            let existing = self.client.send(Request::object(Method::HEAD, &name)).await?;
+            if existing.status != 404 {
+                return self.require_written(existing).map(|_| None);
+            }
         }
         self.require_written(self.client.send(request).await?).map(Some)
     }

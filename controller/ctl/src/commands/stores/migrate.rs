@@ -14,6 +14,8 @@ use tokio::time::{Instant, sleep};
 
 /// The value of `--to` that names the controllers' directories.
 const DIRECTORY: &str = "directory";
+const COPIED: &str = "Every readable object was copied and read back. If you used --accept-damage, keep the old store: it \
+    may have objects that could not be read.";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum time between two progress messages of `--wait`.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
@@ -102,11 +104,11 @@ pub(crate) async fn run(cluster: &Cluster, args: &MigrateArgs) -> Result<()> {
     ) {
         (true, true) => return Err(fault(ErrorKind::Interrupted, "the migration was cancelled")),
         (true, false) if state.is_bucket => message!(
-            "Every object was copied and read back. The old copies are no longer updated; to free their space, delete \
-             packs/, roots/, keys/, catalog/ and audit/ in each controller's store directory, and nothing else there."
+            "{COPIED} The old copies are no longer updated; to free their space, delete packs/, roots/, keys/, catalog/ and \
+             audit/ in each controller's store directory, and nothing else there."
         ),
         (true, false) => message!(
-            "Every object was copied and read back. {} is no longer updated, and you can delete it.",
+            "{COPIED} {} is no longer updated. Delete it only after `holdfastctl cluster members` shows every member in sync.",
             state.bucket
         ),
         (false, _) if state.is_migrating && args.to.is_some() => {
