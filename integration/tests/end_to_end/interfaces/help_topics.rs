@@ -46,7 +46,7 @@ fn every_option_is_in_the_common_help_or_in_a_topic() {
         );
 
         let topics = topics(&help);
-        assert_eq!(topics.len(), 9, "{help}");
+        assert_eq!(topics.len(), 10, "{help}");
         for topic in &topics {
             let page = ctl(&["help", command, topic]).ok().text();
             assert_eq!(page, ctl(&[command, topic, "--help"]).ok().text());
