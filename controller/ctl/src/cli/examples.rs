@@ -119,7 +119,8 @@ examples! {
         "holdfastctl restore k8s1/prod --into ~/.kube/config --kube-context staging \\",
         "    --namespace shop --map-namespace shop=shop-copy",
         "# The objects and claims of several nodes, into another cluster",
-        "holdfastctl restore --group shop --into new.kubeconfig --map-storage-class gp3=local-path",
+        "holdfastctl restore --group shop --into new.kubeconfig \\",
+        "    --map-storage-class gp3=local-path",
     ]
     RESTORE_BUCKET: [
         "# The objects that are missing from a bucket",
