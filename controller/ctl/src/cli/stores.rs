@@ -25,7 +25,8 @@ pub(crate) enum StoreCommand {
     /// Backups continue meanwhile. Every object is read back before the cluster switches, and nothing is deleted from the
     /// old store. To cancel, name the current store. Without --to, shows the progress.
     #[command(after_help = "Examples:
-  holdfastctl store migrate --to s3://backups/holdfast --credentials /etc/holdfast/bucket.toml --wait
+  holdfastctl store migrate --to s3://backups/holdfast \\
+      --credentials /etc/holdfast/bucket.toml --wait
   holdfastctl store migrate --to directory")]
     Migrate(MigrateArgs),
     /// Take ownership of a secondary store from another cluster or a cloned controller.

@@ -11,7 +11,7 @@ use tonic::{Code, Request, Status, client::Grpc};
 /// This and the following constants list, separated by spaces, the methods that a role or kind of access adds.
 const VIEWER: &str = "Status ListSites ListAgents ListApprovals ListJobs ListJournal ListMembers ListPolicies ListSchedule \
     Discover ListSnapshots ListSources ListTasks ListVaults PlanRetention WatchJob \
-    GetDrillReport ListDrillReports GetRecoveryRun ListRecoveryPlans ListRecoveryRuns";
+    GetDrillReport ListDrillReports GetRecoveryRun ListRecoveryPlans ListRecoveryRuns GetPrimaryStore";
 const GROUP_VIEWER: &str = "ListGroupRuns ListGroups";
 const AUDITOR: &str = "ListAudit ListReusableTokens ListUsers";
 const OPERATOR: &str = "CancelJob CheckRecovery RunBackup RunCheck RunClusterRestore RunRestore RunTestRestore VerifyStores \
