@@ -195,12 +195,7 @@ impl Capture for Backup {
             outcome = contents;
         }
         if let Some(findings) = findings {
-            let elsewhere = findings
-                .records
-                .claims
-                .into_iter()
-                .filter(|(_, record)| record.source.is_some());
-            self.elsewhere = elsewhere.map(|(name, _)| name).collect();
+            self.elsewhere = findings.elsewhere;
             outcome.file_counts.splice(0..0, findings.replaced);
             outcome
                 .file_counts

@@ -59,6 +59,8 @@ pub(super) struct Findings {
     pub gaps: Vec<Gap>,
     /// The previous file counts of the claims that were created again on another node.
     pub replaced: Vec<FileCount>,
+    /// The claims on other nodes, including those that moved there during this run.
+    pub elsewhere: Vec<String>,
     pub notes: Vec<String>,
     pub warnings: Vec<String>,
 }
@@ -193,6 +195,7 @@ impl Claims {
             records,
             gaps,
             excluded,
+            created_elsewhere,
             ..
         } = self.survey;
         let elsewhere = records
@@ -211,6 +214,7 @@ impl Claims {
             records,
             gaps: gaps.collect(),
             replaced,
+            elsewhere: created_elsewhere.into_keys().collect(),
             notes: notes.into_iter().flatten().collect(),
             warnings,
         };
