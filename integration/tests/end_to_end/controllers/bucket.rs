@@ -84,7 +84,7 @@ fn late_deletions_of_deposed_leaders_lose_nothing() {
         }
         bucket.faults.store(10, Ordering::SeqCst);
         bucket.delay_deletions(false);
-        // A client that connects to the cut-off leader is told that there is no quorum.
+        // A client that connects to the cut-off leader receives a no-quorum error.
         wait::until("the backup to succeed", || {
             let output = scenario.cluster.ctl(["get", "jobs", "-o", "json"]);
             let rows = (output.code == 0).then(|| output.rows())?;
