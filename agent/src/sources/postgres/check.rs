@@ -191,7 +191,8 @@ fn wal_space(dir: &Path) -> Option<WalSpace> {
     let stat = rustix::fs::statvfs(dir).ok()?;
     Some(WalSpace {
         free: stat.f_bavail * stat.f_frsize,
-        total: stat.f_blocks * stat.f_frsize,
+        // As in `df`, reserved blocks count neither as free nor as used.
+        total: (stat.f_blocks.saturating_sub(stat.f_bfree) + stat.f_bavail) * stat.f_frsize,
     })
 }
 

@@ -29,17 +29,20 @@ impl Fixture {
         let mut last_findings = Vec::new();
         let found = wait::poll(wait::TIMEOUT, || {
             let output = self.check();
-            let findings = output.json()["findings"].as_array().unwrap().clone();
+            let mut findings = output.json()["findings"].as_array().unwrap().clone();
+            // `check` exits with code 4 if there are findings.
+            let expected_code = if findings.is_empty() { 0 } else { 4 };
+            // The free space depends on the machine that runs the test.
+            findings.retain(|found| found["what"] != "pg_wal");
             let values_of = |key: &str| -> Vec<String> {
                 let text = findings
                     .iter()
                     .map(|found| found[key].as_str().unwrap().to_owned());
                 text.collect()
             };
-            // `what` names the subject of a finding. `check` exits with code 4 if there are findings.
+            // `what` names the subject of a finding.
             last_findings = values_of("what");
-            (last_findings == expected && output.code == if last_findings.is_empty() { 0 } else { 4 })
-                .then(|| values_of("fix"))
+            (last_findings == expected && output.code == expected_code).then(|| values_of("fix"))
         });
         found.unwrap_or_else(|| panic!("{last_findings:?} was found instead of {expected:?}"))
     }
