@@ -132,7 +132,7 @@ impl Client {
 
     /// Sends an object, or a merge patch with `PATCH`, and returns the stored object.
     pub(crate) fn write(&self, method: &str, url: &str, body: &Value) -> Outcome<Value> {
-        parse(&self.request(method, url, body.to_string().as_bytes(), RESPONSE_MAX)?)
+        parse(&self.request(method, url, request_body(body).as_bytes(), RESPONSE_MAX)?)
     }
 
     /// Calls `each` for the objects of a resource that is served as `v1`. `query` holds encoded selectors.
@@ -271,6 +271,19 @@ impl Client {
         }
         Err(KubeError::cancelled())
     }
+}
+
+/// Encodes a request's body. The server keeps the data of a `ControllerRevision` as it was sent, and compares it byte by
+/// byte with Go's encoding, which escapes these characters. If the two differ, it refuses every later patch.
+fn request_body(body: &Value) -> String {
+    let text = body.to_string();
+    if body["kind"] != "ControllerRevision" {
+        return text;
+    }
+    let escape = |text: String, c: char| text.replace(c, &format!("\\u{:04x}", u32::from(c)));
+    ['<', '>', '&', '\u{2028}', '\u{2029}']
+        .into_iter()
+        .fold(text, escape)
 }
 
 pub(crate) fn parse(body: &[u8]) -> Outcome<Value> {

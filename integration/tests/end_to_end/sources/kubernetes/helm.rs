@@ -65,7 +65,7 @@ spec:
   selector: {matchLabels: {app: db}}
   template:
     metadata: {labels: {app: db}}
-    spec: {serviceAccountName: db, containers: [{name: db, image: db}]}
+    spec: {serviceAccountName: db, containers: [{name: db, image: db, args: ["a && b <c >d"]}]}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
