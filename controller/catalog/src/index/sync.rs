@@ -8,6 +8,7 @@ use crate::{
     model::Pack,
     paged,
 };
+use futures::{StreamExt as _, stream};
 use holdfast_core::{PackId, VaultId, limits};
 use holdfast_repo::{
     PackDirectory, RepoError,
@@ -20,6 +21,8 @@ use std::sync::Arc;
 const BATCH_PACKS: usize = 64;
 /// A batch is also added once it has this many blobs, which bounds its size.
 const BATCH_BLOBS: usize = 128 * 1024;
+/// Number of packs whose directories are read concurrently. In a bucket, each takes four round trips.
+const CONCURRENT_READS: usize = 8;
 
 /// The result of a synchronisation.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
@@ -92,8 +95,15 @@ async fn add_missing(
                     .collect::<Result<Vec<_>>>()
             })
             .await?;
-        for (pack, _) in page.iter().zip(is_indexed).filter(|(_, is_indexed)| !is_indexed) {
-            match read_pack(store, pack.id, pack.vault, pack.len).await {
+        let missing = page.into_iter().zip(is_indexed);
+        let missing: Vec<Pack> = missing
+            .filter_map(|(pack, is_indexed)| (!is_indexed).then_some(pack))
+            .collect();
+        let mut reads = stream::iter(missing)
+            .map(|pack| async move { (read_pack(store, pack.id, pack.vault, pack.len).await, pack) })
+            .buffered(CONCURRENT_READS);
+        while let Some((outcome, pack)) = reads.next().await {
+            match outcome {
                 Ok(indexed_pack) => batch.push(indexed_pack),
                 Err(Error::Store(error)) if error.is_outage() => return Err(error.into()),
                 Err(error) => {
