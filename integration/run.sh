@@ -20,7 +20,7 @@ Environment: CARGO_TARGET_DIR is honoured. HOLDFAST_SEED repeats a seeded test r
              HOLDFAST_BENCH_ROUNDS (3), HOLDFAST_BENCH_SCALE (1.0), HOLDFAST_BENCH_DIR, HOLDFAST_BENCH_JSON,
              HOLDFAST_BENCH_MINUTES (60: no round starts that would end later), HOLDFAST_BENCH_TOOLS,
              HOLDFAST_BENCH_PIPELINE (as in level=1,workers=3: the agent's settings) and HOLDFAST_BENCH_DATA
-             (tree,image,text; also many; or copies, daily, dump, git, plan, postgres, redis, replay, streaming or load alone) configure the benchmark.
+             (tree,image,text; also many; or bucket, copies, daily, dump, git, plan, postgres, redis, replay, streaming or load alone) configure the benchmark.
              The tool holdfast-cluster has three controllers; holdfast-baseline runs the programs in HOLDFAST_BENCH_BASELINE.
              HOLDFAST_SCREENSHOTS names a directory for the screenshots that --long takes of the console in Chromium.
              HOLDFAST_FUZZ_SECONDS (300) per target, HOLDFAST_FUZZ_TARGETS (all) configure the fuzzing.
@@ -40,10 +40,13 @@ readonly ROTEL_VERSION=0.0.1a15
 readonly COMPOSE_VERSION=2.40.1
 readonly AZURITE_VERSION=3.35.0
 # These tests mount file systems, create namespaces or switch users. Each entry is a part of test names.
-readonly ROOT_TESTS="controllers::partitions:: controllers::tolerance:: git::repositories_refs_ agent_socket:: full_disk:: \
-isolated::a_mapped_ isolated::replication_over_tls_ left_out::disks_ odd_targets:: power_cut:: powercut:: units::"
-# Bucket sources, the shop example and the first-day tutorial need MinIO. The others use Object Lock requests that moto does not support.
-readonly MINIO_TESTS="sources::bucket:: sources::contract::bucket:: controllers::shop:: units::first_day_ replicas::accounts::s3_accepts_ replicas::locks::lock_for_ replicas::locks::locks_that_"
+readonly ROOT_TESTS="bucket::late_deletions_ controllers::partitions:: controllers::tolerance:: git::repositories_refs_ agent_socket:: full_disk:: \
+isolated::a_mapped_ isolated::replication_over_tls_ left_out::disks_ odd_targets:: primary_bucket::minio_ \
+power_cut:: powercut:: units::"
+# Bucket sources, direct transfers, the shop example and the first-day tutorial need MinIO. The others use Object Lock requests that moto
+# does not support.
+readonly MINIO_TESTS="primary_bucket::direct:: primary_bucket::minio_ \
+sources::bucket:: sources::contract::bucket:: controllers::shop:: units::first_day_ replicas::accounts::s3_accepts_ replicas::locks::lock_for_ replicas::locks::locks_that_"
 # Separate workspaces with their own lock files.
 readonly FUZZ_WORKSPACES="common/repo/fuzz integration/fuzz"
 
@@ -371,7 +374,7 @@ test_s3_gateways() {
         prefix=$CARGO_TARGET_DIR/tools/${package/=/-}
         if [ -d "$prefix/bin" ] || { [ "$install" = yes ] && command -v micromamba >/dev/null &&
             micromamba create -q -y -p "$prefix" --override-channels -c conda-forge "$package"; }; then
-            PATH=$prefix/bin:$PATH step "$package" cargo test --workspace --locked --test end_to_end -- --ignored "replicas::buckets::${package%=*}"
+            PATH=$prefix/bin:$PATH step "$package" cargo test --workspace --locked --test end_to_end -- --ignored "::${package%=*}_"
         else
             printf '\n=== %s: NOT TESTED, it could not be installed with micromamba\n' "$package"
         fi
@@ -479,6 +482,7 @@ run_bench() {
     for tool in restic rsync zstd tar; do need "$tool" "$tool"; done
     need borg borgbackup
     if [ "${HOLDFAST_BENCH_DATA:-}" = redis ]; then need_redis; fi
+    if [ "${HOLDFAST_BENCH_DATA:-}" = bucket ]; then need_object_servers; fi
     if [ "${HOLDFAST_BENCH_DATA:-}" = copies ]; then
         need rclone rclone
         need_object_servers

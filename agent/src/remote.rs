@@ -1,5 +1,7 @@
 //! The backup engine's interface to the controllers, and its gRPC implementation.
 
+mod direct;
+
 use crate::{
     cancel::cancelled,
     error::{AgentError, Result},
@@ -51,6 +53,7 @@ pub struct GrpcRemote {
     vault: VaultId,
     /// Set if nothing has been stored yet, so that deduplication queries can be skipped.
     nothing_known: bool,
+    has_direct_uploads: bool,
     limits: Arc<JobLimits>,
     cancel: Arc<AtomicBool>,
     /// How long the controllers may be unreachable before a call fails.
@@ -78,6 +81,7 @@ impl GrpcRemote {
             session,
             vault,
             nothing_known,
+            has_direct_uploads: false,
             limits,
             cancel,
             interruption_max: limits::INTERRUPTION_MAX,
@@ -89,6 +93,12 @@ impl GrpcRemote {
     #[must_use]
     pub fn within(mut self, interruption: Duration) -> Self {
         self.interruption_max = interruption;
+        self
+    }
+
+    /// Tries to upload packs directly to the primary bucket, if the session `has_direct_uploads`.
+    pub(crate) fn with_direct_uploads(mut self, has_direct_uploads: bool) -> Self {
+        self.has_direct_uploads = has_direct_uploads;
         self
     }
 
@@ -230,6 +240,9 @@ impl Remote for GrpcRemote {
     }
 
     fn upload(&self, pack: PackId, bytes: Bytes) -> Result<()> {
+        if self.upload_directly(pack, &bytes)? {
+            return Ok(());
+        }
         let mut is_first = true;
         self.retry(async |mut client| {
             // A retry resumes after the bytes that the controller has already received.
@@ -246,7 +259,9 @@ impl Remote for GrpcRemote {
             let header = UploadFrame {
                 body: Some(upload_frame::Body::Header(header)),
             };
-            let data = throttled_frames(bytes.slice(offset..), Arc::clone(&self.limits));
+            let data = throttled(bytes.slice(offset..), Arc::clone(&self.limits)).map(|data| UploadFrame {
+                body: Some(upload_frame::Body::Data(data)),
+            });
             let frames = futures::stream::iter([header]).chain(data);
             client.upload_pack(frames).await?;
             Ok(())
@@ -255,7 +270,7 @@ impl Remote for GrpcRemote {
 }
 
 /// Splits a pack into frames, and yields them at the rate that the bandwidth limit allows.
-fn throttled_frames(bytes: Bytes, job_limits: Arc<JobLimits>) -> impl Stream<Item = UploadFrame> + Send {
+fn throttled(bytes: Bytes, job_limits: Arc<JobLimits>) -> impl Stream<Item = Bytes> + Send {
     futures::stream::unfold((bytes, job_limits), async |(mut bytes, job_limits)| {
         if bytes.is_empty() {
             return None;
@@ -263,9 +278,6 @@ fn throttled_frames(bytes: Bytes, job_limits: Arc<JobLimits>) -> impl Stream<Ite
         let len = job_limits.send.piece(limits::FRAME_LEN).min(bytes.len());
         let data = bytes.split_to(len);
         job_limits.send.paid(len).await;
-        let frame = UploadFrame {
-            body: Some(upload_frame::Body::Data(data)),
-        };
-        Some((frame, (bytes, job_limits)))
+        Some((data, (bytes, job_limits)))
     })
 }

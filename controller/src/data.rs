@@ -8,6 +8,7 @@
 mod access;
 mod commit;
 mod comparison;
+mod direct;
 mod fetch;
 #[cfg(test)]
 pub(crate) mod fixture;
@@ -19,6 +20,7 @@ mod segment_order;
 pub mod session;
 pub(crate) mod spools;
 mod streams;
+mod uploads;
 mod wire;
 
 pub use crate::compat::in_data::*;
@@ -33,20 +35,17 @@ use crate::{
     index::ChunkIndex,
     raft::Catalog,
     storage::{
-        ingest::{Announced, Ingest},
+        ingest::Ingest,
         objects::root_object,
-        primary::wait_until_stored,
+        primary::{Bucket, wait_until_stored},
         replicas::{PendingAcknowledgement, StoreSet},
         root_damage,
     },
 };
 use bytes::Bytes;
-use futures::{Stream, StreamExt, future::BoxFuture};
-use holdfast_core::{ErrorKind, PackId, SessionId, SnapshotId, VaultId, limits};
-use holdfast_net::{
-    status::{from_status, to_status},
-    trace::current_traceparent,
-};
+use futures::{Stream, future::BoxFuture};
+use holdfast_core::{ErrorKind, SessionId, SnapshotId, VaultId, limits};
+use holdfast_net::{status::to_status, trace::current_traceparent};
 use holdfast_proto::v1::{
     self as pb,
     data_service_server::{DataService, DataServiceServer},
@@ -61,10 +60,6 @@ use std::{
 };
 use tonic::{Request, Response, Status, Streaming};
 use tracing::Instrument;
-
-/// Maximum number of concurrent uploads per session: as many as an agent sends, plus as many abandoned ones that are
-/// still running here.
-const UPLOADS_PER_SESSION: usize = 2 * limits::UPLOADS_IN_FLIGHT;
 
 /// The components that the data service uses.
 pub struct DataParts {
@@ -88,6 +83,8 @@ pub struct Data {
     parts: Arc<DataParts>,
     /// Waits for the sites that policies require, and opens secondary stores.
     sites: Option<Arc<StoreSet>>,
+    /// Signs direct transfers.
+    bucket: Option<Bucket>,
     /// The number of running uploads of each session.
     uploads: Arc<Mutex<HashMap<SessionId, usize>>>,
     /// The sessions that are being committed.
@@ -110,6 +107,7 @@ impl Data {
             reads: reads::ReadAudit::new(parts.catalog.clone()),
             parts: Arc::new(parts),
             sites: None,
+            bucket: None,
             uploads: Arc::default(),
             commits: Arc::default(),
             check_packs: None,
@@ -212,6 +210,7 @@ impl Data {
             lease_ttl_ms: millis(limits::LEASE_TTL),
             vault_empty,
             now: catalog.now(),
+            has_direct_uploads: self.offers_direct_uploads(),
         })
     }
 
@@ -239,69 +238,6 @@ impl Data {
             })
             .await?;
         Ok(pb::QueryResponse { known: known.into() })
-    }
-
-    async fn upload(
-        &self,
-        peer: access::Agent,
-        mut frames: Streaming<pb::UploadFrame>,
-    ) -> Result<pb::UploadResponse> {
-        let missing_header = || {
-            Error::refused(
-                ErrorKind::Invalid,
-                "the first frame of an upload must be its header",
-            )
-        };
-        let first = frames
-            .message()
-            .await
-            .map_err(broken_stream)?
-            .ok_or_else(missing_header)?;
-        let Some(pb::upload_frame::Body::Header(header)) = first.body else {
-            return Err(missing_header());
-        };
-        let session = self.writable_session(&peer, header.session.as_ref()).await?;
-        let announced = Announced {
-            pack: wire::id::<PackId>(&header.pack)?,
-            len: header.len,
-        };
-        let slot = UploadSlot::take(&self.uploads, session.id)?;
-        let ingest = Arc::clone(&self.parts.ingest);
-        let frames = frames.map(|frame| match frame.map_err(broken_stream)?.body {
-            Some(pb::upload_frame::Body::Data(data)) => Ok(data),
-            _ => Err(Error::refused(
-                ErrorKind::Invalid,
-                "an upload frame contains no data",
-            )),
-        });
-        // Runs in its own task, so that a caller that disconnects after its last byte does not leave an unregistered
-        // pack on disk.
-        let task = tokio::spawn(
-            async move {
-                let _slot = slot;
-                ingest.receive(&session, announced, header.offset, frames).await
-            }
-            .in_current_span(),
-        );
-        let already_there = task
-            .await
-            .map_err(|_| Error::Internal("an upload task failed".into()))??;
-        Ok(pb::UploadResponse { already_there })
-    }
-
-    /// Returns how many bytes of a pack have arrived, so that an interrupted upload can resume.
-    async fn upload_state(
-        &self,
-        peer: &access::Agent,
-        request: pb::GetUploadStateRequest,
-    ) -> Result<pb::GetUploadStateResponse> {
-        let session = self.writable_session(peer, request.session.as_ref()).await?;
-        let announced = Announced {
-            pack: wire::id::<PackId>(&request.pack)?,
-            len: request.len,
-        };
-        let arrived = self.parts.ingest.arrived(&session, announced).await?;
-        Ok(pb::GetUploadStateResponse { arrived })
     }
 
     async fn close(&self, peer: &access::Agent, request: pb::CloseSessionRequest) -> Result<()> {
@@ -361,49 +297,8 @@ impl Data {
     }
 }
 
-/// Converts the error of a client stream that failed or was closed.
-fn broken_stream(status: Status) -> Error {
-    let fault = from_status(&status);
-    Error::refused(fault.kind, format!("the upload was interrupted: {fault}"))
-}
-
 fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
-
-/// Counts one upload against its session's limit until it is dropped.
-struct UploadSlot {
-    uploads: Arc<Mutex<HashMap<SessionId, usize>>>,
-    session: SessionId,
-}
-
-impl UploadSlot {
-    fn take(uploads: &Arc<Mutex<HashMap<SessionId, usize>>>, session: SessionId) -> Result<Self> {
-        let mut counts = uploads.lock();
-        let count = counts.entry(session).or_insert(0);
-        if *count >= UPLOADS_PER_SESSION {
-            return Err(Error::Unavailable(format!(
-                "this session is already uploading {UPLOADS_PER_SESSION} packs"
-            )));
-        }
-        *count += 1;
-        Ok(Self {
-            uploads: Arc::clone(uploads),
-            session,
-        })
-    }
-}
-
-impl Drop for UploadSlot {
-    fn drop(&mut self) {
-        let mut counts = self.uploads.lock();
-        if let Some(count) = counts.get_mut(&self.session) {
-            *count -= 1;
-            if *count == 0 {
-                counts.remove(&self.session);
-            }
-        }
-    }
 }
 
 fn respond<T>(result: Result<T>) -> Result<Response<T>, Status> {
@@ -469,6 +364,22 @@ impl DataService for Data {
     ) -> Result<Response<pb::GetUploadStateResponse>, Status> {
         let peer = access::agent(&request)?;
         respond(self.upload_state(&peer, request.into_inner()).await)
+    }
+
+    async fn sign_upload(
+        &self,
+        request: Request<pb::SignUploadRequest>,
+    ) -> Result<Response<pb::SignUploadResponse>, Status> {
+        let peer = access::agent(&request)?;
+        respond(self.sign_direct_upload(&peer, request.into_inner()).await)
+    }
+
+    async fn register_upload(
+        &self,
+        request: Request<pb::RegisterUploadRequest>,
+    ) -> Result<Response<pb::RegisterUploadResponse>, Status> {
+        let peer = access::agent(&request)?;
+        respond(self.register_direct_upload(&peer, request.into_inner()).await)
     }
 
     async fn commit(

@@ -188,6 +188,7 @@ async fn start_services(
         fleet: hub.clone(),
     })
     .with_sites(Arc::clone(&secondary_stores))
+    .with_bucket(member.bucket().clone())
     .with_pack_check(move |vault| {
         Box::pin(Arc::clone(&presence_checks).before_backup(pack_verifier.clone(), vault))
     });

@@ -1,6 +1,7 @@
 //! Benchmarks that compare Holdfast with other tools on the same data, in the same run and on the same disk. The ratios
 //! matter, not the absolute times.
 
+pub mod bucket;
 pub mod daily;
 mod data_sets;
 pub mod dump;

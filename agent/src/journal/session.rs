@@ -152,6 +152,7 @@ pub(crate) struct Session {
     pub connections: Vec<Connection>,
     pub generation: u64,
     pub(super) reference: SessionRef,
+    has_direct_uploads: bool,
     system_id: u64,
     next_page: Mutex<NextPage>,
     last_used: Mutex<Instant>,
@@ -302,6 +303,7 @@ impl Journal {
             previous,
             lease_ttl_ms,
             now,
+            has_direct_uploads,
         } = data_client(connections[0].clone())
             .open_journal(request)
             .await
@@ -323,6 +325,7 @@ impl Journal {
             connections,
             generation: Generation::of_page(next_page).0,
             reference,
+            has_direct_uploads,
             system_id,
             next_page: Mutex::new(NextPage::new(next_page, &previous)),
             last_used: Mutex::new(Instant::now()),
@@ -382,6 +385,7 @@ impl Journal {
             Arc::new(JobLimits::new(&HostLimits::default())),
             session.ended_flag(),
         )
+        .with_direct_uploads(session.has_direct_uploads)
         .within(UPLOAD_RETRY_TIMEOUT)
         .with_max_pause(UPLOAD_PAUSE_MAX)
     }

@@ -92,15 +92,18 @@ impl SnapshotWriter<'_> {
         // chunks that the first pass uploaded.
         let nothing_known =
             self.session.vault_empty && self.missing.is_empty() && matches!(pass, Pass::First);
-        let remote = Arc::new(GrpcRemote::new(
-            tokio::runtime::Handle::current(),
-            self.connections.to_vec(),
-            self.session.session.clone().unwrap_or_default(),
-            state.membership.vault,
-            nothing_known,
-            Arc::clone(&context.limits),
-            Arc::clone(&context.cancel),
-        ));
+        let remote = Arc::new(
+            GrpcRemote::new(
+                tokio::runtime::Handle::current(),
+                self.connections.to_vec(),
+                self.session.session.clone().unwrap_or_default(),
+                state.membership.vault,
+                nothing_known,
+                Arc::clone(&context.limits),
+                Arc::clone(&context.cancel),
+            )
+            .with_direct_uploads(self.session.has_direct_uploads),
+        );
         let (parent, is_parent_of_here, missing) = match pass {
             // `is_parent_of_here` means that the parent trees were recorded on this host, as those of the first pass
             // were.

@@ -291,8 +291,7 @@ impl PackDirectory {
             .len()
             .checked_sub(TRAILER_LEN)
             .ok_or(malformed("a pack", "it is truncated"))?;
-        let hash = blake3::hash(&bytes[..bytes.len() - 32]);
-        if hash.as_bytes() != id.as_bytes() || bytes[bytes.len() - 32..] != id.0 {
+        if !has_id(bytes, id) {
             return Err(RepoError::Forged {
                 what: "a pack",
                 why: "its hash does not match its ID",
@@ -383,6 +382,14 @@ fn decode_entry(reader: &mut Reader<'_>) -> Result<PackEntry, RepoError> {
         links,
         check: reader.array()?,
     })
+}
+
+/// Whether a pack ends with `id`, and the rest hashes to it.
+#[must_use]
+pub fn has_id(bytes: &[u8], id: PackId) -> bool {
+    bytes
+        .strip_suffix(&id.0)
+        .is_some_and(|content| *blake3::hash(content).as_bytes() == id.0)
 }
 
 /// Returns the vault ID in a pack's header.

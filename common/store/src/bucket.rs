@@ -6,6 +6,8 @@ mod answer;
 mod azure;
 mod client;
 mod credentials;
+mod direct;
+mod direct_client;
 mod http;
 mod immutability;
 mod listing;
@@ -22,6 +24,8 @@ mod xml;
 
 pub use access::CredentialSource;
 pub use client::is_world_accessible;
+pub use direct::DirectTransfers;
+pub use direct_client::{DirectClient, SignedReads, SignedUpload, upload_checksum};
 pub use primary::Claim;
 
 use crate::{
@@ -46,6 +50,8 @@ pub struct BucketStore {
     client: Arc<Client>,
     id: StoreId,
     listings: Listings,
+    /// The outcome of the last test of direct transfers.
+    direct_state: parking_lot::Mutex<DirectTransfers>,
 }
 
 impl BucketStore {
@@ -161,6 +167,7 @@ impl BucketStore {
             id: read_marker(&client).await?,
             client: Arc::new(client),
             listings: Listings::default(),
+            direct_state: parking_lot::Mutex::new(DirectTransfers::Untested(None)),
         })
     }
 

@@ -31,7 +31,10 @@ mod store;
 #[cfg(feature = "buckets")]
 pub use bucket::objects;
 #[cfg(feature = "buckets")]
-pub use bucket::{BucketStore, Claim, CredentialSource, is_world_accessible};
+pub use bucket::{
+    BucketStore, Claim, CredentialSource, DirectClient, DirectTransfers, SignedReads, SignedUpload,
+    is_world_accessible, upload_checksum,
+};
 pub use bucket_address::BucketAddress;
 pub use dir::{DirStore, is_foreign, marker_hint, record_suspect_pack, suspect_packs};
 pub use error::StoreError;

@@ -48,12 +48,23 @@ pub async fn read_places(
     store: &dyn Store,
     locations: &[Location],
 ) -> Result<Vec<Option<Bytes>>, StoreError> {
+    let read_range = |pack: PackId, offset, len| async move {
+        store.get_range(&ObjectName::pack(&pack), offset, len).await
+    };
+    read_ranges(read_range, locations).await
+}
+
+/// Like [`read_places`], with a function that reads one range of a pack.
+pub(crate) async fn read_ranges<F: Future<Output = Result<Bytes, StoreError>>>(
+    read_range: impl Fn(PackId, u64, usize) -> F,
+    locations: &[Location],
+) -> Result<Vec<Option<Bytes>>, StoreError> {
     let mut blobs: Vec<Option<Bytes>> = vec![None; locations.len()];
     let mut reads = stream::iter(merge_reads(locations))
-        .map(|merged| async move {
-            let name = ObjectName::pack(&merged.pack);
+        .map(|merged| {
             let len = usize::try_from(merged.len).unwrap_or(usize::MAX);
-            (store.get_range(&name, merged.offset, len).await, merged)
+            let read = read_range(merged.pack, merged.offset, len);
+            async move { (read.await, merged) }
         })
         .buffer_unordered(CONCURRENT_READS);
     while let Some((bytes, merged)) = reads.next().await {
@@ -71,13 +82,7 @@ pub async fn read_places(
             Err(error) => {
                 tracing::error!(pack = %merged.pack, %error, "blobs cannot be read together; reading them one by one");
                 for BlobRange { index, offset, len } in merged.blobs {
-                    let read = store
-                        .get_range(
-                            &ObjectName::pack(&merged.pack),
-                            merged.offset + offset as u64,
-                            len,
-                        )
-                        .await;
+                    let read = read_range(merged.pack, merged.offset + offset as u64, len).await;
                     blobs[index] = read.ok();
                 }
             }

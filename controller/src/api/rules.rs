@@ -153,7 +153,9 @@ const DATA: &[Rule] = &[
     ("OpenJournal", Agents, OwnVaults),
     ("OpenSession", Agents, OwnVaults),
     ("Query", Agents, OwnVaults),
+    ("RegisterUpload", Agents, OwnVaults),
     ("RenewLease", Agents, OwnVaults),
+    ("SignUpload", Agents, OwnVaults),
     ("UploadPack", Agents, OwnVaults),
 ];
 

@@ -72,6 +72,9 @@ impl LocalMember {
                     Error::Store(error) => reason_of(&error),
                     error => error.to_string(),
                 }));
+                if is_working {
+                    bucket.test_direct_transfers().await;
+                }
                 sleep(RETRY_INTERVAL).await;
                 if is_working {
                     bucket.wait(TEST_INTERVAL).await;

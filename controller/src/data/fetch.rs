@@ -7,6 +7,7 @@ use crate::{
     catalog::Queries as _,
     error::{Error, Result},
     index::{ChunkIndex, Location},
+    storage::primary::Bucket,
 };
 use bytes::Bytes;
 use futures::Stream;
@@ -30,6 +31,9 @@ const READ_AHEAD_BYTES: u64 = 8 * 1024 * 1024;
 const MESSAGE_TARGET_BYTES: usize = 1024 * 1024;
 /// Maximum number of responses queued for the network.
 const MESSAGES_QUEUED_MAX: usize = 2;
+/// A fetch of fewer bytes is answered with the blobs even if the caller accepts signed reads. Browsing a snapshot then
+/// rarely needs the bucket, which the caller may be unable to reach.
+const SIGNED_BYTES_MIN: u64 = 64 * 1024;
 /// Encoded size of a chunk ID and pack ID pair.
 const PAIR_LEN: usize = ChunkId::LEN + PackId::LEN;
 /// Maximum number of pairs in a request's `avoid` list: a few per ID.
@@ -61,7 +65,12 @@ impl Data {
         let suspects: HashSet<PackId> = avoid.iter().map(|(_, pack)| *pack).collect();
         let is_primary = request.only_store.is_empty();
         let reads_store_directly = request.read_here[..] == self.parts.store.id().as_bytes()[..];
+        let may_sign = request.accepts_signed_reads
+            && is_primary
+            && avoid.is_empty()
+            && !(request.nodes_only_header || request.only_stored);
         let mut fetch = Fetch {
+            signer: self.primary_bucket()?.filter(|_| may_sign).cloned(),
             is_primary,
             store: Arc::clone(&self.parts.store),
             index: Arc::clone(&self.parts.index),
@@ -133,6 +142,8 @@ struct Fetch {
     only_locations: bool,
     /// The caller asks only whether the blobs are stored.
     only_stored: bool,
+    /// The primary bucket, if the caller may read it through signed URLs.
+    signer: Option<Bucket>,
 }
 
 impl Fetch {
@@ -164,7 +175,11 @@ impl Fetch {
         if self.only_stored {
             self.remove_absent_locations(&mut located).await?;
         }
-        if self.only_locations || self.only_stored {
+        let is_signed = match self.sign_reads(&located).await {
+            Some(response) => sender.send(Ok(response)).await.is_ok(),
+            None => false,
+        };
+        if is_signed || self.only_locations || self.only_stored {
             for locations in located {
                 let location = locations.first().map(location_to_wire);
                 if !batch.push(location.unwrap_or_default(), sender).await {
@@ -195,6 +210,29 @@ impl Fetch {
         }
         batch.flush(sender).await;
         Ok(())
+    }
+
+    /// Returns a response with the signed URLs for each ID's first location, if the caller should read them itself. The
+    /// index locates only packs of the requested vault.
+    async fn sign_reads(&self, located: &[Vec<Location>]) -> Option<pb::FetchResponse> {
+        let signer = self.signer.as_ref()?;
+        let first_locations = || located.iter().filter_map(|locations| locations.first());
+        let bytes: u64 = first_locations().map(|location| u64::from(location.len)).sum();
+        let packs: HashSet<PackId> = first_locations().map(|location| location.pack).collect();
+        // The controller repairs a damaged pack, or reads another copy.
+        if bytes < SIGNED_BYTES_MIN || packs.iter().any(|pack| self.index.is_damaged(*pack)) {
+            return None;
+        }
+        let reads = signer.sign_reads(&Vec::from_iter(packs)).await?;
+        let signed_reads = reads.urls.into_iter().map(|(pack, url)| pb::SignedRead {
+            pack: Bytes::copy_from_slice(pack.as_bytes()),
+            url,
+        });
+        Some(pb::FetchResponse {
+            blobs: Vec::new(),
+            signed_reads: signed_reads.collect(),
+            ca: reads.ca,
+        })
     }
 
     /// Removes the locations that the store lacks. The index does not know about lost or truncated packs.
@@ -322,6 +360,10 @@ impl ResponseBatch {
     async fn flush(&mut self, sender: &Sender) -> bool {
         self.len = 0;
         let blobs = std::mem::take(&mut self.blobs);
-        blobs.is_empty() || sender.send(Ok(pb::FetchResponse { blobs })).await.is_ok()
+        let response = pb::FetchResponse {
+            blobs,
+            ..pb::FetchResponse::default()
+        };
+        response.blobs.is_empty() || sender.send(Ok(response)).await.is_ok()
     }
 }

@@ -71,6 +71,7 @@ impl Data {
             previous: previous_to_wire(&last_root),
             lease_ttl_ms: millis(limits::LEASE_TTL),
             now: catalog.now(),
+            has_direct_uploads: self.offers_direct_uploads(),
         })
     }
 

@@ -38,7 +38,7 @@ async fn known(world: &World, session: &crate::catalog::model::Session, links: &
 
 async fn fetch(world: &World, request: pb::FetchRequest) -> Result<Vec<pb::FetchedBlob>> {
     let stream = world.data.fetch_blobs(&access::Reader::Admin, request)?;
-    let messages: Vec<_> = stream.try_collect().await.map_err(broken_stream)?;
+    let messages: Vec<_> = stream.try_collect().await.map_err(uploads::broken_stream)?;
     Ok(messages
         .into_iter()
         .flat_map(|message: pb::FetchResponse| message.blobs)
@@ -540,7 +540,7 @@ async fn a_full_disk_refuses_packs_and_nothing_else() {
         Some(u64::MAX / 2),
     );
     let (next, ..) = tree("b", 3, 1000);
-    let announced = Announced {
+    let announced = crate::storage::ingest::Announced {
         pack: next.0,
         len: next.1.len() as u64,
     };

@@ -16,6 +16,7 @@ use crate::{
 };
 use holdfast_core::{UnixMillis, count_of};
 use holdfast_policy::format_duration;
+use holdfast_store::DirectTransfers;
 
 /// The name of the duty that sends alerts.
 pub(crate) const ALERT_DUTY_NAME: &str = "messages";
@@ -180,6 +181,34 @@ impl Health {
         }))
     }
 
+    /// Reports the problems of a primary bucket that accepts backups.
+    fn available_bucket_concern(&self, subject: String) -> Option<Concern> {
+        let bucket = self.member.bucket();
+        if let Some(reason) = bucket.upload_failure() {
+            let text = format!("uploads have failed, and are being repeated: {reason}");
+            return Some(Concern::new(subject.clone(), subject, text));
+        }
+        match bucket.direct_transfers()? {
+            DirectTransfers::Failed(reason) => {
+                let text = format!(
+                    "direct transfers are not used, and all data passes through the leader: {reason}"
+                );
+                let remedy = "upgrade the storage service, or remove `direct_transfers` from the credentials file and \
+                              restart the controllers";
+                Some(Concern::new("direct transfers", subject, text).with_remedy(remedy))
+            }
+            DirectTransfers::Unconfined(weakness) => {
+                let text =
+                    format!("`trust_clients` lets a compromised host overwrite backups, because {weakness}");
+                Some(Concern {
+                    is_quiet: true,
+                    ..Concern::new("trusted clients", subject, text)
+                })
+            }
+            _ => None,
+        }
+    }
+
     /// Adds the concerns about the primary stores, and fills in when each will be full.
     fn check_stores(&self, view: &CatalogView, now: UnixMillis, report: &mut Report) -> Result<()> {
         if report.stores.is_empty() {
@@ -189,10 +218,7 @@ impl Health {
         for store in &mut report.stores {
             let subject = format!("store {}", store.location);
             let concern = match store.state.as_str() {
-                "ok" if store.is_bucket => self.member.bucket().upload_failure().map(|reason| {
-                    let text = format!("uploads have failed, and are being repeated: {reason}");
-                    Concern::new(subject.clone(), subject, text)
-                }),
+                "ok" if store.is_bucket => self.available_bucket_concern(subject),
                 _ if store.is_bucket => {
                     let text = format!("backups and WAL archiving wait for the bucket: {}", store.problem);
                     Some(Concern::new(subject.clone(), subject, text).broken())

@@ -4,6 +4,7 @@
 //! **Architecture invariants.** A pack is registered only after its bytes, its name and its directory are synced. It is
 //! indexed only after it is registered, so every ID in the index belongs to a pack that the catalog retains.
 
+mod direct;
 mod receive;
 mod registrar;
 mod uploads;
@@ -20,7 +21,10 @@ use crate::{
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
 use holdfast_core::{ErrorKind, PackId, limits};
-use holdfast_repo::pack::{HEADER_LEN, TRAILER_LEN};
+use holdfast_repo::{
+    PackDirectory,
+    pack::{HEADER_LEN, TRAILER_LEN},
+};
 use holdfast_store::{ObjectName, Store};
 use receive::{Received, Receiving, Stopped};
 use std::{sync::Arc, time::Duration};
@@ -98,15 +102,7 @@ impl Ingest {
     {
         tracing::debug!(target: "holdfast::phase", phase = "upload");
         let Announced { pack, len } = announced;
-        if !(PACK_MIN..=limits::PACK_MAX as u64).contains(&len) {
-            return Err(Error::refused(
-                ErrorKind::Invalid,
-                format!(
-                    "a pack must be {PACK_MIN} to {} bytes, not {len}",
-                    limits::PACK_MAX
-                ),
-            ));
-        }
+        check_len(len)?;
         let guard = self.uploads.begin(pack).await?;
         if self.is_stored(session, announced).await? {
             return Ok(true);
@@ -123,8 +119,19 @@ impl Ingest {
         }
         // Replace any file left by an earlier attempt or damaged on disk, because these bytes were verified.
         received.upload.replace(&ObjectName::pack(&pack)).await?;
+        self.adopt(session, announced, &received.directory).await
+    }
+
+    /// Registers and indexes a pack that is durable in the store. Returns whether it was already registered.
+    async fn adopt(
+        &self,
+        session: &Session,
+        announced: Announced,
+        directory: &PackDirectory,
+    ) -> Result<bool> {
+        let pack = announced.pack;
         let was_registered = self.register(session, announced).await?;
-        let indexed = sync::indexed(pack, session.vault, &received.directory);
+        let indexed = sync::indexed(pack, session.vault, directory);
         self.index.blocking(move |index| index.add(&[indexed])).await?;
         if self.index.is_damaged(pack) {
             // The pack is intact again. Queue it for verification, which clears the damage record.
@@ -280,6 +287,19 @@ impl Ingest {
             }
         }
     }
+}
+
+fn check_len(len: u64) -> Result<()> {
+    if !(PACK_MIN..=limits::PACK_MAX as u64).contains(&len) {
+        return Err(Error::refused(
+            ErrorKind::Invalid,
+            format!(
+                "a pack must be {PACK_MIN} to {} bytes, not {len}",
+                limits::PACK_MAX
+            ),
+        ));
+    }
+    Ok(())
 }
 
 /// The reserve of a store of `total` bytes.

@@ -7,6 +7,7 @@
 mod bucket;
 mod claims;
 pub(crate) mod copy;
+mod direct;
 mod spool;
 
 pub(crate) use bucket::{Bucket, reason_of};

@@ -8,7 +8,7 @@
 )]
 
 use holdfast_integration::bench::{
-    daily, dump, git, load, postgres, recovery_plan, redis, replay, replication, run, streaming,
+    bucket, daily, dump, git, load, postgres, recovery_plan, redis, replay, replication, run, streaming,
 };
 use std::{path::PathBuf, time::Duration};
 
@@ -40,6 +40,9 @@ fn main() -> anyhow::Result<()> {
         time: Duration::from_secs(60 * env_number("HOLDFAST_BENCH_MINUTES", 60)?),
         json: env_path("HOLDFAST_BENCH_JSON", "/var/tmp/holdfast-bench.json"),
     };
+    if plan.data.iter().any(|name| name == "bucket") {
+        return bucket::run(&plan);
+    }
     if plan.data.iter().any(|name| name == "copies") {
         return replication::run(&plan);
     }

@@ -39,39 +39,56 @@ impl ObjectServer {
     /// Starts MinIO if it is installed, otherwise moto.
     #[must_use]
     pub fn s3() -> Self {
+        Self::s3_at("127.0.0.1")
+    }
+
+    /// Like [`Self::s3`], listening at `host`, which must include loopback. For tests with a network of their own.
+    #[must_use]
+    pub fn s3_at(host: &str) -> Self {
         let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
         let has_minio =
             std::env::split_paths(&std::env::var_os("PATH").unwrap()).any(|dir| dir.join("minio").exists());
-        let mut command = Command::new(if has_minio { "minio" } else { "moto_server" });
-        if has_minio {
-            command
-                .args([
-                    "server",
-                    "data",
-                    "--quiet",
-                    "--certs-dir",
-                    "certs",
-                    "--address",
-                    &format!("127.0.0.1:{port}"),
-                ])
-                .envs([
-                    ("MINIO_ROOT_USER", "tester"),
-                    ("MINIO_ROOT_PASSWORD", Self::SECRET),
-                ])
-                .envs([
-                    ("MINIO_UPDATE", "off"),
-                    ("MINIO_BROWSER", "off"),
-                    ("MINIO_CALLHOME_ENABLE", "off"),
-                ]);
+        let command = if has_minio {
+            minio_command(host, port, &["data".into()])
         } else {
+            let mut command = Command::new("moto_server");
             command
-                .args(["-H", "127.0.0.1", "-p", &port.to_string()])
+                .args(["-H", host, "-p", &port.to_string()])
                 .env("AWS_EC2_METADATA_DISABLED", "true");
-        }
+            command
+        };
         Self {
             has_locks: true,
             ..Self::start("s3", command, dir, port, has_minio)
         }
+    }
+
+    /// Starts MinIO on four nodes, of which one may fail. Returns the first node, and the processes of the others.
+    ///
+    /// In a container, MinIO's nodes refuse loopback. They therefore meet at `host`, in the test's own network.
+    #[must_use]
+    pub fn minio_on_four_nodes(host: &str) -> (Self, Vec<Process>) {
+        let (dir, ports) = (tempfile::tempdir().unwrap(), [(); 4].map(|()| free_port()));
+        let drives = ports.map(|port| format!("http://{host}:{port}{}/{port}", dir.path().display()));
+        let [first, others @ ..] = ports.map(|port| {
+            let mut command = minio_command("0.0.0.0", port, &drives);
+            // Allows drives on the root file system.
+            command.env("MINIO_CI_CD", "on").current_dir(dir.path());
+            command
+        });
+        let others = others.map(|command| Process::start("minio", command, None));
+        let server = Self::start("s3", first, dir, ports[0], true);
+        for port in ports {
+            wait::until("a quorum of MinIO nodes", || {
+                let request =
+                    b"GET /minio/health/cluster HTTP/1.1\r\nhost: 127.0.0.1\r\nconnection: close\r\n\r\n";
+                exchange(port, request)
+                    .ok()?
+                    .starts_with(b"HTTP/1.1 200")
+                    .then_some(())
+            });
+        }
+        (server, others.into())
     }
 
     /// Starts SeaweedFS with its S3 gateway.
@@ -232,6 +249,22 @@ impl ObjectServer {
             relay(&request, port, is_refused.then_some(Fault::Status(403)))
         })
     }
+}
+
+fn minio_command(host: &str, port: u16, drives: &[String]) -> Command {
+    let mut command = Command::new("minio");
+    command
+        .args(["server", "--quiet", "--certs-dir", "certs", "--address"])
+        .arg(format!("{host}:{port}"))
+        .args(drives)
+        .envs([
+            ("MINIO_ROOT_USER", "tester"),
+            ("MINIO_ROOT_PASSWORD", ObjectServer::SECRET),
+            ("MINIO_UPDATE", "off"),
+            ("MINIO_BROWSER", "off"),
+            ("MINIO_CALLHOME_ENABLE", "off"),
+        ]);
+    command
 }
 
 #[derive(Clone, Copy)]

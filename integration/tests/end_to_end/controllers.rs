@@ -2,6 +2,7 @@
 
 mod addresses;
 mod bucket;
+mod bucket_scale;
 mod distant;
 mod failover;
 mod fleet;

@@ -82,6 +82,7 @@ impl server::DataService for MockController {
             .map(|blobs| {
                 Ok(v1::FetchResponse {
                     blobs: blobs.to_vec(),
+                    ..v1::FetchResponse::default()
                 })
             })
             .collect();
@@ -148,6 +149,20 @@ impl server::DataService for MockController {
         &self,
         _: Request<v1::GetUploadStateRequest>,
     ) -> Result<Response<v1::GetUploadStateResponse>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
+    async fn sign_upload(
+        &self,
+        _: Request<v1::SignUploadRequest>,
+    ) -> Result<Response<v1::SignUploadResponse>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
+    async fn register_upload(
+        &self,
+        _: Request<v1::RegisterUploadRequest>,
+    ) -> Result<Response<v1::RegisterUploadResponse>, Status> {
         Err(Status::unimplemented(""))
     }
 

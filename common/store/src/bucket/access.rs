@@ -55,6 +55,9 @@ impl CredentialSource {
 pub(super) struct Access {
     /// The URL of the bucket itself.
     pub url: Url,
+    pub bucket: String,
+    /// Set if direct transfers are enabled.
+    pub direct: Option<DirectSettings>,
     /// The prefix of the store's objects in the bucket. It is empty or ends with a slash.
     pub prefix: String,
     pub service: Service,
@@ -63,6 +66,13 @@ pub(super) struct Access {
     pub storage_class: Option<String>,
     /// PEM certificates that are trusted instead of the system's.
     pub ca: Option<String>,
+}
+
+pub(super) struct DirectSettings {
+    /// The URL of the bucket for clients.
+    pub url: Url,
+    /// Whether to use direct transfers even if the service cannot confine a client to the signed request.
+    pub trusts_clients: bool,
 }
 
 pub(super) enum Service {
@@ -139,8 +149,25 @@ impl Access {
                 false,
             )
         };
+        let client_endpoint = settings.url("client_endpoint")?;
+        let direct = DirectSettings {
+            url: bucket_url(
+                client_endpoint.unwrap_or_else(|| endpoint.clone()),
+                bucket,
+                is_virtual_hosted,
+            )?,
+            trusts_clients: settings.flag("trust_clients")?,
+        };
+        let direct = settings.flag("direct_transfers")?.then_some(direct);
+        if direct.is_some() && matches!(service, Service::Azure) {
+            return Err(
+                "direct_transfers: Azure cannot bind a signed upload to its length and content; remove this setting".into(),
+            );
+        }
         settings.finish()?;
         Ok(Self {
+            bucket: bucket.into(),
+            direct,
             url: bucket_url(endpoint, bucket, is_virtual_hosted)?,
             prefix,
             service,
@@ -376,6 +403,12 @@ mod tests {
             ("s3", format!("{KEYS}{role}auth = 'instance_role'"), "conflicting"),
             ("s3", format!("{KEYS}virtual_hosted = 'hush'"), "true or false"),
             ("s3", format!("{KEYS}storage_class = 'DEEP_ARCHIVE'"), "archive"),
+            ("s3", format!("{KEYS}client_endpoint = 'hush'"), "https://HOST"),
+            (
+                "azure",
+                format!("{plain}account = 'a'\nkey = 'hush'\ndirect_transfers = true"),
+                "cannot bind",
+            ),
             // A role is never a fallback for missing keys.
             ("s3", format!("{plain}{role}"), "access_key_id"),
             ("azure", format!("{plain}{role}"), "key = "),

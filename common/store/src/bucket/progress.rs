@@ -1,13 +1,17 @@
 //! Detects a request that makes no progress, however large its body is.
 
 use bytes::Bytes;
+use futures::{
+    Stream, StreamExt as _,
+    stream::{self, BoxStream},
+};
 use http_body::{Body, Frame, SizeHint};
 use parking_lot::Mutex;
 use std::{
     convert::Infallible,
     pin::{Pin, pin},
     sync::Arc,
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
     time::Duration,
 };
 use tokio::time::{Instant, timeout_at};
@@ -30,17 +34,34 @@ pub(super) struct Watchdog {
 impl Watchdog {
     /// Returns a watchdog, and the body to send in place of `bytes`, which reports its progress to the watchdog.
     pub fn new(bytes: Bytes) -> (Self, reqwest::Body) {
+        if bytes.len() <= FRAME_LEN {
+            return (Self::start(bytes.len()), bytes.into());
+        }
+        Self::of_stream(bytes.len(), stream::iter([bytes]))
+    }
+
+    /// Like [`Self::new`], for a body of `len` bytes that becomes available in pieces.
+    pub fn of_stream(
+        len: usize,
+        pieces: impl Stream<Item = Bytes> + Send + 'static,
+    ) -> (Self, reqwest::Body) {
+        let watchdog = Self::start(len);
+        let body = WatchedBody {
+            piece: Bytes::new(),
+            pieces: Mutex::new(pieces.boxed()),
+            remaining: len,
+            progressed: Arc::clone(&watchdog.progressed),
+        };
+        (watchdog, reqwest::Body::wrap(body))
+    }
+
+    fn start(len: usize) -> Self {
         let started = Instant::now();
-        let watchdog = Self {
+        Self {
             started,
             progressed: Arc::new(Mutex::new(started)),
-            drain_max: Duration::from_secs((bytes.len().min(BUFFERED_MAX) / UPLOAD_RATE_MIN) as u64),
-        };
-        if bytes.len() <= FRAME_LEN {
-            return (watchdog, bytes.into());
+            drain_max: Duration::from_secs((len.min(BUFFERED_MAX) / UPLOAD_RATE_MIN) as u64),
         }
-        let progressed = Arc::clone(&watchdog.progressed);
-        (watchdog, reqwest::Body::wrap(WatchedBody { bytes, progressed }))
     }
 
     /// Waits for the response, or returns `None` after `idle` without progress. The draining of socket buffers cannot
@@ -70,7 +91,11 @@ impl Watchdog {
 }
 
 struct WatchedBody {
-    bytes: Bytes,
+    /// The unsent part of the current piece.
+    piece: Bytes,
+    /// The mutex only makes the body `Sync`, which `reqwest` requires.
+    pieces: Mutex<BoxStream<'static, Bytes>>,
+    remaining: usize,
     progressed: Arc<Mutex<Instant>>,
 }
 
@@ -80,19 +105,26 @@ impl Body for WatchedBody {
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
-        _: &mut Context<'_>,
+        context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         *self.progressed.lock() = Instant::now();
-        let len = self.bytes.len().min(FRAME_LEN);
-        Poll::Ready((len > 0).then(|| Ok(Frame::data(self.bytes.split_to(len)))))
+        while self.piece.is_empty() && self.remaining > 0 {
+            match ready!(self.pieces.get_mut().poll_next_unpin(context)) {
+                Some(piece) => self.piece = piece,
+                None => self.remaining = 0,
+            }
+        }
+        let len = self.piece.len().min(self.remaining).min(FRAME_LEN);
+        self.remaining -= len;
+        Poll::Ready((len > 0).then(|| Ok(Frame::data(self.piece.split_to(len)))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.bytes.is_empty()
+        self.remaining == 0
     }
 
     fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(self.bytes.len() as u64)
+        SizeHint::with_exact(self.remaining as u64)
     }
 }
 

@@ -13,7 +13,7 @@ use crate::{
 use holdfast_core::StoreId;
 use holdfast_policy::Policy;
 use holdfast_proto::v1;
-use holdfast_store::{BucketAddress, BucketStore, Store as _};
+use holdfast_store::{BucketAddress, BucketStore, DirectTransfers, Store as _};
 use std::path::PathBuf;
 
 /// Maximum length of a location and of the path of a credentials file.
@@ -28,8 +28,22 @@ impl Control {
         let Some(record) = PrimaryBucket::read(&self.catalog.read().await?)? else {
             return Ok(v1::GetPrimaryStoreResponse::default());
         };
-        let progress = self.health.member.bucket().progress().of(&record);
+        let bucket = self.health.member.bucket();
+        let (progress, totals) = (bucket.progress().of(&record), bucket.upload_totals());
+        let state = bucket.direct_transfers().filter(|_| record.phase.is_bucket());
+        let (direct_transfers, direct_reason) = match state {
+            None => ("", String::new()),
+            Some(DirectTransfers::Off) => ("off", String::new()),
+            Some(DirectTransfers::Untested(error)) => ("untested", error.unwrap_or_default()),
+            Some(DirectTransfers::Unconfined(weakness)) => ("unconfined", weakness),
+            Some(DirectTransfers::Failed(reason)) => ("failed", reason),
+            Some(DirectTransfers::On) => ("on", String::new()),
+        };
         Ok(v1::GetPrimaryStoreResponse {
+            direct_transfers: direct_transfers.into(),
+            direct_reason,
+            direct_bytes: totals.direct_bytes,
+            relayed_bytes: totals.relayed_bytes,
             is_bucket: record.phase.is_bucket(),
             is_migrating: record.phase.is_migrating(),
             bucket: record.address.location,

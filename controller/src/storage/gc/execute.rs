@@ -5,7 +5,7 @@
 
 use super::{BATCH, Gc, PackPlan, Plan, mark::LiveSet};
 use crate::{
-    catalog::{Actor, Command, PackOutcome, Queries as _, Reply, RewrittenPack},
+    catalog::{Actor, Command, PackOutcome, Queries as _, Reply, RewrittenPack, primary::is_bucket},
     error::{Error, Result},
     index::{Location, sync},
     storage::objects,
@@ -221,6 +221,14 @@ impl Gc {
         if self.store.put(&name, bytes.clone()).await? == Finished::AlreadyThere
             && self.store.get(&name, limits::PACK_MAX).await? != bytes
         {
+            // An agent may have uploaded it directly, and may register it with a false list of blobs.
+            if is_bucket(&self.catalog.view())? {
+                self.index.suspect(id);
+                return Err(Error::refused(
+                    ErrorKind::Conflict,
+                    format!("the bucket has a different object under the name of pack {id}"),
+                ));
+            }
             objects::write(&*self.store, ObjectKind::Pack(id), bytes).await?;
         }
         let packs = vec![RewrittenPack { pack: id, vault, len }];

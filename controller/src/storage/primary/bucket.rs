@@ -1,6 +1,6 @@
 //! This member's connection to the bucket that the catalog names, with the rules for writing and deleting there.
 
-use super::{Progress, catalog_failure, spool::Spool};
+use super::{Progress, catalog_failure, direct::UploadTotals, spool::Spool};
 use crate::{
     catalog::{
         CatalogView, Queries as _,
@@ -45,7 +45,7 @@ pub(super) struct Shared {
 
 #[derive(Default)]
 pub(super) struct State {
-    opened: Option<(BucketAddress, Arc<BucketStore>)>,
+    pub opened: Option<(BucketAddress, Arc<BucketStore>)>,
     /// Since when the bucket has been failing, and the last reason.
     failure: Option<(Instant, String)>,
     /// The last upload that failed, until one of at least its size succeeds: when, its size and the reason. A bucket
@@ -58,6 +58,7 @@ pub(super) struct State {
     /// Whether this tenure has compared the bucket with the catalog.
     pub is_reconciled: bool,
     pub progress: Progress,
+    pub upload_totals: UploadTotals,
 }
 
 impl Bucket {

@@ -45,6 +45,8 @@ fn late_deletions_of_deposed_leaders_lose_nothing() {
     let seed = seed::of_run("bucket-faults");
     let (cluster, mut members) = network::start(|_| {});
     let bucket = PrimaryBucket::new(ObjectServer::s3(), "192.0.2.254", seed);
+    // A new leader receives uploads itself until it has tested the service, so both routes are used.
+    bucket.add_settings("direct_transfers = true\ntrust_clients = true");
     let _ = bucket.migrate(&cluster, &["--wait"]).ok();
     let Archiving {
         cluster,
@@ -198,6 +200,30 @@ fn a_forced_failover_does_not_rely_on_packs_that_the_former_members_are_deleting
     );
     scenario.forget(&deleted);
     bucket.assert_all_recover(&scenario);
+}
+
+#[test]
+fn an_asynchronous_member_takes_the_bucket_over() {
+    let seed = seed::of_run("bucket-async");
+    let bucket = PrimaryBucket::new(ObjectServer::s3(), "127.0.0.1", seed);
+    let mut cluster = Cluster::start_with(bucket.options());
+    let mut members = Members::of(&mut cluster);
+    let far = members.join(&cluster, &cluster.next_address());
+    members.start(&cluster, &far);
+    let add = "cluster add ctl2 --site far --kit kit.txt --async --wait";
+    let _ = cluster.ctl(add.split(' ')).ok();
+    let mut scenario = Scenario::on(cluster, seed, 30);
+    scenario.backup();
+    (scenario.cluster).wait_for_members("no lag", |rows| rows[1]["lag_ms"] == 0);
+    scenario.cluster.wait_equal_catalogs();
+    members.process("ctl1").kill();
+    let failover = ["site", "failover", "far", "--force", "--kit", "kit.txt", "--yes"];
+    retry(&scenario.cluster, &failover);
+    scenario.change();
+    scenario.backup();
+    scenario.assert_all_restore();
+    bucket.assert_all_recover(&scenario);
+    assert!(objects(&members.all[&far].store_dir).is_empty());
 }
 
 #[test]

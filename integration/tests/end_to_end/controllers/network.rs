@@ -16,7 +16,9 @@ pub(crate) fn reran_in_namespace(filter: &str) -> bool {
     command
         .args(["--net", "--mount"])
         .arg(std::env::current_exe().unwrap());
-    command.args(["--nocapture", filter]).env(IN_NAMESPACE_VAR, "1");
+    command
+        .args(["--nocapture", "--include-ignored", filter])
+        .env(IN_NAMESPACE_VAR, "1");
     let text = Output::of(command).ok().text();
     assert!(text.contains("1 passed"), "{text}");
     println!("{text}");

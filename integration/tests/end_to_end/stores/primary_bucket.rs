@@ -1,9 +1,12 @@
 //! A single controller whose primary store is a bucket. `controllers/bucket.rs` tests clusters.
 
+mod direct;
 mod fixture;
 
+pub(crate) use direct::direct_transfers;
 pub(crate) use fixture::PrimaryBucket;
 
+use crate::controllers::network;
 use holdfast_integration::{
     harness::{Cluster, ObjectServer, Options, Output, entries},
     scenario::{SOURCE, Scenario},
@@ -110,12 +113,50 @@ fn backups_wait_for_the_bucket_and_a_lost_pack_is_repaired() {
 }
 
 #[test]
-fn azure_and_seaweedfs_hold_the_primary_store() {
-    let servers = [ObjectServer::azure, ObjectServer::seaweedfs];
-    for server in &servers[..seed::count(1, 2)] {
-        let (bucket, mut scenario) = start(server(), "bucket-services");
-        check_collection(&bucket, &mut scenario);
+fn azure_holds_the_primary_store() {
+    let (bucket, mut scenario) = start(ObjectServer::azure(), "bucket-azure");
+    check_collection(&bucket, &mut scenario);
+}
+
+/// Starts a cluster whose clients, with direct transfers, and whose controller reach the server without a proxy.
+fn start_direct(server: ObjectServer, test: &str) -> (PrimaryBucket, Scenario) {
+    let seed = seed::of_run(test);
+    let bucket = PrimaryBucket::new(server, "127.0.0.1", seed);
+    fs::copy(&bucket.direct, &bucket.credentials).unwrap();
+    bucket.add_settings("direct_transfers = true\ntrust_clients = true");
+    let scenario = Scenario::start(bucket.options(), seed, 30);
+    (bucket, scenario)
+}
+
+#[test]
+#[ignore = "needs SeaweedFS: integration/run.sh --long"]
+fn seaweedfs_holds_the_primary_store() {
+    let (bucket, mut scenario) = start_direct(ObjectServer::seaweedfs(), "bucket-seaweedfs");
+    println!("direct transfers: {}", direct_transfers(&scenario.cluster));
+    check_collection(&bucket, &mut scenario);
+}
+
+#[test]
+fn minio_on_four_nodes_loses_one_during_a_backup() {
+    if network::reran_in_namespace("stores::primary_bucket::minio_on_four_nodes") {
+        return;
     }
+    network::run("ip link set lo up");
+    network::run("ip addr add 192.0.2.254/32 dev lo");
+    let (server, other_nodes) = ObjectServer::minio_on_four_nodes("192.0.2.254");
+    let (bucket, mut scenario) = start_direct(server, "bucket-nodes");
+    assert_eq!(direct_transfers(&scenario.cluster)["state"], "unconfined");
+    scenario.backup();
+    let packs = bucket.list(Area::Packs).len();
+    scenario.rewrite_blob(200 << 20);
+    let job = scenario.cluster.start_backup(SOURCE);
+    wait::until("the first pack", || {
+        (bucket.list(Area::Packs).len() > packs).then_some(())
+    });
+    other_nodes[0].kill();
+    (scenario.cluster).wait_for_job(&job, "succeeded", |job| job["state"] == "succeeded");
+    assert_eq!(scenario.record_new_snapshots().len(), 1);
+    check_collection(&bucket, &mut scenario);
 }
 
 #[test]
@@ -150,6 +191,33 @@ fn a_new_cluster_takes_the_bucket_over_only_on_request_and_locks_the_old_one_out
     wait_for_status(old, "the bucket belongs to cluster");
     assert_ne!(old.job(&job)["state"], "succeeded");
     assert_refused(&old.ctl(["gc"]), "belongs to cluster");
+}
+
+#[test]
+fn a_migration_with_accept_damage_keeps_the_intact_snapshots() {
+    let seed = seed::of_run("bucket-damage");
+    let bucket = PrimaryBucket::new(ObjectServer::s3(), "127.0.0.1", seed);
+    let mut scenario = Scenario::start(Options::with_test_clock(), seed, 30);
+    scenario.backup();
+    let store = scenario.cluster.store_dir().join("packs");
+    let packs = || entries(&store).into_iter().flat_map(|dir| entries(&dir));
+    let intact: Vec<_> = packs().collect();
+    scenario.rewrite_blob(1 << 20);
+    let damaged = scenario.backup();
+    for pack in packs().filter(|pack| !intact.contains(pack)) {
+        fs::write(pack, "damaged").unwrap();
+    }
+    let _ = bucket
+        .migrate(&scenario.cluster, &["--accept-damage", "--wait"])
+        .ok();
+    assert_ne!(scenario.restore_is_right_or_fails(&damaged).code, 0);
+    let _ = scenario.cluster.ctl(["verify"]).expect_code(4);
+
+    // The next backup uploads the lost content again.
+    let next = scenario.backup();
+    scenario.forget(&damaged);
+    scenario.assert_restores(&next);
+    bucket.assert_all_recover(&scenario);
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! Fetches blobs from controllers, or directly from the controller's store if that is on this host.
+//! Fetches blobs from controllers, or directly from the primary store: a directory on this host, or a bucket for which
+//! the controller signs URLs.
 //!
 //! Direct reads are safe, because every blob is verified when it is opened. They avoid two sockets and their
 //! encryption, which cost as much as decompression.
@@ -19,7 +20,9 @@ use holdfast_net::{
 };
 use holdfast_proto::v1::{self, data_service_client::DataServiceClient};
 use holdfast_repo::{BlobHeader, blob::BLOB_MAX};
-use holdfast_store::{DirStore, Location, ObjectName, Store, StoreError, read_places};
+use holdfast_store::{
+    DirStore, DirectClient, Location, ObjectName, SignedReads, Store, StoreError, read_places,
+};
 use std::{
     path::Path,
     sync::atomic::{AtomicBool, AtomicUsize, Ordering},
@@ -48,8 +51,8 @@ pub struct GrpcSource {
 /// A controller's answer for one ID.
 enum Answer {
     Blob(Fetched),
-    /// The blob's location in the local store.
-    Local(Location),
+    /// The blob's location in the primary store.
+    Located(Location),
     Absent,
 }
 
@@ -176,37 +179,42 @@ impl GrpcSource {
     ) -> Result<Vec<Option<Fetched>>> {
         let may_read_locally = avoid.is_empty() && !self.local_store_failed.load(Ordering::Relaxed);
         let local = self.local_store.as_ref().filter(|_| may_read_locally);
-        let answers = self.request_blobs(ids, avoid, bytes_max, local).await?;
-        match local {
-            Some(store) => self.resolve_locally(store, ids, answers).await,
-            None => Ok(answers.into_iter().map(Answer::into_blob).collect()),
+        let request = v1::FetchRequest {
+            avoid: avoid.clone(),
+            read_here: local.map_or_else(Bytes::new, |store| Bytes::copy_from_slice(store.id().as_bytes())),
+            accepts_signed_reads: !DirectClient::shared().is_paused(),
+            ..self.request(ids)
+        };
+        let (answers, signed) = self.receive_answers(request, bytes_max).await?;
+        let locations: Vec<Location> = answers.iter().filter_map(Answer::location).collect();
+        let read = match local {
+            _ if locations.is_empty() => None,
+            Some(store) if signed.urls.is_empty() => self.try_local(store, &locations).await,
+            _ => DirectClient::shared().read(&signed, &locations).await,
+        };
+        self.resolve(ids, answers, read.unwrap_or_default()).await
+    }
+
+    /// A request for the blobs themselves.
+    fn request(&self, ids: &[ChunkId]) -> v1::FetchRequest {
+        v1::FetchRequest {
+            vault: Bytes::copy_from_slice(self.vault.as_bytes()),
+            ids: concat(ids),
+            only_store: self.only_store.clone(),
+            ..v1::FetchRequest::default()
         }
     }
 
-    /// Requests blobs, or their locations if a `local` store is given. Both count towards `bytes_max`.
-    async fn request_blobs(
+    /// Sends a request and collects one answer per ID, and the signed URLs. Blobs that exceed `bytes_max` in total
+    /// count as absent, also if only their location is given.
+    async fn receive_answers(
         &self,
-        ids: &[ChunkId],
-        avoid: &Bytes,
+        request: v1::FetchRequest,
         bytes_max: usize,
-        local: Option<&DirStore>,
-    ) -> Result<Vec<Answer>> {
-        let request = v1::FetchRequest {
-            vault: Bytes::copy_from_slice(self.vault.as_bytes()),
-            ids: concat(ids),
-            avoid: avoid.clone(),
-            nodes_only_header: false,
-            only_stored: false,
-            only_store: self.only_store.clone(),
-            read_here: local.map_or_else(Bytes::new, |store| Bytes::copy_from_slice(store.id().as_bytes())),
-        };
-        self.receive_answers(request, bytes_max).await
-    }
-
-    /// Sends a request and collects one answer per ID. Blobs that exceed `bytes_max` in total count as absent.
-    async fn receive_answers(&self, request: v1::FetchRequest, bytes_max: usize) -> Result<Vec<Answer>> {
-        let count = request.ids.len() / ChunkId::LEN;
-        let wants_locations = request.only_stored || !request.read_here.is_empty();
+    ) -> Result<(Vec<Answer>, SignedReads)> {
+        let (count, accepts_signed) = (request.ids.len() / ChunkId::LEN, request.accepts_signed_reads);
+        let mut wants_locations = request.only_stored || !request.read_here.is_empty();
+        let mut signed = SignedReads::default();
         let fetch_error = |status: tonic::Status| RestoreError::Fetch(Fault::from(status));
         let mut stream = self
             .client()
@@ -219,6 +227,11 @@ impl GrpcSource {
         while let Some(message) = stream.message().await.map_err(fetch_error)? {
             if message.blobs.len() > count - answers.len() {
                 return Err(RestoreError::Protocol("more blobs than ids"));
+            }
+            if accepts_signed && !message.signed_reads.is_empty() {
+                let urls = message.signed_reads.into_iter();
+                let urls = urls.filter_map(|read| Some((PackId::try_from(&read.pack[..]).ok()?, read.url)));
+                (signed.urls, signed.ca, wants_locations) = (urls.collect(), message.ca, true);
             }
             for fetched in message.blobs {
                 let (answer, len) = Answer::of(fetched, wants_locations);
@@ -234,7 +247,7 @@ impl GrpcSource {
             }
         }
         if answers.len() == count {
-            Ok(answers)
+            Ok((answers, signed))
         } else {
             // The stream ended early, for example because the controller stopped. Another one may answer in full.
             Err(RestoreError::Fetch(Fault::new(
@@ -266,39 +279,36 @@ impl GrpcSource {
         read_places(store, locations).await
     }
 
-    /// Resolves the answers by reading from the local store. Blobs that are unreadable or wrong there are requested
-    /// from the controllers, which look for another copy.
-    async fn resolve_locally(
+    /// Reads blobs from the local store, or stops using it if that fails.
+    async fn try_local(&self, store: &DirStore, locations: &[Location]) -> Option<Vec<Option<Bytes>>> {
+        let blobs = self.read_local(store, locations).await.inspect_err(|error| {
+            if error.is_denied() {
+                tracing::debug!(%error, "this user may not read the local store");
+            } else {
+                tracing::warn!(%error, "cannot read the local store; fetching all data from the controllers");
+            }
+            self.local_store_failed.store(true, Ordering::Relaxed);
+        });
+        blobs.ok()
+    }
+
+    /// Resolves the answers with the bytes that were `read` at their locations. Blobs that were not read or are wrong are
+    /// requested from the controllers, which look for another copy.
+    async fn resolve(
         &self,
-        store: &DirStore,
         ids: &[ChunkId],
         answers: Vec<Answer>,
+        read: Vec<Option<Bytes>>,
     ) -> Result<Vec<Option<Fetched>>> {
-        let locations: Vec<Location> = answers.iter().filter_map(Answer::location).collect();
-        let local_blobs = match self.read_local(store, &locations).await {
-            Ok(local_blobs) => local_blobs,
-            Err(error) => {
-                if error.is_denied() {
-                    tracing::debug!(%error, "this user may not read the local store");
-                } else {
-                    tracing::warn!(%error, "cannot read the local store; fetching all data from the controllers");
-                }
-                self.local_store_failed.store(true, Ordering::Relaxed);
-                vec![None; locations.len()]
-            }
-        };
-        let mut local_blobs = local_blobs.into_iter();
+        let mut read = read.into_iter();
         let mut blobs = Vec::with_capacity(ids.len());
         let (mut failed_indexes, mut failed_bytes) = (Vec::new(), 0);
         for (answer, id) in answers.into_iter().zip(ids) {
-            let Answer::Local(location) = answer else {
+            let Answer::Located(location) = answer else {
                 blobs.push(answer.into_blob());
                 continue;
             };
-            let blob = local_blobs
-                .next()
-                .flatten()
-                .filter(|blob| header_matches(*id, blob));
+            let blob = read.next().flatten().filter(|blob| header_matches(*id, blob));
             if blob.is_none() {
                 failed_indexes.push(blobs.len());
                 failed_bytes += location.len as usize;
@@ -308,8 +318,8 @@ impl GrpcSource {
         let failed_ids: Vec<ChunkId> = failed_indexes.iter().map(|index| ids[*index]).collect();
         if !failed_ids.is_empty() {
             // Accept no more bytes than were budgeted for these blobs.
-            let found = self
-                .request_blobs(&failed_ids, &Bytes::new(), failed_bytes, None)
+            let (found, _) = self
+                .receive_answers(self.request(&failed_ids), failed_bytes)
                 .await?;
             for (index, answer) in failed_indexes.into_iter().zip(found) {
                 blobs[index] = answer.into_blob();
@@ -334,7 +344,7 @@ impl Answer {
                     offset: fetched.offset,
                     len: fetched.len,
                 };
-                (Self::Local(location), fetched.len as usize)
+                (Self::Located(location), fetched.len as usize)
             }
             _ => (Self::Absent, 0),
         }
@@ -343,13 +353,13 @@ impl Answer {
     fn into_blob(self) -> Option<Fetched> {
         match self {
             Self::Blob(fetched) => Some(fetched),
-            Self::Local(_) | Self::Absent => None,
+            Self::Located(_) | Self::Absent => None,
         }
     }
 
     fn location(&self) -> Option<Location> {
         match self {
-            Self::Local(location) => Some(*location),
+            Self::Located(location) => Some(*location),
             Self::Blob(_) | Self::Absent => None,
         }
     }
@@ -372,15 +382,12 @@ impl BlobSource for GrpcSource {
         let mut missing = Vec::new();
         for batch in ids.chunks(IDS_PER_QUERY) {
             let request = v1::FetchRequest {
-                vault: Bytes::copy_from_slice(self.vault.as_bytes()),
-                ids: concat(batch),
                 only_stored: true,
-                only_store: self.only_store.clone(),
                 // A fallback for controllers that do not support `only_stored`.
                 nodes_only_header: true,
-                ..v1::FetchRequest::default()
+                ..self.request(batch)
             };
-            let answers = self
+            let (answers, _) = self
                 .retry(|| self.receive_answers(request.clone(), usize::MAX))
                 .await?;
             let absent = batch

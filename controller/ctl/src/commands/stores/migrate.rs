@@ -28,6 +28,34 @@ struct Report<'a> {
     objects_left: u64,
     bytes_left: u64,
     waiting_for: Option<&'a str>,
+    /// Absent unless a bucket is the primary store and is available.
+    direct_transfers: Option<DirectReport<'a>>,
+}
+
+#[derive(Serialize)]
+struct DirectReport<'a> {
+    /// `off`, `untested`, `failed`, `unconfined` or `on`.
+    state: &'a str,
+    reason: Option<&'a str>,
+    direct_bytes: u64,
+    relayed_bytes: u64,
+}
+
+impl DirectReport<'_> {
+    fn text(&self) -> String {
+        let (direct, relayed) = (bytes(self.direct_bytes), bytes(self.relayed_bytes));
+        let totals = format!(
+            "since the leader started, agents have uploaded {direct} directly and {relayed} through it"
+        );
+        match (self.state, self.reason.map(holdfast_core::escape)) {
+            ("on", _) => format!("on; {totals}"),
+            ("unconfined", Some(reason)) => format!("on for trusted clients ({reason}); {totals}"),
+            ("untested", None) => "the service is being tested".into(),
+            ("untested", Some(reason)) => format!("the test of the service was interrupted: {reason}"),
+            (_, Some(reason)) => format!("not used: {reason}"),
+            (state, None) => holdfast_core::escape(state),
+        }
+    }
 }
 
 impl<'a> Report<'a> {
@@ -43,6 +71,12 @@ impl<'a> Report<'a> {
             objects_left: state.objects_left,
             bytes_left: state.bytes_left,
             waiting_for: Some(state.obstacle.as_str()).filter(|obstacle| !obstacle.is_empty()),
+            direct_transfers: (!state.direct_transfers.is_empty()).then(|| DirectReport {
+                state: &state.direct_transfers,
+                reason: Some(state.direct_reason.as_str()).filter(|reason| !reason.is_empty()),
+                direct_bytes: state.direct_bytes,
+                relayed_bytes: state.relayed_bytes,
+            }),
         }
     }
 
@@ -55,6 +89,9 @@ impl<'a> Report<'a> {
             }
         };
         let mut text = format!("Primary store: {}\n", name(self.primary));
+        if let Some(direct) = &self.direct_transfers {
+            text.push_str(&format!("Direct transfers: {}\n", direct.text()));
+        }
         if let Some(target) = self.moving_to {
             let state = match (self.waiting_for, self.objects_left) {
                 (Some(obstacle), _) => format!("waiting: {}", holdfast_core::escape(obstacle)),

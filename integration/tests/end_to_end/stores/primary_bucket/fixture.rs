@@ -35,6 +35,8 @@ struct State {
     is_down: bool,
     is_full: bool,
     delays_deletions: bool,
+    accepts_failed_conditions: bool,
+    refuses_unsigned_headers: bool,
     delayed: Vec<Request>,
     /// The method and target of each request, and whether it asked for a range.
     log: Vec<(String, bool)>,
@@ -57,6 +59,9 @@ impl PrimaryBucket {
             if state.is_full && !request.body.is_empty() {
                 return http_mock::response(400, "<Error><Code>QuotaExceeded</Code></Error>");
             }
+            if state.refuses_unsigned_headers && request.header("x-amz-copy-source").is_some() {
+                return http_mock::response(403, "<Error><Code>AccessDenied</Code></Error>");
+            }
             let is_data = ["/packs/", "/roots/"]
                 .iter()
                 .any(|area| request.target().contains(area));
@@ -65,8 +70,14 @@ impl PrimaryBucket {
                 state.delayed.push(request);
                 return Vec::new();
             }
+            let accepts_failed_conditions = state.accepts_failed_conditions;
             drop(state);
-            request.forward(next)
+            match request.forward(next) {
+                response if accepts_failed_conditions && response.starts_with(b"HTTP/1.1 412") => {
+                    http_mock::response(200, "")
+                }
+                response => response,
+            }
         });
         let credentials = server.credentials(port, ObjectServer::SECRET);
         let text = fs::read_to_string(&credentials)
@@ -81,6 +92,27 @@ impl PrimaryBucket {
             state,
             server,
         }
+    }
+
+    /// The server's own port.
+    pub(crate) fn port(&self) -> u16 {
+        self.server.port
+    }
+
+    /// Adds lines to the controllers' credentials file.
+    pub(crate) fn add_settings(&self, lines: &str) {
+        let text = fs::read_to_string(&self.credentials).unwrap();
+        fs::write(&self.credentials, format!("{text}{lines}\n")).unwrap();
+    }
+
+    /// Makes the proxy report success for an upload whose `If-None-Match` the server has refused, or ends that.
+    pub(crate) fn accept_failed_conditions(&self, accepts: bool) {
+        self.state.lock().unwrap().accepts_failed_conditions = accepts;
+    }
+
+    /// Makes the proxy refuse a copy header that is added to a signed upload, as Amazon S3 does and MinIO does not.
+    pub(crate) fn refuse_unsigned_headers(&self) {
+        self.state.lock().unwrap().refuses_unsigned_headers = true;
     }
 
     /// Options for a cluster that is initialised with this bucket, and whose clocks can be moved.
