@@ -5,6 +5,7 @@ mod copy;
 mod inventory;
 mod layout;
 mod session;
+mod stores;
 
 use super::{
     interface::{Capture, SourceKind},

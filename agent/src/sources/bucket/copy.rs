@@ -32,6 +32,7 @@ pub(super) struct Summary {
     /// The number of stored objects, without folder markers.
     files: u64,
     skipped_archived: u64,
+    in_stores: u64,
     renamed: u64,
     tagged: u64,
 }
@@ -40,6 +41,7 @@ impl Summary {
     pub fn notes(&self) -> Vec<String> {
         let notes = [
             (self.skipped_archived, "omitted because of `skip_archived`"),
+            (self.in_stores, "omitted as part of a Holdfast store"),
             (
                 self.renamed,
                 "stored under other paths, which a restore into a bucket maps back to the keys",
@@ -99,6 +101,7 @@ pub(super) fn run(session: &Session, streams: &mut StreamWriter<'_>, stats: &Sta
             None => break,
         }
     }
+    copier.summary.in_stores = inventory.stores.omitted;
     copier.require_files()?;
     copier.tree.finish(streams)?;
     Ok(copier.summary)

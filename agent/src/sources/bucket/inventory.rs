@@ -1,7 +1,7 @@
 //! Sorts a listing into the order of the snapshot's tree. A listing that does not fit in memory is sorted in *runs*,
 //! which are written to an unnamed temporary file and then merged.
 
-use super::layout::Item;
+use super::{layout::Item, stores::Stores};
 use std::{
     cmp::Reverse,
     collections::BinaryHeap,
@@ -54,6 +54,7 @@ impl Sorter {
         let mut inventory = Inventory {
             heads: self.items.drain(..).map(|item| Reverse((item, None))).collect(),
             runs: self.runs,
+            stores: Stores::default(),
         };
         for run in 0..inventory.runs.len() {
             inventory.refill(run)?;
@@ -93,6 +94,8 @@ pub(super) struct Inventory {
     /// The items that were never written, and the next item of each run together with the run's index.
     heads: BinaryHeap<Reverse<(Item, Option<usize>)>>,
     runs: Vec<Run>,
+    /// Their objects are not yielded.
+    pub stores: Stores,
 }
 
 impl Inventory {
@@ -104,6 +107,7 @@ impl Inventory {
             match self.heads.peek() {
                 // Overlapping prefixes list a key more than once.
                 Some(Reverse((next, _))) if next.object.key == item.object.key => {}
+                _ if self.stores.omit(&item.object.key) => {}
                 Some(Reverse((next, _))) if item.collides_with(next) => {
                     item.move_into_directory();
                     self.heads.push(Reverse((item, None)));

@@ -3,6 +3,7 @@
 use super::{
     inventory::{Inventory, RUN_BYTES, Sorter},
     layout::Item,
+    stores::Stores,
 };
 use crate::error::{AgentError, Result};
 use bytes::{Buf as _, Bytes};
@@ -42,6 +43,7 @@ impl Session {
     /// Lists the selected objects. A location or prefix without objects is an error, because a service does not
     /// distinguish it from a mistyped one.
     pub fn list(&self) -> Result<Inventory> {
+        let mut stores = Stores::default();
         let mut sorter = Sorter::new(self.state_dir.clone(), RUN_BYTES);
         let prefixes = &self.settings.prefixes;
         let everything = prefixes.is_empty().then_some("");
@@ -54,6 +56,7 @@ impl Session {
                 };
                 for item in page.into_iter().filter(is_selected).map(Item::new) {
                     has_files |= !item.is_folder;
+                    stores.notice(&item.object.key);
                     sorter.push(item).map_err(|error| self.sort_error(error))?;
                 }
             }
@@ -66,7 +69,9 @@ impl Session {
                 return Err(ObjectError::failed(ErrorKind::NotFound, message).into());
             }
         }
-        sorter.finish().map_err(|error| self.sort_error(error))
+        let mut inventory = sorter.finish().map_err(|error| self.sort_error(error))?;
+        inventory.stores = stores;
+        Ok(inventory)
     }
 
     pub fn sort_error(&self, error: io::Error) -> AgentError {

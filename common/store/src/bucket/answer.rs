@@ -27,6 +27,8 @@ pub(super) struct ServiceResponse {
     region: Option<String>,
     /// The offset of the body's first byte within the object, according to `Content-Range`.
     range_start: Option<u64>,
+    /// Why the body broke off.
+    broken_by: Option<String>,
 }
 
 impl ServiceResponse {
@@ -69,8 +71,17 @@ impl ServiceResponse {
             message: sanitize(message.split("\nRequestId:").next().unwrap_or_default(), secrets),
             region: header("x-amz-bucket-region").or(region).map(sanitize_identifier),
             range_start: header("content-range").and_then(range_start),
+            broken_by: None,
             headers: headers.clone(),
             body,
+        }
+    }
+
+    /// Stands for a successful response whose body broke off, as it does if the service finds the object damaged.
+    pub fn broken(reason: &str) -> Self {
+        Self {
+            broken_by: Some(sanitize(reason, &[])),
+            ..Self::new(500, &HeaderMap::new(), Bytes::new(), &[])
         }
     }
 
@@ -132,6 +143,9 @@ impl ServiceResponse {
 
     /// The status, code and message.
     pub fn summary(&self) -> String {
+        if let Some(reason) = &self.broken_by {
+            return format!("the download was interrupted: {reason}");
+        }
         let mut text = format!("the service returned {} {}", self.status, self.code);
         text.truncate(text.trim_end().len());
         if !self.message.is_empty() {

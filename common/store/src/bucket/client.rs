@@ -242,7 +242,7 @@ impl Client {
         credential: Arc<Credential>,
         timeouts: &mut u32,
     ) -> Result<ServiceResponse, Box<dyn Error + Send + Sync>> {
-        let response_max = request.response_max;
+        let (response_max, reports_broken_body) = (request.response_max, request.reports_broken_body);
         let skew = self.clock_skew.load(Ordering::Relaxed);
         let local_time = || Timestamp::try_from(holdfast_core::now()).map(Timestamp::as_second);
         let now = Timestamp::from_second(local_time()? + skew)?;
@@ -305,7 +305,12 @@ impl Client {
         } else {
             RESPONSE_MAX
         };
-        let body = http::read_body(&mut response, body_max).await?;
+        let body = match http::read_body(&mut response, body_max).await {
+            Err(error) if reports_broken_body && status.is_success() => {
+                return Ok(ServiceResponse::broken(&http::root_cause(&*error)));
+            }
+            body => body?,
+        };
         Ok(ServiceResponse::new(
             status.as_u16(),
             response.headers(),

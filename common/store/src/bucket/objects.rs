@@ -20,8 +20,12 @@ use super::{
 };
 use crate::StoreError;
 use holdfast_core::{ErrorKind, HasKind};
+use parking_lot::Mutex;
 use reqwest::Method;
-use std::sync::{Arc, atomic::Ordering};
+use std::{
+    collections::HashSet,
+    sync::{Arc, atomic::Ordering},
+};
 
 /// An error from an [`ObjectBucket`].
 #[derive(Debug, thiserror::Error)]
@@ -133,6 +137,35 @@ impl ObjectBucket {
     #[must_use]
     pub fn is_azure(&self) -> bool {
         matches!(self.client.access.service, Service::Azure)
+    }
+
+    /// Returns an existing key that is `key` followed by a slash and more, or that is a folder in `key`. Services that
+    /// keep objects as files hide or rename one of two such objects. `folders` holds those that were already looked up.
+    ///
+    /// # Errors
+    /// If the service is unreachable or refuses the request.
+    pub async fn colliding_key(
+        &self,
+        key: &str,
+        folders: &Mutex<HashSet<String>>,
+    ) -> Result<Option<String>, ObjectError> {
+        let host = self.client.access.url.host_str().unwrap_or_default();
+        if self.is_azure() || host.ends_with(".amazonaws.com") {
+            return Ok(None);
+        }
+        for (end, _) in key.match_indices('/').filter(|(end, _)| *end > 0) {
+            let folder = &key[..end];
+            let is_new = !folder.ends_with('/') && folders.lock().insert(folder.to_owned());
+            // Some services answer for a folder as for an empty object.
+            if is_new && self.head(folder).await?.is_some_and(|info| info.size > 0) {
+                return Ok(Some(folder.to_owned()));
+            }
+        }
+        if key.is_empty() || key.ends_with('/') {
+            return Ok(None);
+        }
+        let below = self.list(&format!("{key}/")).next_page().await?;
+        Ok(below.into_iter().flatten().next().map(|object| object.key))
     }
 
     fn request(&self, method: Method, key: &str) -> Result<Request, ObjectError> {

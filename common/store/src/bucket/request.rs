@@ -26,6 +26,8 @@ pub(super) struct Request {
     /// Whether the caller itself checks if a status 500 concerns only this object. If so, that status is not waited out
     /// as an outage.
     pub may_fail_per_object: bool,
+    /// Whether a body that breaks off counts as a status 500, and not as a missing response.
+    pub reports_broken_body: bool,
 }
 
 impl Request {
@@ -40,6 +42,7 @@ impl Request {
             response_max: RESPONSE_MAX,
             lock_period: None,
             may_fail_per_object: false,
+            reports_broken_body: false,
         }
     }
 

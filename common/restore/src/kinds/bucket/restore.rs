@@ -75,6 +75,7 @@ struct Tally {
     /// The created and replaced objects whose metadata Azure cannot store unchanged.
     adapted: u64,
     first_kept: Option<String>,
+    first_created: Option<String>,
     refusals: Vec<String>,
 }
 
@@ -151,7 +152,15 @@ impl BucketRestorer {
         let mut tally = Tally::default();
         let mut unmatched: BTreeSet<_> = prefixes.iter().collect();
         for_each_batch(&job.snapshot, prefixes, |_, batch| {
-            for (object, state) in batch.iter().zip(compare(&target, &batch, is_empty)?) {
+            let states = compare(&target, &batch, is_empty)?;
+            if !is_empty && !target.replaces {
+                let absent = batch
+                    .iter()
+                    .zip(&states)
+                    .filter(|(_, state)| **state == Ok(State::Absent));
+                refuse_collisions(&target, absent.map(|(object, _)| &*object.key).collect())?;
+            }
+            for (object, state) in batch.iter().zip(states) {
                 unmatched.retain(|prefix| !object.key.starts_with(*prefix));
                 if let Some(state) = tally.add_unless_uploaded(&target, object, state) {
                     tally.add_uploaded(&target, object, state);
@@ -188,6 +197,10 @@ impl BucketRestorer {
             tally.kept,
         );
         let notes = [
+            tally.first_created.as_ref().map(|key| {
+                let url = format!("{}/{key}", self.into.location.trim_end_matches('/'));
+                format!("keys do not include the prefix of the source's location; for example, {key:?} becomes {url:?}")
+            }),
             (tally.kept > 0).then(|| "the kept objects may differ from the snapshot".to_owned()),
             (tally.adapted > 0).then(|| {
                 format!(
@@ -238,6 +251,22 @@ fn compare(target: &Target<'_>, batch: &[StoredObject], is_empty: bool) -> Resul
     Ok(target.wait(lookups.buffered(REQUESTS_IN_FLIGHT).try_collect())?)
 }
 
+/// Fails if the creation of one of these keys could hide or rename an existing object.
+fn refuse_collisions(target: &Target<'_>, keys: Vec<&str>) -> Result<()> {
+    let folders = &parking_lot::Mutex::default();
+    let lookups = stream::iter(keys).map(|key| async move {
+        let Ok(Some(existing)) = verdict(target.bucket.colliding_key(key, folders).await)? else {
+            return Ok(());
+        };
+        let message = format!(
+            "nothing was restored: on some services, creating {key:?} hides or renames the existing object {existing:?}; \
+             restore into another prefix, select other keys with `--key-prefix`, or accept that with `--existing replace`"
+        );
+        Err(ObjectError::failed(ErrorKind::Conflict, message))
+    });
+    Ok(target.wait(lookups.buffered(REQUESTS_IN_FLIGHT).try_collect())?)
+}
+
 impl Tally {
     /// Counts an object that needs no upload. Otherwise returns its state.
     fn add_unless_uploaded(
@@ -257,7 +286,10 @@ impl Tally {
 
     fn add_uploaded(&mut self, target: &Target<'_>, object: &StoredObject, state: State) {
         match state {
-            State::Absent => self.created += 1,
+            State::Absent => {
+                self.created += 1;
+                self.first_created.get_or_insert_with(|| object.key.clone());
+            }
             State::Identical | State::Different => self.replaced += 1,
         }
         self.bytes = self.bytes.saturating_add(object.size);

@@ -83,6 +83,7 @@ impl ObjectBucket {
     async fn get(&self, key: &str, range: Option<(u64, usize)>) -> Result<ServiceResponse, ObjectError> {
         let mut request = self.request(Method::GET, key)?;
         (request.response_max, request.may_fail_per_object) = (RANGE_LEN, true);
+        request.reports_broken_body = true;
         if let Some((offset, len)) = range {
             let last = offset.saturating_add(len as u64 - 1);
             request = request.header("range", format!("bytes={offset}-{last}"));

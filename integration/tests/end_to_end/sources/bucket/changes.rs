@@ -103,3 +103,34 @@ fn archived_objects_are_kept_if_known_and_reported_otherwise() {
     assert_reports(cluster.backup(SOURCE), 0, "1 object omitted");
     assert_eq!(names_in(&restore_files(&cluster, "restored")), ["old"]);
 }
+
+#[test]
+fn a_store_in_the_source_is_omitted_and_a_damaged_object_is_named() {
+    let (cluster, media) = setup(ObjectServer::s3());
+    let pack = holdfast_store::ObjectName::pack(&holdfast_core::PackId([7; 32]));
+    for name in [holdfast_store::MARKER, pack.as_str(), "upload.jpg"] {
+        media.put(&format!("backups/{name}"), "content");
+    }
+    assert_reports(
+        cluster.backup(SOURCE),
+        0,
+        "1 object omitted as part of a Holdfast store",
+    );
+    let restored = restore_files(&cluster, "restored").join("backups");
+    assert_eq!(names_in(&restored), [holdfast_store::MARKER, "upload.jpg"]);
+
+    media.put("damaged.jpg", "the service stops sending this");
+    media.intercept(|request, port| {
+        let mut response = request.forward(port);
+        if request.target().ends_with("/damaged.jpg") {
+            response.truncate(response.len() - 4);
+        }
+        response
+    });
+    let backup = cluster.backup(SOURCE).expect_code(3);
+    let report = backup.text() + &backup.stderr;
+    assert!(
+        report.contains("damaged.jpg") && report.contains("was interrupted"),
+        "{report}"
+    );
+}

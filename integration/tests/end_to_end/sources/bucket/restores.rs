@@ -133,6 +133,15 @@ fn existing_objects_are_replaced_only_on_request() {
     let mut expected = media.contents(PREFIX);
     expected.insert("extra".into(), before["extra"].clone());
     assert_eq!(media.contents("copy"), expected);
+
+    // MinIO would no longer list this object once `missing` exists.
+    media.put_in("nested", "missing/new", "live", &ObjectMetadata::default());
+    let refused = media.restore_into(&cluster, "nested", &["--existing", "skip"]);
+    assert!(refused.stderr.contains("hides or renames"), "{refused:?}");
+    assert_eq!(
+        Vec::from_iter(media.contents("nested").into_keys()),
+        ["missing/new"]
+    );
 }
 
 #[test]
