@@ -100,7 +100,7 @@ pub(super) async fn read_errors(mut stderr: ChildStderr) -> String {
 pub(super) fn explain(errors: &str, access: &Access) -> Option<String> {
     if errors.contains("Host key verification failed") {
         return Some(format!(
-            "the server's host key is not the pinned one ({}), so the connection may be intercepted; if the server \
+            "the server's host key is not the pinned one (pinned: {}), so the connection may be intercepted; if the server \
              was reinstalled, get its new key from its administrator and update the store's credentials",
             access.fingerprints()
         ));

@@ -26,7 +26,7 @@ use holdfast_restore::{
     redis::position_of,
 };
 use serde::Serialize;
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
 /// Interval between reports of the progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
@@ -72,9 +72,18 @@ struct JournalReport {
 }
 
 pub(crate) async fn run(cluster: &Cluster, args: &ExportArgs) -> Result<()> {
+    if is_remote(&args.to) {
+        let message = "--to must be a directory on this machine; export there, and then copy the directory";
+        return Err(fault(ErrorKind::Invalid, message));
+    }
     let progress = Arc::new(Progress::default());
     let report = tokio::select! {
-        report = export(cluster, args, Arc::clone(&progress)) => report?,
+        report = export(cluster, args, Arc::clone(&progress)) => report.map_err(|error| match error.kind {
+            // The advice for a full store, to delete snapshots, would free nothing here.
+            ErrorKind::NoSpace => fault(error.kind, format!("no space left in {}", args.to.display()))
+                .with_hint("free up space on that disk and repeat the command, which resumes the export"),
+            _ => error,
+        })?,
         never = show_progress(&progress) => match never {},
     };
     output::report_as(&report, args.output.output, || describe(&report))?;
@@ -88,7 +97,14 @@ pub(crate) async fn run(cluster: &Cluster, args: &ExportArgs) -> Result<()> {
         ErrorKind::Findings,
         "the snapshots were exported, but their WAL is incomplete",
     )
-    .with_hint("to export only the snapshots, use --no-wal"))
+    .with_hint("export again into an empty directory once the WAL is archived, or use --no-wal"))
+}
+
+/// Whether a path is written like a URL, or like a target of `scp`.
+fn is_remote(path: &Path) -> bool {
+    let text = path.to_string_lossy();
+    let first = text.split('/').next().unwrap_or_default();
+    text.contains("://") || first.split_once(':').is_some_and(|(host, _)| host.contains('@'))
 }
 
 async fn export(cluster: &Cluster, args: &ExportArgs, progress: Arc<Progress>) -> Result<Report> {
@@ -122,7 +138,13 @@ async fn export(cluster: &Cluster, args: &ExportArgs, progress: Arc<Progress>) -
         problems: Vec::new(),
     };
     let id = export_id(&report.snapshots, end);
-    let mut export = Export::open(&args.to, id, progress).await.map_err(lift)?;
+    let export = Export::open(&args.to, id, progress).await.map_err(lift);
+    let mut export = export.map_err(|error| match error.kind {
+        ErrorKind::Conflict => error.with_hint(
+            "use an empty directory, or resume with the snapshot IDs that the first attempt printed",
+        ),
+        _ => error,
+    })?;
     for (Chosen { row, snapshot, .. }, encoded) in chosen.iter().zip(roots) {
         report_local_restore(
             cluster,
@@ -130,6 +152,7 @@ async fn export(cluster: &Cluster, args: &ExportArgs, progress: Arc<Progress>) -
             Some(&args.to),
         )
         .await;
+        message!("exporting {}@{}", row.source, row.id);
         if row.partial {
             message!(
                 "warning: snapshot {} is partial: its backup could not read everything",

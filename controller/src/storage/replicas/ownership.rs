@@ -71,6 +71,7 @@ impl StoreSet {
             state.owner = None;
             state.invalidate();
         }
+        refuse_export(replica, owner)?;
         if !is_admitted {
             let reason = match owner {
                 _ if owner.admits(replica.cluster) => {
@@ -154,7 +155,9 @@ impl StoreSet {
     pub(crate) async fn claim(&self, actor: Actor, name: &Name) -> Result<v1::ClaimStoreResponse> {
         let replica = self.replica(name)?;
         let store = replica.open().await?;
-        if !self.is_admitted(&replica, store.owner().await?)? {
+        let owner = store.owner().await?;
+        refuse_export(&replica, owner)?;
+        if !self.is_admitted(&replica, owner)? {
             location::claim(
                 &replica.document,
                 replica.credentials()?.as_ref(),
@@ -228,6 +231,19 @@ impl StoreSet {
         }
         Ok(added)
     }
+}
+
+/// Refuses an export, which retention would prune if it became a store. Its owner file has the store's own ID.
+fn refuse_export(replica: &Replica, owner: Owner) -> Result<()> {
+    if !matches!(owner, Owner::Cluster(cluster) if cluster.0 == replica.id.0) {
+        return Ok(());
+    }
+    let name = &replica.document.name;
+    let text = format!(
+        "the location holds an export, which is not used as a store; run `holdfastctl delete store {name}`, and read \
+         the export with `holdfastctl recover`"
+    );
+    Err(Error::refused(ErrorKind::Conflict, text))
 }
 
 #[cfg(test)]

@@ -118,6 +118,9 @@ pub(crate) async fn run(
 fn exit_result(report: &Report, is_one_source: bool) -> Result<()> {
     // A finding whose object is a controller means that the member could not be verified, not that data is damaged.
     let is_about_controller = |finding: &Finding| finding.object.starts_with("controller ");
+    let is_about_unchecked_store = |finding: &Finding| {
+        finding.object.starts_with("store ") && finding.problem.starts_with("cannot check")
+    };
     match report.findings_count {
         0 if is_one_source && !report.without_keys.is_empty() => Err(fault(
             ErrorKind::Denied,
@@ -133,6 +136,14 @@ fn exit_result(report: &Report, is_one_source: bool) -> Result<()> {
             ),
         )
         .with_hint("holdfastctl cluster members")),
+        count if report.findings.iter().all(is_about_unchecked_store) => Err(fault(
+            ErrorKind::Findings,
+            format!(
+                "{} could not be checked or repaired",
+                count_of(count, "secondary store")
+            ),
+        )
+        .with_hint("holdfastctl get stores")),
         count if report.lacks_only_keys() => Err(fault(
             ErrorKind::Findings,
             format!(

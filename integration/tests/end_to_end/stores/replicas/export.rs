@@ -46,6 +46,19 @@ fn an_export_holds_only_the_chosen_snapshots_and_resumes() {
     );
     cluster.apply(&store_document("copy", &dir));
     wait_for_state(cluster, "copy", "foreign");
+    assert!(
+        cluster
+            .ctl(["store", "claim", "copy"])
+            .stderr
+            .contains("holds an export")
+    );
+    for remote in ["sftp://nas/archive", "root@nas:archive"] {
+        assert!(
+            export(cluster, &[&first, "--to", remote])
+                .stderr
+                .contains("on this machine")
+        );
+    }
     let _ = cluster.ctl(["delete", "store", "copy"]).ok();
     assert_eq!(objects(&dir), before);
 
