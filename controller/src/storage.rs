@@ -8,6 +8,7 @@ pub mod ingest;
 pub(crate) mod key_epoch;
 pub mod links;
 pub mod maintenance;
+mod node_cache;
 pub(crate) mod objects;
 pub(crate) mod primary;
 pub mod replicas;

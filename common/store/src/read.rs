@@ -9,8 +9,10 @@ use holdfast_core::{HasKind, PackId};
 const GAP_MAX: u64 = 64 * 1024;
 /// Maximum length of a single read.
 const MERGED_READ_MAX: u64 = 4 * 1024 * 1024;
-/// Maximum number of concurrent reads per caller.
-const CONCURRENT_READS: usize = 4;
+/// Maximum number of concurrent reads per caller, from a directory.
+const LOCAL_READS: usize = 4;
+/// The same for other stores, where each read waits for a round trip. A batch of small files needs about 20 reads.
+pub(crate) const REMOTE_READS: usize = 32;
 
 /// The location of a blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -51,13 +53,19 @@ pub async fn read_places(
     let read_range = |pack: PackId, offset, len| async move {
         store.get_range(&ObjectName::pack(&pack), offset, len).await
     };
-    read_ranges(read_range, locations).await
+    let concurrency = if store.directory().is_some() {
+        LOCAL_READS
+    } else {
+        REMOTE_READS
+    };
+    read_ranges(read_range, locations, concurrency).await
 }
 
 /// Like [`read_places`], with a function that reads one range of a pack.
 pub(crate) async fn read_ranges<F: Future<Output = Result<Bytes, StoreError>>>(
     read_range: impl Fn(PackId, u64, usize) -> F,
     locations: &[Location],
+    concurrency: usize,
 ) -> Result<Vec<Option<Bytes>>, StoreError> {
     let mut blobs: Vec<Option<Bytes>> = vec![None; locations.len()];
     let mut reads = stream::iter(merge_reads(locations))
@@ -66,7 +74,7 @@ pub(crate) async fn read_ranges<F: Future<Output = Result<Bytes, StoreError>>>(
             let read = read_range(merged.pack, merged.offset, len);
             async move { (read.await, merged) }
         })
-        .buffer_unordered(CONCURRENT_READS);
+        .buffer_unordered(concurrency);
     while let Some((bytes, merged)) = reads.next().await {
         match bytes {
             Ok(bytes) => {

@@ -4,7 +4,10 @@
 //! snapshot. It was checked at its own commit, and cannot be removed while the new backup runs. The walk therefore
 //! stops at the parent's nodes, and reads only the paths that differ.
 
-use super::links::{LinkReader, NODES_AT_ONCE};
+use super::{
+    links::{LinkReader, NODES_AT_ONCE},
+    node_cache::NodeCache,
+};
 use crate::error::Result;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use holdfast_core::{ChunkId, limits};
@@ -39,6 +42,7 @@ pub struct Missing {
 
 struct Walk<'a> {
     reader: &'a LinkReader,
+    cache: NodeCache,
     /// Nodes that need no further walk, because they belong to the parent or were already walked. Uses 16 bytes per
     /// node.
     seen: HashSet<IdPrefix>,
@@ -55,6 +59,7 @@ struct Walk<'a> {
 pub async fn check(reader: &LinkReader, root: &Links, parent: Option<&Links>) -> Result<Missing> {
     let mut walk = Walk {
         reader,
+        cache: NodeCache::default(),
         seen: HashSet::new(),
         shared: HashSet::new(),
         missing: Missing::default(),
@@ -88,7 +93,14 @@ impl Walk<'_> {
         let mut child_nodes = Vec::new();
         for ids in level.chunks(NODES_AT_ONCE) {
             // An unreadable node of the parent is harmless: it merely does not shorten the walk.
-            for link in self.reader.links(ids).await?.into_iter().flatten().flatten() {
+            for link in self
+                .reader
+                .read_links(ids, Some(&mut self.cache))
+                .await?
+                .into_iter()
+                .flatten()
+                .flatten()
+            {
                 if link.is_node && self.seen.insert(id_prefix(&link.id)) {
                     child_nodes.push(link.id);
                 }
@@ -102,7 +114,10 @@ impl Walk<'_> {
         let mut child_nodes = Vec::new();
         for ids in level.chunks(NODES_AT_ONCE) {
             let mut children = Vec::new();
-            for (id, links) in ids.iter().zip(self.reader.links(ids).await?) {
+            for (id, links) in ids
+                .iter()
+                .zip(self.reader.read_links(ids, Some(&mut self.cache)).await?)
+            {
                 match links {
                     Some(links) => children.extend(links),
                     None => self.record_missing(*id),

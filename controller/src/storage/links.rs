@@ -4,6 +4,7 @@
 //! chunks, such as a directory. These references, its *links*, are listed in the blob's unencrypted header. Garbage
 //! collection, verification and the check before a commit follow them to find the chunks that a snapshot needs.
 
+use super::node_cache::NodeCache;
 use crate::{
     error::Result,
     index::{ChunkIndex, Location},
@@ -39,6 +40,15 @@ impl LinkReader {
     /// # Errors
     /// If the index or the whole store fails.
     pub async fn links(&self, ids: &[ChunkId]) -> Result<Vec<Option<Vec<Link>>>> {
+        self.read_links(ids, None).await
+    }
+
+    /// Like [`Self::links`], optionally through a cache.
+    pub(super) async fn read_links(
+        &self,
+        ids: &[ChunkId],
+        cache: Option<&mut NodeCache>,
+    ) -> Result<Vec<Option<Vec<Link>>>> {
         let (vault, requested) = (self.vault, ids.to_vec());
         let locations_by_node = self
             .index
@@ -57,7 +67,10 @@ impl LinkReader {
             }
         }
         // The bytes of each range, or `None` if it cannot be read.
-        let headers = read_places(&*self.store, &header_ranges).await?;
+        let headers = match cache {
+            Some(cache) => cache.read(&*self.store, &header_ranges).await?,
+            None => read_places(&*self.store, &header_ranges).await?,
+        };
 
         // Decode the headers. A pack with an unreadable or wrong header is queued for verification (`suspect`).
         let mut links_by_node: Vec<Option<Vec<Link>>> = vec![None; ids.len()];

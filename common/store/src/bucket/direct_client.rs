@@ -4,7 +4,10 @@
 //! appears in no message.
 
 use super::{answer::ServiceResponse, http, progress::Watchdog, request::RESPONSE_MAX};
-use crate::{Location, ObjectName, StoreError, read::read_ranges};
+use crate::{
+    Location, ObjectName, StoreError,
+    read::{REMOTE_READS, read_ranges},
+};
 use bytes::Bytes;
 use futures::{Stream, stream};
 use holdfast_core::PackId;
@@ -122,7 +125,7 @@ impl DirectClient {
                 reason,
             })
         };
-        let blobs = read_ranges(read_range, locations).await;
+        let blobs = read_ranges(read_range, locations, REMOTE_READS).await;
         self.record(blobs.map_err(|error| match error {
             StoreError::Remote { reason, .. } => reason,
             error => error.to_string(),
