@@ -245,7 +245,7 @@ async fn start_services(
         Box::new(GroupExpiry::default()),
         Box::new(collect),
         Box::new(scrub),
-        Box::new(RootScrub::new(Arc::clone(&store))),
+        Box::new(RootScrub::new(Arc::clone(&store)).with_bucket(member.bucket().clone())),
         Box::new(TestRestores::new(hub.clone())),
         Box::new(AutomaticTests::new(hub.clone())),
         Box::new(plan_checks.clone()),

@@ -50,6 +50,8 @@ pub struct BucketStore {
     client: Arc<Client>,
     id: StoreId,
     listings: Listings,
+    /// See [`Self::expiration`].
+    expiration: parking_lot::Mutex<Option<String>>,
     /// The outcome of the last test of direct transfers.
     direct_state: parking_lot::Mutex<DirectTransfers>,
 }
@@ -167,6 +169,7 @@ impl BucketStore {
             id: read_marker(&client).await?,
             client: Arc::new(client),
             listings: Listings::default(),
+            expiration: parking_lot::Mutex::default(),
             direct_state: parking_lot::Mutex::new(DirectTransfers::Untested(None)),
         })
     }

@@ -107,6 +107,9 @@ impl LocalMember {
                 backups.import_newer_keys().await?;
             }
         }
+        if is_bucket(&catalog.view())? {
+            bucket.check_newest_root(None).await?;
+        }
         bucket.set_reconciled();
         Ok(true)
     }
@@ -137,8 +140,12 @@ pub(super) async fn watch(member: Arc<LocalMember>) -> Result<()> {
         } else if record.phase == Phase::Directory {
             member.bucket().record_test(None);
             member.set_problem(FOLLOWER_PROBLEM, None::<Error>);
-        } else if !is_tested || member.has_bucket_failure() {
+        } else if !is_tested || member.has_bucket_failure() || member.bucket().has_unindexed() {
+            let lacked_pack = member.has_bucket_failure() && member.bucket().has_unindexed();
             let outcome = member.bucket().test_read().await;
+            if lacked_pack && outcome.is_ok() {
+                member.copy.retry_unindexed();
+            }
             member.set_problem(FOLLOWER_PROBLEM, outcome.err().as_ref().map(reason_of));
             tested = Some((Instant::now(), record.address));
         }
@@ -170,8 +177,12 @@ impl LocalCopy {
             }
         }
         // A backup is acknowledged only if every later holder of the claim will find its root.
-        if record.phase.is_bucket() && objects.iter().any(|kind| matches!(kind, ObjectKind::Root(..))) {
-            self.bucket.check_claim().await?;
+        let root = objects.iter().rfind(|kind| matches!(kind, ObjectKind::Root(..)));
+        if record.phase.is_bucket() && root.is_some() {
+            tokio::try_join!(
+                self.bucket.check_claim(),
+                self.bucket.check_newest_root(root.copied())
+            )?;
         }
         let (mut holders, progress) = (BTreeSet::from([source.1]), self.bucket.progress());
         if !(record.phase.is_migrating() && progress.is_caught_up && progress.began == record.began) {

@@ -4,7 +4,7 @@ use crate::{
     catalog::Queries as _,
     duty::{Duty, LeaderTerm, Next},
     error::Result,
-    storage::root_damage,
+    storage::{primary::Bucket, root_damage},
 };
 use holdfast_core::UnixMillis;
 use holdfast_store::Store;
@@ -23,6 +23,8 @@ const PAUSE: Duration = Duration::from_millis(250);
 /// Finds corrupt and missing roots, and roots that are intact again.
 pub struct RootScrub {
     store: Arc<dyn Store>,
+    /// A primary bucket, which starts a round at once if it has lost a root.
+    bucket: Option<Bucket>,
     due_at: Option<UnixMillis>,
     /// Whether the round has finished the snapshots, and is now reading the journal pages.
     is_at_pages: bool,
@@ -36,9 +38,17 @@ impl RootScrub {
     pub fn new(store: Arc<dyn Store>) -> Self {
         Self {
             store,
+            bucket: None,
             due_at: None,
             is_at_pages: false,
             after: None,
+        }
+    }
+
+    pub(crate) fn with_bucket(self, bucket: Bucket) -> Self {
+        Self {
+            bucket: Some(bucket),
+            ..self
         }
     }
 }
@@ -51,6 +61,10 @@ impl Duty for RootScrub {
 
     async fn step(&mut self, leader: &LeaderTerm) -> Result<Next> {
         let (view, now) = (leader.view(), leader.now());
+        if let Some(lost) = self.bucket.as_ref().and_then(Bucket::take_lost_root) {
+            (self.due_at, self.is_at_pages, self.after) = (Some(now), false, None);
+            root_damage::examine(leader.catalog(), &*self.store, &[lost]).await?;
+        }
         if now < *self.due_at.get_or_insert(now + FIRST_ROUND_MS) {
             return Ok(Next::idle(POLL_INTERVAL));
         }

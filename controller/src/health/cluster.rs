@@ -186,7 +186,16 @@ impl Health {
         let bucket = self.member.bucket();
         if let Some(reason) = bucket.upload_failure() {
             let text = format!("uploads have failed, and are being repeated: {reason}");
-            return Some(Concern::new(subject.clone(), subject, text));
+            return Some(Concern::new(subject.clone(), subject, text).broken());
+        }
+        if let Some(expiration) = bucket.expiration() {
+            let text = format!("a lifecycle rule of the bucket will delete backups: {expiration}");
+            let remedy = "remove the rule, then run a backup, which checks it again";
+            return Some(
+                Concern::new("lifecycle rule", subject, text)
+                    .with_remedy(remedy)
+                    .broken(),
+            );
         }
         match bucket.direct_transfers()? {
             DirectTransfers::Failed(reason) => {

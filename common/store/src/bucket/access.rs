@@ -91,15 +91,22 @@ impl Access {
             CredentialSource::Text(text) => return Self::parse_remote(scheme, &bucket, prefix, text),
         };
         let text = Zeroizing::new(read_text_file(credentials)?);
-        Self::parse(scheme, &bucket, prefix, &text)
+        Self::parse(scheme, &bucket, prefix, &text, credentials)
             .map_err(|reason| format!("{}: {reason}", credentials.display()))
     }
 
-    fn parse(scheme: &str, bucket: &str, prefix: String, text: &str) -> Result<Self, String> {
+    fn parse(scheme: &str, bucket: &str, prefix: String, text: &str, file: &Path) -> Result<Self, String> {
         let mut settings = Settings::parse(text)?;
         let ca = settings
             .optional("ca_file")?
-            .map(|path| read_text_file(Path::new(&path)))
+            .map(|path| {
+                // A relative path is looked up beside the credentials file first, and then in the working directory.
+                let beside = file
+                    .parent()
+                    .map(|dir| dir.join(&path))
+                    .filter(|path| path.exists());
+                read_text_file(&beside.unwrap_or_else(|| path.into()))
+            })
             .transpose()?;
         Self::from_settings(scheme, bucket, prefix, settings, ca)
     }
@@ -378,7 +385,7 @@ mod tests {
         "endpoint = 'https://s3.example'\naccess_key_id = \"id\\n\"\nsecret_access_key = 'hush '\n";
 
     fn parse(scheme: &str, text: &str) -> Result<Access, String> {
-        Access::parse(scheme, "b", String::new(), text)
+        Access::parse(scheme, "b", String::new(), text, Path::new("/credentials"))
     }
 
     #[tokio::test]

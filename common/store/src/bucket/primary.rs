@@ -4,8 +4,8 @@
 //! A controller announces a deletion and then checks its claim. A successor writes its claim and then lists the
 //! announcements. So either the first does not delete, or the second knows of the deletion.
 
-use super::{BucketStore, listing, request::Request};
-use crate::{Area, ObjectName, Store as _, StoreError};
+use super::{BucketStore, http::sanitize, listing, request::Request};
+use crate::{Area, ObjectKind, ObjectName, Store as _, StoreError};
 use holdfast_core::{ClusterId, PackId, UnixMillis};
 use reqwest::Method;
 use std::fmt;
@@ -63,10 +63,15 @@ impl BucketStore {
     /// # Errors
     /// That, and the service's errors.
     pub async fn head_readable(&self, name: &ObjectName) -> Result<Option<u64>, StoreError> {
-        match self
+        let response = self
             .read_object(name, Request::object(Method::HEAD, name.as_str()))
-            .await?
-        {
+            .await?;
+        if let (Some(response), Some(ObjectKind::Pack(_))) = (&response, name.kind()) {
+            let header = response.headers.get("x-amz-expiration");
+            *self.expiration.lock() =
+                header.map(|value| sanitize(&String::from_utf8_lossy(value.as_bytes()), &[]));
+        }
+        match response {
             Some(response) if response.describes_archived() => Err(StoreError::Unreadable {
                 name: name.clone(),
                 reason: "it is in an archive tier and must be restored by the provider first".into(),
@@ -74,6 +79,12 @@ impl BucketStore {
             }),
             response => Ok(response.map(|response| response.len)),
         }
+    }
+
+    /// The date and rule by which S3 will delete the pack that [`Self::head_readable`] has found last.
+    #[must_use]
+    pub fn expiration(&self) -> Option<String> {
+        self.expiration.lock().clone()
     }
 
     /// Lists the claims, the greatest last.

@@ -359,7 +359,8 @@ async fn list(repository: &OfflineRepository, format: Format) -> Result<()> {
 fn explain_missing_bucket_store(error: StoreError) -> Fault {
     match error {
         StoreError::Unmarked { .. } => lift(error).with_hint(format!(
-            "if objects were deleted or overwritten, --locked reads their earlier versions; {}",
+            "if objects were deleted or overwritten, --locked reads their earlier versions; {}. If a controller still uses the \
+             store, use the ID that `holdfastctl status` gives instead",
             marker_hint(StoreId::generate())
         )),
         error => lift(error),

@@ -3,15 +3,15 @@
 use super::Control;
 use crate::{
     catalog::{
-        Actor, Command, Queries as _, level,
+        Actor, CatalogView, Command, Queries as _, level,
         primary::{Phase, PrimaryBucket, PrimaryChange},
     },
     error::{Error, Result},
-    storage::replicas::check_member_sites,
+    storage::{primary::shares_bucket, replicas::check_member_sites},
     wire::invalid,
 };
 use holdfast_core::StoreId;
-use holdfast_policy::Policy;
+use holdfast_policy::{Policy, StoreDocument};
 use holdfast_proto::v1;
 use holdfast_store::{BucketAddress, BucketStore, DirectTransfers, Store as _};
 use std::path::PathBuf;
@@ -73,6 +73,7 @@ impl Control {
                         check_member_sites(&view, &policy)?;
                     }
                 }
+                refuse_bucket_of_copy(&view, &request).await?;
                 PrimaryChange::MoveToBucket {
                     address: prepare_bucket(request, record).await?,
                     accepts_damage,
@@ -85,6 +86,26 @@ impl Control {
         self.health.member.bucket().wake();
         Ok(v1::MigrateStoreResponse {})
     }
+}
+
+/// Refuses a bucket that holds a secondary store, which would then no longer be an independent copy.
+async fn refuse_bucket_of_copy(view: &CatalogView, request: &v1::MigrateStoreRequest) -> Result<()> {
+    for replica in view.replicas()? {
+        if let Ok(document) = serde_json::from_str::<StoreDocument>(&replica.document)
+            && shares_bucket(
+                &request.bucket,
+                (&request.credentials).into(),
+                (&document.location, replica.id),
+            )
+            .await
+        {
+            return Err(invalid(format!(
+                "store {} is in the same bucket, and would be lost with it; choose another bucket",
+                replica.name
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Tests a bucket, and creates the store in it unless the cluster already uses one.

@@ -321,6 +321,11 @@ impl LocalCopy {
         }
     }
 
+    /// Makes the next update of the index try every pack that it lacks.
+    pub(crate) fn retry_unindexed(&self) {
+        self.reindex_after.store(0, Ordering::SeqCst);
+    }
+
     /// Brings the chunk index up to date. The caller holds `gate`.
     pub(crate) async fn update_index(&self) -> Result<()> {
         let applied = self.view.applied_index();
@@ -329,7 +334,12 @@ impl LocalCopy {
         self.indexed_up_to.fetch_min(reindex_after, Ordering::SeqCst);
         let since = self.indexed_up_to.load(Ordering::SeqCst);
         if since < applied {
-            sync::add_since(&self.index, &self.view, &self.primary(), since).await?;
+            let report = sync::add_since(&self.index, &self.view, &self.primary(), since).await?;
+            if let Some((pack, _)) = report.failed.last()
+                && crate::catalog::primary::is_bucket(&self.view)?
+            {
+                self.bucket.record_unindexed(*pack);
+            }
             self.indexed_up_to.store(applied, Ordering::SeqCst);
         }
         if *self.dropped_up_to.lock() != last_tombstone_index {

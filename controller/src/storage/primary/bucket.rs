@@ -1,6 +1,6 @@
 //! This member's connection to the bucket that the catalog names, with the rules for writing and deleting there.
 
-use super::{Progress, catalog_failure, direct::UploadTotals, spool::Spool};
+use super::{Progress, catalog_failure, direct::UploadTotals, history::History, spool::Spool};
 use crate::{
     catalog::{
         CatalogView, Queries as _,
@@ -13,7 +13,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use holdfast_core::{StoreId, limits};
 use holdfast_store::{
-    Area, BucketAddress, BucketStore, Claim, Listed, ObjectKind, ObjectName, Space, Store, StoreError, Upload,
+    Area, BucketAddress, BucketStore, Claim, Listed, ObjectKind, ObjectName, Space, Store, StoreError,
+    Upload, marker_hint,
 };
 use parking_lot::Mutex;
 use std::{path::PathBuf, sync::Arc, time::Duration};
@@ -59,6 +60,7 @@ pub(super) struct State {
     pub is_reconciled: bool,
     pub progress: Progress,
     pub upload_totals: UploadTotals,
+    pub history: History,
 }
 
 impl Bucket {
@@ -102,8 +104,13 @@ impl Bucket {
         }
         let store = match BucketStore::open(&address.location, &address.credentials).await {
             Ok(store) if store.id() == address.id => Ok(Arc::new(store)),
-            Ok(store) => {
-                Err(self.unavailable(format!("the location holds a different store ({})", store.id())))
+            Ok(store) => Err(self.unavailable(format!(
+                "the location holds a different store ({}); this cluster's has the ID {}",
+                store.id(),
+                address.id
+            ))),
+            Err(error @ StoreError::Unmarked { .. }) => {
+                Err(self.unavailable(format!("{error}; {}", marker_hint(address.id))))
             }
             Err(error) => Err(self.unavailable(reason_of(&error))),
         };
@@ -157,9 +164,18 @@ impl Bucket {
         (at.elapsed() < UPLOAD_FAILURE_SHOWN).then_some(reason)
     }
 
+    /// The service's announcement that a lifecycle rule will delete the packs.
+    pub(crate) fn expiration(&self) -> Option<String> {
+        self.0.state.lock().opened.as_ref()?.1.expiration()
+    }
+
     /// Tests the bucket with one read.
     pub(crate) async fn test_read(&self) -> Result<(), StoreError> {
-        let outcome = async { self.open().await?.space().await.map(drop) }.await;
+        let outcome = async {
+            self.open().await?.space().await?;
+            self.check_unindexed().await
+        };
+        let outcome = outcome.await;
         self.record_test(outcome.as_ref().err().map(reason_of));
         outcome
     }

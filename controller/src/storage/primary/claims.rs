@@ -25,7 +25,10 @@ fn obstacle(
 ) -> Option<String> {
     let owner = claims.last()?.cluster;
     if owner != cluster && Some(owner) != replaces {
-        return Some(format!("the bucket belongs to cluster {owner}"));
+        return Some(format!(
+            "the bucket belongs to cluster {owner}. If that cluster is no longer used, stop it, delete the objects below \
+             primary/claims/ in the store, and restart this controller"
+        ));
     }
     let newer = claims
         .iter()

@@ -7,9 +7,11 @@ use super::{
     replica::Replica,
 };
 use crate::{
+    catalog::primary::PrimaryBucket,
     catalog::{Queries as _, level},
     error::{Error, Result},
     storage::catalog_backup::key_objects_in,
+    storage::primary::shares_bucket,
     wire::invalid,
 };
 use holdfast_core::{ClusterId, ErrorKind, StoreId};
@@ -48,6 +50,18 @@ impl StoreSet {
         }
         // For a new store, make sure that its location is not already in use.
         let credentials = entered.or_else(|| document.credentials.as_ref().map(CredentialSource::from));
+        if let (Some(primary), Some(credentials)) = (PrimaryBucket::in_force(&view)?, credentials.clone())
+            && shares_bucket(
+                &document.location,
+                credentials,
+                (&primary.address.location, primary.address.id),
+            )
+            .await
+        {
+            return Err(invalid(format!(
+                "store {name}: a copy in the primary store's own bucket would be lost with it; choose another bucket"
+            )));
+        }
         let Some(store) = create_or_open(document, credentials.clone(), is_dry_run).await? else {
             return Ok(None);
         };

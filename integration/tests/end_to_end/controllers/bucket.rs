@@ -227,6 +227,35 @@ fn an_asynchronous_member_takes_the_bucket_over() {
 }
 
 #[test]
+fn a_follower_that_reaches_an_old_copy_of_the_bucket_is_reported() {
+    let seed = seed::of_run("bucket-copy");
+    let bucket = PrimaryBucket::new(ObjectServer::s3(), "127.0.0.1", seed);
+    let mut cluster = Cluster::start_with(bucket.options());
+    let mut members = Members::of(&mut cluster);
+    let (_copy, copy_credentials) = bucket.copy();
+    // The leader keeps its connection, and the new members read the changed file.
+    fs::copy(copy_credentials, &bucket.credentials).unwrap();
+    members.grow(&cluster, 2);
+    let mut scenario = Scenario::on(cluster, seed, 30);
+    scenario.backup();
+    let reports_it = |cluster: &Cluster| {
+        cluster
+            .ctl(["cluster", "members"])
+            .stderr
+            .contains("it lacks pack")
+    };
+    wait::until("the report", || reports_it(&scenario.cluster).then_some(()));
+    fs::copy(&bucket.direct, &bucket.credentials).unwrap();
+    wait::until("the report to end", || {
+        (!reports_it(&scenario.cluster)).then_some(())
+    });
+
+    // The member has indexed the pack that it missed.
+    retry(&scenario.cluster, &["cluster", "transfer-leader", "ctl2"]);
+    scenario.assert_all_restore();
+}
+
+#[test]
 fn a_cluster_migrates_both_ways_and_replaces_a_member_without_copying_packs() {
     let seed = seed::of_run("bucket-members");
     let bucket = PrimaryBucket::new(ObjectServer::s3(), "127.0.0.1", seed);

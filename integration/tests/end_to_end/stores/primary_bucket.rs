@@ -113,6 +113,44 @@ fn backups_wait_for_the_bucket_and_a_lost_pack_is_repaired() {
 }
 
 #[test]
+fn status_notices_a_lifecycle_rule_and_a_bucket_that_was_rolled_back() {
+    let (bucket, mut scenario) = start(ObjectServer::s3(), "bucket-rollback");
+    bucket.announce_expiration(true);
+    scenario.backup();
+    let status = scenario.cluster.ctl(["status", "--check"]).expect_code(4).text();
+    assert!(status.contains("a lifecycle rule"), "{status}");
+    bucket.announce_expiration(false);
+
+    let store = format!(
+        "kind: Store\nname: copy\nsite: offsite\nlocation: {}-copy\ncredentials: {}\n",
+        bucket.location,
+        bucket.direct.display()
+    );
+    fs::write(scenario.cluster.dir().join("store.yaml"), store).unwrap();
+    assert_refused(&scenario.cluster.ctl(["apply", "-f", "store.yaml"]), "own bucket");
+
+    // The bucket loses its newest root, and the next backup is of another source.
+    let lost = scenario.backup();
+    let cluster = &scenario.cluster;
+    let _ = cluster.ctl(["status", "--check"]).ok();
+    let mut roots = bucket.list(Area::Roots).into_iter();
+    bucket.delete(&roots.find(|name| name.as_str().contains(&lost)).unwrap());
+    let other = format!("{}/other", holdfast_integration::scenario::AGENT);
+    cluster.apply_source(&other, scenario.root());
+    let _ = cluster.backup(&other).ok();
+    let is_noticed = |line: &str| line.contains("lost its newest root");
+    assert!(
+        cluster
+            .controller()
+            .wait_for_line(0, wait::TIMEOUT, is_noticed)
+            .is_some()
+    );
+    wait::until("`status` to fail", || {
+        (cluster.ctl(["status", "--check"]).code == 4).then_some(())
+    });
+}
+
+#[test]
 fn azure_holds_the_primary_store() {
     let (bucket, mut scenario) = start(ObjectServer::azure(), "bucket-azure");
     check_collection(&bucket, &mut scenario);

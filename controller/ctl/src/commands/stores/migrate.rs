@@ -14,8 +14,7 @@ use tokio::time::{Instant, sleep};
 
 /// The value of `--to` that names the controllers' directories.
 const DIRECTORY: &str = "directory";
-const COPIED: &str = "Every readable object was copied and read back. If you used --accept-damage, keep the old store: it \
-    may have objects that could not be read.";
+const COPIED: &str = "Every readable object was copied and read back.";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum time between two progress messages of `--wait`.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
@@ -152,6 +151,9 @@ pub(crate) async fn run(cluster: &Cluster, args: &MigrateArgs) -> Result<()> {
             message!("Backups continue meanwhile. To follow the progress: holdfastctl store migrate --wait");
         }
         (false, _) => {}
+    }
+    if args.accept_damage {
+        message!("Keep the old store: it may have objects that cannot be read, and so are not copied.");
     }
     Ok(())
 }

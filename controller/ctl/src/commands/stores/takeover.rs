@@ -187,7 +187,7 @@ async fn check_store(cluster: &Cluster, id: StoreId) -> Result<()> {
         return Ok(());
     }
     Err(invalid("this is not one of the controller's stores").with_hint(
-        "set `path` of [[store]] in controller.toml to the old store and restart the controller; for a secondary store, run takeover on the primary store first",
+        "set `path` of [[store]] in controller.toml to the old store and restart the controller; for a secondary store, run takeover on the primary store first; for a primary bucket, set up a new cluster with `init --store URL --take-over`",
     ))
 }
 

@@ -37,6 +37,7 @@ struct State {
     delays_deletions: bool,
     accepts_failed_conditions: bool,
     refuses_unsigned_headers: bool,
+    announces_expiration: bool,
     delayed: Vec<Request>,
     /// The method and target of each request, and whether it asked for a range.
     log: Vec<(String, bool)>,
@@ -70,11 +71,18 @@ impl PrimaryBucket {
                 state.delayed.push(request);
                 return Vec::new();
             }
-            let accepts_failed_conditions = state.accepts_failed_conditions;
+            let (accepts_failed_conditions, announces_expiration) =
+                (state.accepts_failed_conditions, state.announces_expiration);
             drop(state);
             match request.forward(next) {
                 response if accepts_failed_conditions && response.starts_with(b"HTTP/1.1 412") => {
                     http_mock::response(200, "")
+                }
+                response if announces_expiration && request.method() == "HEAD" => {
+                    let header = "\r\nx-amz-expiration: expiry-date=\"Fri, 01 Jan 2100 00:00:00 GMT\", rule-id=\"old\"\r\n";
+                    String::from_utf8_lossy(&response)
+                        .replacen("\r\n", header, 1)
+                        .into()
                 }
                 response => response,
             }
@@ -113,6 +121,30 @@ impl PrimaryBucket {
     /// Makes the proxy refuse a copy header that is added to a signed upload, as Amazon S3 does and MinIO does not.
     pub(crate) fn refuse_unsigned_headers(&self) {
         self.state.lock().unwrap().refuses_unsigned_headers = true;
+    }
+
+    /// Makes the proxy announce that a lifecycle rule will delete each object, or ends that.
+    pub(crate) fn announce_expiration(&self, announces: bool) {
+        self.state.lock().unwrap().announces_expiration = announces;
+    }
+
+    /// Starts another server with a copy of the bucket as it is now, and returns it with its credentials file.
+    pub(crate) fn copy(&self) -> (ObjectServer, PathBuf) {
+        let server = ObjectServer::s3();
+        let credentials = server.credentials(server.port, ObjectServer::SECRET);
+        self.with_store(async |store| {
+            let copy = BucketStore::open_or_create(&self.location, &credentials, store.id(), false)
+                .await
+                .unwrap();
+            for area in Area::ALL {
+                for listed in store.list(area, None, usize::MAX).await.unwrap() {
+                    if let Ok(bytes) = store.get(&listed.name, usize::MAX).await {
+                        copy.put(&listed.name, bytes).await.unwrap();
+                    }
+                }
+            }
+        });
+        (server, credentials)
     }
 
     /// Options for a cluster that is initialised with this bucket, and whose clocks can be moved.
