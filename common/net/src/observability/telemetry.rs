@@ -271,13 +271,16 @@ fn install(
 /// Log levels of libraries that the filter does not mention. openraft logs several errors a second while a member is
 /// down, which the controller reports once. The index database logs routine flushes and compactions at INFO.
 /// The OpenTelemetry SDK logs every failed export, which the exporter reports once.
-const QUIET_LIBRARIES: [(&str, &str); 5] = [
+const QUIET_LIBRARIES: [(&str, &str); 6] = [
     // It logs whole responses, which contain the environment variables of containers.
     ("bollard", "off"),
     ("openraft", "off"),
     ("fjall", "warn"),
     ("lsm_tree", "warn"),
     ("opentelemetry", "off"),
+    // At TRACE it logs from a thread-local destructor. The formatter's own thread-local buffer may be gone by then,
+    // which aborts the process.
+    ("sled", "warn"),
 ];
 
 /// Builds the log filter from the environment, the configuration or the default.

@@ -174,6 +174,9 @@ fn secrets_never_appear_in_output_or_logs() {
         all_output.lines().count()
     );
 
+    // sled's trace messages can abort a process while a thread exits.
+    assert!(!all_output.contains("sled::pagecache"), "sled logs at level trace");
+
     let ports = serve_metrics(&mut scenario.cluster, AGENT);
     scenario.backup();
     for port in ports {
