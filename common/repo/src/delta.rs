@@ -72,12 +72,7 @@ impl Signature {
     pub fn aligned(keys: &VaultKeys, segment: &[u8]) -> (ChunkId, Self) {
         let blocks = segment.chunks(BLOCK_LEN).enumerate();
         let values: Vec<_> = blocks
-            .map(|(index, block)| {
-                let mut hasher = blake3::Hasher::new_keyed(keys.data_key());
-                hasher.set_input_offset((index * BLOCK_LEN) as u64);
-                hasher.update(block);
-                hasher.finalize_non_root()
-            })
+            .map(|(index, block)| chaining_value(keys, index * BLOCK_LEN, block))
             .collect();
         let id = merge_chaining_values(keys, &values).unwrap_or_else(|| keys.data_id(segment));
         (id, Self::Aligned(values))
@@ -151,9 +146,17 @@ impl Signature {
     }
 }
 
+/// Hashes the block at `offset` of a segment as a subtree of the segment's keyed hash.
+pub(crate) fn chaining_value(keys: &VaultKeys, offset: usize, block: &[u8]) -> [u8; HASH_LEN] {
+    let mut hasher = blake3::Hasher::new_keyed(keys.data_key());
+    hasher.set_input_offset(offset as u64);
+    hasher.update(block);
+    hasher.finalize_non_root()
+}
+
 /// Merges the chaining values of a segment's blocks into its keyed hash. Returns `None` for a single block, whose value
 /// is not an inner node.
-fn merge_chaining_values(keys: &VaultKeys, values: &[[u8; HASH_LEN]]) -> Option<ChunkId> {
+pub(crate) fn merge_chaining_values(keys: &VaultKeys, values: &[[u8; HASH_LEN]]) -> Option<ChunkId> {
     let mode = Mode::KeyedHash(keys.data_key());
     let mut level = values.to_vec();
     // In BLAKE3, each left subtree is the largest possible power of two. Pairing neighbours and promoting an odd last

@@ -16,6 +16,7 @@
 
 pub mod acl;
 pub mod blob;
+mod block_hashes;
 pub mod chunker;
 mod codec;
 mod compat;
@@ -32,6 +33,7 @@ pub mod stream;
 pub mod tail;
 
 pub use blob::{BlobHeader, Codec, Kind, Link, Links};
+pub use block_hashes::BlockHashes;
 pub use chunker::Chunker;
 pub use compat::*;
 pub use entry::{

@@ -3,6 +3,7 @@
 
 use crate::{
     blob::{BlobHeader, Codec, Kind, Links, NONCE_LEN, RAW_LEN_LEN, TAG_LEN},
+    block_hashes::BlockHashes,
     error::RepoError,
     keys::VaultKeys,
     node::NodeDraft,
@@ -244,6 +245,29 @@ impl Opener {
         blob: &[u8],
         raw: &mut Vec<u8>,
     ) -> Result<BlobHeader, RepoError> {
+        let header = self.decode(expected, blob, raw)?;
+        self.verify(header, raw)
+    }
+
+    /// Like [`Self::open`], for a data chunk that the caller will edit. Also returns the hashes of its blocks.
+    ///
+    /// # Errors
+    /// As [`Self::open`].
+    pub fn open_to_edit(
+        &mut self,
+        expected: ChunkId,
+        blob: &[u8],
+        raw: &mut Vec<u8>,
+    ) -> Result<(BlobHeader, BlockHashes), RepoError> {
+        let (header, mut hashes) = (self.decode(expected, blob, raw)?, BlockHashes::default());
+        if header.kind == Kind::Data && hashes.is_content(&self.keys, &expected, raw) {
+            return Ok((header, hashes));
+        }
+        Ok((self.verify(header, raw)?, hashes))
+    }
+
+    /// Authenticates and decodes a blob whose header has the `expected` ID. The content is not verified yet.
+    fn decode(&mut self, expected: ChunkId, blob: &[u8], raw: &mut Vec<u8>) -> Result<BlobHeader, RepoError> {
         let header = BlobHeader::decode(blob)?;
         if header.id != expected {
             return Err(RepoError::WrongContent(expected));
@@ -303,13 +327,18 @@ impl Opener {
                 "its content does not have the recorded length",
             ));
         }
+        Ok(header)
+    }
+
+    /// Verifies decoded content against the ID in its header.
+    fn verify(&mut self, header: BlobHeader, raw: &[u8]) -> Result<BlobHeader, RepoError> {
         self.link_section.clear();
         header.links.encode_into(&mut self.link_section);
         if !self
             .keys
-            .matches_id(header.kind, &expected, &self.link_section, raw)
+            .matches_id(header.kind, &header.id, &self.link_section, raw)
         {
-            return Err(RepoError::WrongContent(expected));
+            return Err(RepoError::WrongContent(header.id));
         }
         Ok(header)
     }

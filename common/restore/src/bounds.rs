@@ -36,8 +36,12 @@ pub const PARTS_CACHED: usize = 24 * MIB;
 pub const WORKERS_MAX: usize = 32;
 /// Number of directory nodes requested in one fetch.
 pub const NODES_PER_FETCH: usize = 128;
+/// Maximum number of nodes that a walk in tree order looks ahead. It needs about one fetch for each level of the tree.
+pub const NODES_AHEAD: usize = 32 * NODES_PER_FETCH;
+/// Maximum stored size of the nodes that such a walk keeps, and of those that one fetch adds.
+pub const NODE_BYTES_AHEAD: usize = 16 * MIB;
 /// Once this many directories are open, the walk descends into only one branch at a time.
-pub const OPEN_DIRS: usize = 256;
+pub const OPEN_DIRS: usize = 512;
 /// Number of queued tasks per worker.
 pub const QUEUED_PER_WORKER: usize = 1;
 /// Maximum number of copies of a blob that are tried before it is reported as corrupt.

@@ -361,9 +361,10 @@ pub async fn open(repo: &Repo, root: &[u8], store: &MemStore) -> Snapshot {
     Snapshot::open(root, Arc::new(source), Arc::clone(&repo.keys)).unwrap()
 }
 
-/// The numbers of data and node blobs that were fetched.
+/// The number of fetches, and the numbers of data and node blobs that they returned.
 #[derive(Default)]
 pub struct Counts {
+    pub requests: AtomicUsize,
     pub data: AtomicUsize,
     pub nodes: AtomicUsize,
 }
@@ -376,6 +377,7 @@ struct CountingSource {
 
 impl CountingSource {
     fn count(&self, found: &[Option<Fetched>]) {
+        self.counts.requests.fetch_add(1, Ordering::Relaxed);
         for (blob, _) in found.iter().flatten() {
             // The kind is stored in the blob's header.
             let is_data = blob[7] == 1;

@@ -16,6 +16,8 @@ mod planning;
 mod postgres;
 mod privileges;
 mod reading;
+mod segments;
 mod streams;
+mod walking;
 
 mod wire;

@@ -303,6 +303,9 @@ fn part_chunks_of(segment: &Segment) -> impl Iterator<Item = ChunkId> {
 impl Visitor for Dispatcher<'_> {
     type Dir = Arc<Dir>;
 
+    // The chunks of a batch are then adjacent in the store, and take few reads.
+    const FOLLOWS_PACK_ORDER: bool = true;
+
     fn wants(&mut self, parent: &Arc<Dir>, entry: &Entry) -> Result<bool> {
         // The snapshot has no content for an excluded directory, so an existing entry with its name is kept.
         Ok(!(entry.left_out().is_some() && parent.has(&entry.name)) && parent.should_restore(entry))

@@ -7,7 +7,7 @@ use crate::{
     bounds::{COPIES_TRIED, FETCH_BYTES},
 };
 use holdfast_core::{ChunkId, ErrorKind, HasKind as _, PackId, limits::IDS_PER_QUERY};
-use holdfast_repo::{BlobHeader, ChunkRef, DirNode, Kind, Node, Opener, RepoError, VaultKeys};
+use holdfast_repo::{BlobHeader, BlockHashes, ChunkRef, DirNode, Kind, Node, Opener, RepoError, VaultKeys};
 use std::{
     collections::{HashMap, HashSet},
     sync::Arc,
@@ -49,6 +49,11 @@ impl ChunkReader {
             opener: Opener::new(Arc::clone(&self.keys))?,
             raw: Vec::new(),
         })
+    }
+
+    /// The source of the blobs.
+    pub(crate) fn source(&self) -> &Arc<dyn BlobSource> {
+        &self.source
     }
 
     /// Blocks until `work` completes. Must not be called on a runtime thread.
@@ -153,6 +158,17 @@ impl BlobOpener {
         fetched: Option<&Fetched>,
         raw: &mut Vec<u8>,
     ) -> Result<(BlobHeader, bytes::Bytes)> {
+        self.open_intact_copy(id, fetched, raw, Opener::open)
+    }
+
+    /// Calls `open` with each copy of a blob until one is intact. Returns its result and that copy.
+    fn open_intact_copy<T>(
+        &mut self,
+        id: ChunkId,
+        fetched: Option<&Fetched>,
+        raw: &mut Vec<u8>,
+        open: impl Fn(&mut Opener, ChunkId, &[u8], &mut Vec<u8>) -> std::result::Result<T, RepoError>,
+    ) -> Result<(T, bytes::Bytes)> {
         let mut bad_packs = Vec::new();
         let mut fetched = match fetched {
             Some(fetched) => Some(fetched.clone()),
@@ -167,8 +183,8 @@ impl BlobOpener {
                     |reason| unreadable_error(id, bad_packs, reason),
                 ));
             };
-            let error = match self.opener.open(id, &blob, raw) {
-                Ok(header) => return Ok((header, blob)),
+            let error = match open(&mut self.opener, id, &blob, raw) {
+                Ok(opened) => return Ok((opened, blob)),
                 Err(error) => error,
             };
             raw.clear();
@@ -221,11 +237,18 @@ impl BlobOpener {
     pub(crate) fn open_any_data(&mut self, id: ChunkId, fetched: Option<&Fetched>) -> Result<Vec<u8>> {
         let mut raw = Vec::new();
         let header = self.open(id, fetched, &mut raw)?;
-        if header.kind == Kind::Data {
-            Ok(raw)
-        } else {
-            Err(RestoreError::BadTree("part of a file is not a data chunk"))
-        }
+        ensure_data(&header).map(|()| raw)
+    }
+
+    /// Decrypts a data chunk of unknown length into `raw`, where the caller edits it through the returned hashes.
+    pub(crate) fn open_to_edit(
+        &mut self,
+        id: ChunkId,
+        fetched: Option<&Fetched>,
+        raw: &mut Vec<u8>,
+    ) -> Result<BlockHashes> {
+        let ((header, hashes), _) = self.open_intact_copy(id, fetched, raw, Opener::open_to_edit)?;
+        ensure_data(&header).map(|()| hashes)
     }
 
     /// The vault's keys.
@@ -254,6 +277,14 @@ impl BlobOpener {
                 "found a file node instead of a directory node",
             )),
         }
+    }
+}
+
+fn ensure_data(header: &BlobHeader) -> Result<()> {
+    if header.kind == Kind::Data {
+        Ok(())
+    } else {
+        Err(RestoreError::BadTree("part of a file is not a data chunk"))
     }
 }
 

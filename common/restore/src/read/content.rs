@@ -4,9 +4,10 @@
 use crate::{
     BlobOpener, ChunkReader, Fetched, Result,
     bounds::{BLOB_OVERHEAD, CONTENT_IN_FLIGHT, PART_CHUNK, PARTS_CACHED},
+    read::tree::memory_len,
 };
 use holdfast_core::ChunkId;
-use holdfast_repo::{ChunkRef, Parts, RepoError, Segment};
+use holdfast_repo::{BlockHashes, ChunkRef, Extent, Parts, RepoError, Segment};
 use parking_lot::Mutex;
 use std::{
     collections::{HashMap, VecDeque},
@@ -93,6 +94,8 @@ impl SegmentReader {
                 ids.push(chunk.id);
                 continue;
             }
+            // One of the chunks is usually an old version of the whole segment, and the others are small.
+            expected += memory_len(segment);
             for id in chunks_of(segment) {
                 if self.cache.get(&id).is_none() {
                     expected += PART_CHUNK + BLOB_OVERHEAD;
@@ -112,7 +115,7 @@ impl SegmentReader {
     ) -> Result<()> {
         match segment {
             Segment::Whole(chunk) => self.read_whole(chunk, fetched, raw),
-            Segment::Parts(parts) => self.read_parts(parts, fetched, raw),
+            Segment::Parts(parts) => self.read_parts(parts, fetched, raw).inspect_err(|_| raw.clear()),
             Segment::Hole(_) => {
                 raw.clear();
                 Ok(())
@@ -129,50 +132,67 @@ impl SegmentReader {
         self.opener.open_data(chunk, fetched.get(&chunk.id), raw)
     }
 
+    /// Assembles and verifies a segment. After an error, `raw` may hold unverified bytes.
     fn read_parts(
         &mut self,
         parts: &Parts,
         fetched: &HashMap<ChunkId, Fetched>,
         raw: &mut Vec<u8>,
     ) -> Result<()> {
-        raw.clear();
-        raw.resize(parts.len() as usize, 0);
+        // Most segments are an old chunk with a few changes. That chunk is decrypted in place, and is not cached.
+        let base = base_of(parts).filter(|base| self.cache.get(base).is_none());
+        let mut hashes = match base {
+            Some(base) => self.opener.open_to_edit(base, fetched.get(&base), raw)?,
+            None => BlockHashes::default(),
+        };
+        hashes.resize(raw, parts.len() as usize);
         // Process one chunk at a time: together they may be many times larger than the segment.
-        for id in parts.chunks() {
+        for id in parts.chunks().into_iter().filter(|id| Some(*id) != base) {
             let content = match self.cache.get(&id) {
                 Some(content) => content,
                 None => {
-                    let content = self.opener.open_any_data(id, fetched.get(&id));
-                    let content = Arc::new(content.inspect_err(|_| raw.clear())?);
+                    let content = Arc::new(self.opener.open_any_data(id, fetched.get(&id))?);
                     self.cache.put(id, &content);
                     content
                 }
             };
-            if !copy_extents(parts, id, &content, raw) {
-                raw.clear();
-                return Err(RepoError::WrongContent(id).into());
+            for (at, extent) in extents_of(parts, id) {
+                let from = extent.offset as usize;
+                let part = content.get(from..from + extent.len as usize);
+                if !part.is_some_and(|part| hashes.overwrite(raw, at, part)) {
+                    return Err(RepoError::WrongContent(id).into());
+                }
             }
         }
-        if self.opener.keys().is_content(&parts.hash, raw) {
-            return Ok(());
+        let keys = self.opener.keys();
+        let is_intact = match base {
+            Some(_) => hashes.is_content(keys, &parts.hash, raw),
+            None => keys.is_content(&parts.hash, raw),
+        };
+        if is_intact {
+            Ok(())
+        } else {
+            Err(RepoError::WrongContent(parts.hash).into())
         }
-        raw.clear();
-        Err(RepoError::WrongContent(parts.hash).into())
     }
 }
 
-/// Copies the extents that come from `chunk` to their positions in `segment`. Returns false if the chunk is too short.
-fn copy_extents(parts: &Parts, chunk: ChunkId, content: &[u8], segment: &mut [u8]) -> bool {
-    let mut at = 0;
-    for extent in &parts.extents {
-        let (from, len) = (extent.offset as usize, extent.len as usize);
-        if extent.chunk == chunk {
-            match (content.get(from..from + len), segment.get_mut(at..at + len)) {
-                (Some(part), Some(destination)) => destination.copy_from_slice(part),
-                _ => return false,
-            }
-        }
-        at += len;
-    }
-    true
+/// The extents that come from `chunk`, with their offsets in the segment.
+fn extents_of(parts: &Parts, chunk: ChunkId) -> impl Iterator<Item = (usize, &Extent)> {
+    let placed = parts.extents.iter().scan(0, |end, extent| {
+        let at = *end;
+        *end += extent.len as usize;
+        Some((at, extent))
+    });
+    placed.filter(move |(_, extent)| extent.chunk == chunk)
+}
+
+/// The chunk that supplies more than half of a segment, provided that none of its bytes has moved.
+fn base_of(parts: &Parts) -> Option<ChunkId> {
+    let half = parts.len() as usize / 2;
+    parts.chunks().into_iter().find(|chunk| {
+        let unmoved_len = extents_of(parts, *chunk)
+            .map(|(at, extent)| (at == extent.offset as usize).then_some(extent.len as usize));
+        unmoved_len.sum::<Option<usize>>().is_some_and(|len| len > half)
+    })
 }

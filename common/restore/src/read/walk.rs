@@ -1,7 +1,9 @@
-//! A fast directory walk that fetches many nodes per request and visits them only roughly in tree order. Use `tree` if
-//! the exact order matters.
+//! A fast directory walk that fetches many nodes per request. Use `tree` if entries are needed in name order.
+
+mod ahead;
 
 use crate::{BlobOpener, RestoreError, Result, bounds::NODES_PER_FETCH, read::wanted::Wanted};
+use ahead::NodesAhead;
 use holdfast_core::{
     ChunkId,
     limits::{DIR_DEPTH_MAX, NODE_DEPTH_MAX},
@@ -19,6 +21,11 @@ pub(crate) fn child_of(children: &[IndexChild], name: &[u8]) -> Option<usize> {
 pub(crate) trait Visitor {
     /// The visitor's state for a directory.
     type Dir: Clone;
+
+    /// Whether fully selected subtrees are visited in the order of a backup, which is that of their content in the
+    /// packs: a directory's files, and then each subdirectory in turn. Nodes are then fetched before the visitor can
+    /// decline them.
+    const FOLLOWS_PACK_ORDER: bool = false;
 
     /// Whether to walk a subdirectory. Called before any of its nodes are read.
     fn wants(&mut self, _above: &Self::Dir, _entry: &Entry) -> Result<bool> {
@@ -83,12 +90,25 @@ pub(crate) fn walk<V: Visitor>(
         level: 1,
         depth: 1,
     }];
-    while !stack.is_empty() {
+    let mut ahead = NodesAhead::default();
+    while let Some(next) = stack.last() {
         visitor.check()?;
-        let batch = if visitor.is_crowded() { 1 } else { NODES_PER_FETCH };
+        let is_ordered = V::FOLLOWS_PACK_ORDER && next.wanted.is_whole();
+        let batch = if is_ordered || visitor.is_crowded() {
+            1
+        } else {
+            NODES_PER_FETCH
+        };
         let mut jobs = stack.split_off(stack.len().saturating_sub(batch));
         jobs.retain(|job| visitor.descend(&job.node));
-        let fetched = opener.fetch(jobs.iter().map(|job| job.node))?;
+        let fetched = match &jobs[..] {
+            [job] if is_ordered => {
+                let later = stack.iter().rev().take_while(|job| job.wanted.is_whole());
+                let blob = ahead.get(opener, job.node, later.map(|job| job.node))?;
+                blob.map(|blob| (job.node, blob)).into_iter().collect()
+            }
+            _ => opener.fetch(jobs.iter().map(|job| job.node))?,
+        };
         // The top of the stack comes first in tree order.
         let mut child_jobs = Vec::new();
         for job in jobs.into_iter().rev() {
