@@ -15,6 +15,10 @@ const SEEN_SHARDS: usize = 16;
 /// together hold 1.8 million IDs in 18 MiB. Beyond that, duplicates are found only by asking the controllers.
 const SEEN_SHARD_MAX: usize = (1 << 17) / 8 * 7;
 
+/// Chunks and nodes up to this length have their own compressor. zstd frees its working memory after a run of much
+/// smaller inputs, so a single compressor would allocate and zero it over and over.
+const SMALL_INPUT_MAX: usize = 32 * 1024;
+
 /// The chunks stored in this run, by the first 8 bytes of their IDs. If two IDs share those bytes, the second chunk is
 /// omitted. The commit check detects that, and the next pass sends the chunk.
 #[derive(Default)]
@@ -38,7 +42,8 @@ impl SeenChunks {
 
 /// The codecs and reusable buffers of one worker, through which it stores chunks and nodes.
 pub(crate) struct Sink {
-    sealer: Sealer,
+    small_sealer: Sealer,
+    large_sealer: Sealer,
     opener: Opener,
     raw: Vec<u8>,
     /// The concatenated contents of a batch of small files.
@@ -53,13 +58,25 @@ impl Sink {
     pub fn new(shared: &Shared) -> Result<Self> {
         let keys = &shared.settings.keys;
         Ok(Self {
-            sealer: Sealer::new(Arc::clone(keys), shared.settings.levels.content)?,
+            small_sealer: Sealer::new(Arc::clone(keys), shared.settings.levels.content)?,
+            large_sealer: Sealer::new(Arc::clone(keys), shared.settings.levels.content)?,
             opener: Opener::new(Arc::clone(keys))?,
             raw: Vec::new(),
             arena: Vec::new(),
             window: Vec::new(),
             names: Names::default(),
         })
+    }
+
+    /// Returns the sealer for an input of `len` bytes, set to a compression level.
+    fn sealer(&mut self, len: usize, level: i32) -> Result<&mut Sealer> {
+        let sealer = if len <= SMALL_INPUT_MAX {
+            &mut self.small_sealer
+        } else {
+            &mut self.large_sealer
+        };
+        sealer.set_level(level)?;
+        Ok(sealer)
     }
 
     /// Stores the chunks that are not stored yet.
@@ -88,8 +105,7 @@ impl Sink {
                 continue;
             }
             shared.check_cancelled()?;
-            self.sealer.set_level(level)?;
-            let blob = self.sealer.seal_data(*id, raw)?;
+            let blob = self.sealer(raw.len(), level)?.seal_data(*id, raw)?;
             shared.packer.push(&blob);
             add(&shared.stats.chunks_new, 1);
             add(&shared.stats.bytes_new, raw.len() as u64);
@@ -104,8 +120,8 @@ impl Sink {
         if is_cached && !shared.distrust_cache || !shared.seen_chunks.insert(&id) {
             return Ok(());
         }
-        self.sealer.set_level(shared.settings.levels.content)?;
-        let blob = self.sealer.seal_node(node)?;
+        let sealer = self.sealer(node.payload.len(), shared.settings.levels.content)?;
+        let blob = sealer.seal_node(node)?;
         shared.nodes.put(&id, &[blob.header_bytes, blob.sealed]);
         shared.packer.push(&blob);
         Ok(())
