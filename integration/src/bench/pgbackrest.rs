@@ -1,4 +1,6 @@
-//! Runs pgBackRest with a typical configuration: encryption, zstd level 3, bundling of small files, and two processes.
+//! Runs the first pgBackRest in `PATH` with encryption, bundling of small files, block increments and two processes.
+//! Block increments need version 2.46 or later. zstd level 1 takes a third less CPU time than level 3, for a full backup
+//! of the same size.
 
 use crate::harness::{Output, Server, as_server};
 use std::{
@@ -8,7 +10,7 @@ use std::{
 };
 
 /// One pgBackRest configuration for the repository below `base`.
-pub(super) struct PgBackRest {
+pub struct PgBackRest {
     base: PathBuf,
     config: PathBuf,
 }
@@ -32,7 +34,7 @@ impl PgBackRest {
         };
         let text = format!(
             "[global]\nrepo1-path={repository}\nrepo1-cipher-type=aes-256-cbc\nrepo1-cipher-pass=bench\nrepo1-bundle=y\n\
-             repo1-retention-full=9\ncompress-type=zst\ncompress-level=3\nprocess-max=2\nlog-level-console=warn\n\
+             repo1-block=y\nrepo1-retention-full=9\ncompress-type=zst\ncompress-level=1\nprocess-max=2\nlog-level-console=warn\n\
              log-level-file=off\nlock-path={work}/lock\nspool-path={work}/spool\nstart-fast=y\narchive-check=n\n{lines}\n\
              [main]\npg1-path={data}\npg1-port={port}\npg1-socket-path={host}\npg1-user={user}\n",
             repository = this.repository().display(),

@@ -16,6 +16,7 @@ use super::{
 };
 use crate::harness::{Cluster, Options, Server, archiving};
 use anyhow::Context as _;
+use restore::Destination;
 use std::{
     fs::{self, File},
     io::Write as _,
@@ -67,11 +68,41 @@ impl Tool {
 /// # Errors
 /// If a tool is missing or fails, or a restored cluster lacks rows.
 pub fn run(plan: &BenchPlan) -> anyhow::Result<()> {
+    let names = TOOLS.map(Tool::name);
+    run_rounds(plan, &[&names[..], &archive::EXTRA_MODES].concat(), Bench::round)
+}
+
+/// Like [`run`], but only for Holdfast and pgBackRest. The backups are made once, and each round restores them to disk.
+///
+/// # Errors
+/// As [`run`].
+pub fn run_restores(plan: &BenchPlan) -> anyhow::Result<()> {
+    let mut tools = [Tool::Holdfast, Tool::PgBackRest];
+    let mut backups = None;
+    run_rounds(plan, &tools.map(Tool::name), move |bench, number| {
+        let round = match backups.take() {
+            Some(round) => Round { number, ..round },
+            None => bench.back_up(number, &tools)?,
+        };
+        for tool in tools {
+            bench.measure_restores(tool, &round, &[Destination::Disk])?;
+        }
+        tools.rotate_left(1);
+        backups = Some(round);
+        Ok(())
+    })
+}
+
+/// Fills a server, calls `run_round` with the number of each round, and prints a table of `tools`.
+fn run_rounds(
+    plan: &BenchPlan,
+    tools: &[&str],
+    mut run_round: impl FnMut(&mut Bench, usize) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
     let rows = ((ROWS as f64 * plan.scale) as u64).max(10_000);
     let segments = ((SEGMENTS as f64 * plan.scale) as usize).max(4);
     let mut plan = plan.clone();
-    let names = TOOLS.iter().map(|tool| tool.name());
-    plan.tools = Some(names.chain(archive::EXTRA_MODES).map(str::to_owned).collect());
+    plan.tools = Some(tools.iter().map(ToString::to_string).collect());
     let wal = segments as u64 * (32 << 20);
     let dirs = WorkDirs::acquire(&plan, rows * ROW_BYTES + wal, rows * ROW_BYTES + wal)?;
     let started = Instant::now();
@@ -102,13 +133,13 @@ pub fn run(plan: &BenchPlan) -> anyhow::Result<()> {
             bench.log("the time limit was reached");
             break;
         }
-        bench
-            .round(round)
-            .with_context(|| format!("round {}", round + 1))?;
+        run_round(&mut bench, round).with_context(|| format!("round {}", round + 1))?;
         bench.report.rounds_done = round + 1;
         bench.report.save(&plan.json)?;
     }
     println!("\n{}\nJSON: {}", bench.report.table(), plan.json.display());
+    // It may own a cluster, which must stop before its directory is removed.
+    drop(run_round);
     bench.server.stop();
     Ok(())
 }
@@ -176,6 +207,21 @@ impl Bench {
     }
 
     fn round(&mut self, number: usize) -> anyhow::Result<()> {
+        let mut tools = TOOLS;
+        // Each round starts with a different tool.
+        tools.rotate_left(number % TOOLS.len());
+        let mut round = self.back_up(number, &tools)?;
+        for tool in tools {
+            self.measure_restores(tool, &round, &Destination::ALL)?;
+        }
+        for tool in tools {
+            self.archive(tool, &mut round)?;
+        }
+        Ok(())
+    }
+
+    /// Makes a full backup and an incremental one in new repositories.
+    fn back_up(&mut self, number: usize, tools: &[Tool]) -> anyhow::Result<Round> {
         for tool in [Tool::BaseBackup, Tool::Zstd] {
             let dir = self.repository(tool);
             let _ = fs::remove_dir_all(&dir);
@@ -188,15 +234,12 @@ impl Bench {
             ..Options::default()
         });
         let archive_command = archiving::attach(&mut cluster, &self.server, &self.base);
-        let mut round = Round {
+        let round = Round {
             cluster,
             archive_command,
             number,
         };
-        let mut tools = TOOLS;
-        // Each round starts with a different tool.
-        tools.rotate_left(number % TOOLS.len());
-        for tool in tools {
+        for &tool in tools {
             let command = self.full_backup_command(tool, &round);
             self.backup("full", tool, &round, command)?;
         }
@@ -205,7 +248,7 @@ impl Bench {
             "UPDATE orders SET amount = amount + 1 WHERE id IN (SELECT 1 + (random() * {rows})::bigint FROM generate_series(1, {UPDATED_ROWS}))"
         ));
         self.server.execute("CHECKPOINT");
-        for tool in tools {
+        for &tool in tools {
             let command = match tool {
                 Tool::Holdfast => self.full_backup_command(tool, &round),
                 Tool::PgBackRest => self.pgbackrest.command(&self.server, &["--type=incr", "backup"]),
@@ -213,13 +256,7 @@ impl Bench {
             };
             self.backup("increment", tool, &round, command)?;
         }
-        for tool in tools {
-            self.measure_restores(tool, &round)?;
-        }
-        for tool in tools {
-            self.archive(tool, &mut round)?;
-        }
-        Ok(())
+        Ok(round)
     }
 
     fn full_backup_command(&self, tool: Tool, round: &Round) -> Command {
@@ -270,9 +307,13 @@ impl Bench {
     }
 
     fn stored_bytes(&self, tool: Tool, round: &Round) -> u64 {
+        measure::stored_bytes(&self.stored_dir(tool, round))
+    }
+
+    fn stored_dir(&self, tool: Tool, round: &Round) -> PathBuf {
         match tool {
-            Tool::Holdfast => measure::stored_bytes(&round.cluster.store_dir()),
-            other => measure::stored_bytes(&self.repository(other)),
+            Tool::Holdfast => round.cluster.store_dir(),
+            other => self.repository(other),
         }
     }
 

@@ -37,8 +37,8 @@ pub struct BenchPlan {
     pub restores: PathBuf,
     /// Tools to measure; `None` selects all that suit the data set.
     pub tools: Option<Vec<String>>,
-    /// Data sets to measure: any of `tree`, `image`, `text` and `many`. A name such as `daily` or `postgres` selects a
-    /// different benchmark instead.
+    /// Data sets to measure: any of `tree`, `image`, `text`, `many`, `text-image` and `real`. A name such as `daily` or
+    /// `postgres` selects a different benchmark instead.
     pub data: Vec<String>,
     /// Seed for generating the data.
     pub seed: u64,
@@ -88,7 +88,9 @@ pub fn run(plan: &BenchPlan) -> anyhow::Result<()> {
         bench.clock.log(&format!("generating the {} …", data.name()));
         let bytes = data.make(&source)?;
         bench.report.sources.insert(data.name().into(), bytes);
-        let tools = create_tools(&plan.tools_for(&data), &source, &bench.dirs.dir)?;
+        let repositories = bench.dirs.dir.join(cases.len().to_string());
+        fs::create_dir(&repositories)?;
+        let tools = create_tools(&plan.tools_for(&data), &source, &repositories)?;
         cases.push((data, source, tools));
     }
     bench.clock.finish_round("generating the data");
@@ -151,6 +153,30 @@ impl Bench {
         tools: &mut [Box<dyn Tool>],
         round: usize,
     ) -> anyhow::Result<()> {
+        let expected = if round > 0 && data.repeats_only_restores() {
+            self.clock.time("reading the source", || tree::read(source))
+        } else {
+            self.back_up(data, source, tools, round)?
+        };
+        for tool in tools.iter_mut().filter(|tool| has_latest(tool.as_ref())) {
+            self.restore(data, tool.as_mut(), source, &expected)?;
+        }
+        if data.repeats_only_restores() {
+            return Ok(());
+        }
+        self.clock.time("repositories", || {
+            tools.iter_mut().try_for_each(|tool| tool.finish())
+        })
+    }
+
+    /// Makes the backups of one round in new repositories. Returns the last state of the source.
+    fn back_up(
+        &mut self,
+        data: &DataSet,
+        source: &Path,
+        tools: &mut [Box<dyn Tool>],
+        round: usize,
+    ) -> anyhow::Result<tree::Tree> {
         self.clock.time("repositories", || {
             tools.iter_mut().try_for_each(|tool| tool.prepare())
         })?;
@@ -188,12 +214,7 @@ impl Bench {
                 *stored = stored_after;
             }
         }
-        for tool in tools.iter_mut().filter(|tool| has_latest(tool.as_ref())) {
-            self.restore(data, tool.as_mut(), source, &expected)?;
-        }
-        self.clock.time("repositories", || {
-            tools.iter_mut().try_for_each(|tool| tool.finish())
-        })
+        Ok(expected)
     }
 
     /// Warms as much memory as the source's size, for the page cache of the data that is about to be written.

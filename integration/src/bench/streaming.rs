@@ -1,6 +1,6 @@
 //! Benchmarks pgbench with synchronous WAL streaming to one controller, against `pg_receivewal --synchronous`.
 
-use super::{run::BenchPlan, source, work_dirs::WorkDirs};
+use super::{report::median, run::BenchPlan, source, work_dirs::WorkDirs};
 use crate::{
     harness::{
         Cluster, Output, Process, Server,
@@ -19,7 +19,7 @@ const CLIENTS: &str = "--client=8";
 const PEER: &str = "pg_receivewal";
 const STANDBY_NAMES_SETTING: &str = "synchronous_standby_names";
 
-/// Runs the benchmark and prints one table row per round.
+/// Runs the benchmark and prints one table row per round, and one with the medians.
 ///
 /// # Errors
 /// If pgbench prints no rate.
@@ -40,6 +40,7 @@ pub fn run(plan: &BenchPlan) -> anyhow::Result<()> {
     let _ = attach(&mut cluster, &server, &base);
     let seconds = ((SECONDS * plan.scale) as u32).max(2);
     println!("| pg_receivewal, transactions/s | Holdfast, transactions/s | ratio |\n| --- | --- | --- |");
+    let (mut peer_rates, mut holdfast_rates) = (Vec::new(), Vec::new());
     for round in 0..plan.rounds {
         let peer = || with_peer(&server, &base.join(format!("received{round}")), seconds);
         let holdfast = || with_agent(&server, &cluster, seconds);
@@ -51,7 +52,14 @@ pub fn run(plan: &BenchPlan) -> anyhow::Result<()> {
             (peer()?, holdfast)
         };
         println!("| {peer:.0} | {holdfast:.0} | {:.2} |", holdfast / peer);
+        peer_rates.push(peer);
+        holdfast_rates.push(holdfast);
     }
+    let (peer, holdfast) = (median(peer_rates), median(holdfast_rates));
+    println!(
+        "| median {peer:.0} | median {holdfast:.0} | {:.2} |",
+        holdfast / peer
+    );
     server.stop();
     Ok(())
 }

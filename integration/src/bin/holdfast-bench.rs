@@ -8,7 +8,8 @@
 )]
 
 use holdfast_integration::bench::{
-    bucket, daily, dump, git, load, postgres, recovery_plan, redis, replay, replication, run, streaming,
+    bucket, daily, dump, git, in_place, load, postgres, recovery_plan, redis, replay, replication, run,
+    streaming,
 };
 use std::{path::PathBuf, time::Duration};
 
@@ -57,6 +58,12 @@ fn main() -> anyhow::Result<()> {
     }
     if plan.data.iter().any(|name| name == "postgres") {
         return postgres::run(&plan);
+    }
+    if plan.data.iter().any(|name| name == "postgres-restore") {
+        return postgres::run_restores(&plan);
+    }
+    if plan.data.iter().any(|name| name == "in-place") {
+        return in_place::run(&plan);
     }
     if plan.data.iter().any(|name| name == "redis") {
         return redis::run(&plan);

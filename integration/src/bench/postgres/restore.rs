@@ -16,7 +16,7 @@ const DAMAGED_PAGES: u64 = 50;
 
 /// The destination of a restore.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Destination {
+pub(super) enum Destination {
     Memory,
     Disk,
     Damaged,
@@ -24,7 +24,7 @@ enum Destination {
 
 impl Destination {
     /// The order matters: `Damaged` damages the result of `Disk` and restores over it in place.
-    const ALL: [Self; 3] = [Self::Memory, Self::Disk, Self::Damaged];
+    pub(super) const ALL: [Self; 3] = [Self::Memory, Self::Disk, Self::Damaged];
 
     const fn step(self) -> &'static str {
         match self {
@@ -36,15 +36,21 @@ impl Destination {
 }
 
 impl Bench {
-    pub(super) fn measure_restores(&mut self, tool: Tool, round: &Round) -> anyhow::Result<()> {
+    pub(super) fn measure_restores(
+        &mut self,
+        tool: Tool,
+        round: &Round,
+        destinations: &[Destination],
+    ) -> anyhow::Result<()> {
         let (memory, disk) = (self.dirs.restores.join("to"), self.base.join("restored"));
-        for to in Destination::ALL {
+        for (index, &to) in destinations.iter().enumerate() {
             let dir = if to == Destination::Memory { &memory } else { &disk };
             match to {
                 Destination::Damaged => damage(dir)?,
                 Destination::Memory | Destination::Disk => Server::make_dir(dir),
             }
             rustix::fs::sync();
+            measure::read_all(&self.stored_dir(tool, round))?;
             // Warm the memory last: pages that are not used at once may be returned to the host.
             self.dirs.warm_memory(self.report.sources["postgres"])?;
             let Some(command) = self.restore_command(tool, round, to, dir) else {
@@ -52,8 +58,10 @@ impl Bench {
             };
             let cost = measure::run(tool.name(), command, &residents(tool, &round.cluster, false))?;
             self.record(to.step(), tool.name(), cost, None);
-            if to == Destination::Memory {
+            if index == 0 {
                 self.check_row_count(tool, round, dir)?;
+            }
+            if to == Destination::Memory {
                 fs::remove_dir_all(dir)?;
             }
         }
