@@ -104,7 +104,7 @@ fn a_database_redis_uploads_and_git_are_restored_together() {
     assert!(times.is_sorted(), "{times:?}");
     assert_eq!(second["recovery_point"], times[0]);
 
-    let assert_restores = |name: &str, options: &str, version: u32| {
+    let assert_restores = |name: &str, options: &str, version: u32, files_version: u32| {
         let target = world.path(name);
         let line = format!("restore --group shop --to {} -o json{options}", target.display());
         let output = ctl(cluster, &line).ok();
@@ -123,19 +123,21 @@ fn a_database_redis_uploads_and_git_are_restored_together() {
         assert_eq!(restored.query::<u32>("GET version"), version);
         assert_eq!(
             restored_version(cluster, &target, "app1/uploads"),
-            version.to_string()
+            files_version.to_string()
         );
         let site = target.join("app1/git/site/.git");
         assert_eq!(
             git::git(&site, "--git-dir=. show HEAD:version"),
-            version.to_string()
+            files_version.to_string()
         );
         output.stderr
     };
+    // The databases are restored to that time, and the files from the first snapshots after it.
     assert_restores(
         "earlier",
         &format!(" --at {}", first["finished_at"].as_str().unwrap()),
         1,
+        2,
     );
     let _ = ctl(
         cluster,
@@ -149,7 +151,7 @@ fn a_database_redis_uploads_and_git_are_restored_together() {
     assert_eq!(failed["state"], "failed", "{failed}");
     assert!(failed["members"][2]["error"].is_string() && failed["members"][3]["snapshot"].is_string());
     assert!(status(cluster).contains("group shop: run 3 failed: app1/uploads"));
-    let messages = assert_restores("latest", "", 2);
+    let messages = assert_restores("latest", "", 2, 2);
     assert!(messages.contains("skipping newer run 3"), "{messages}");
     let _ = ctl(cluster, "restore --group shop --to none --run 3").expect_code(10);
 

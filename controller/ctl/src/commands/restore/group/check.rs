@@ -1,0 +1,108 @@
+//! Checks a member's restore with a dry run, so that a group is refused before any of its members is written.
+
+use super::{
+    member::{Member, replays_to_time},
+    snapshots::Content,
+};
+use crate::{
+    cli::RestoreArgs,
+    cluster::{Cluster, Control, bytes_of},
+    commands::{
+        backup::job,
+        restore::{Method, by_kind, plan, report, request},
+    },
+    error::{Result, fault, lift},
+};
+use holdfast_client::restore::{Work, prepare_without_keys, with_spool_hint};
+use holdfast_core::{ErrorKind, JobId, Name, UnixMillis, VaultId};
+use holdfast_proto::v1;
+use holdfast_restore::{
+    postgres::{Backup, find_recovery_path},
+    redis::RECOVERED_UNTIL,
+};
+use std::path::Path;
+
+/// Checks the restore that `member` describes. Returns the time up to which a replay has every change, even if it accepts
+/// a loss.
+pub(super) async fn check(
+    cluster: &Cluster,
+    member: &Member,
+    content: Content,
+    args: &mut RestoreArgs,
+    base_dir: &Path,
+) -> Result<UnixMillis> {
+    let address = member.configure(args, base_dir);
+    // An agent has no dry run for a PostgreSQL cluster. That restore is planned, but not submitted.
+    args.files.dry_run = content != Content::Postgres || args.agent.is_none();
+    let request = request::from_args(address.clone(), args);
+    if let Some((_, restore)) = prepare_without_keys(cluster, &request).await? {
+        wait_for(cluster, restore.submit(cluster).await?).await?;
+        return Ok(member.period.earliest);
+    }
+    let planned = plan(cluster, address, args).await?;
+    if member.replay_to.is_some() && !replays_to_time(&planned) {
+        let text = "its WAL or replication stream is no longer available";
+        return Err(fault(ErrorKind::NotFound, text));
+    }
+    let mut complete_until = planned.snapshot.root().clear.started_at;
+    match (&planned.method, &args.agent) {
+        (Method::Kind(restore), None) => {
+            let report = restore.run(restore.options()).await?;
+            complete_until = *report.counts.get(RECOVERED_UNTIL).unwrap_or(&complete_until);
+        }
+        (Method::Kind(restore), Some(agent)) => {
+            let job = by_kind::submit(cluster, agent, restore.agent_spec()?).await?;
+            wait_for(cluster, job).await?;
+        }
+        (Method::Files(prepared), _) => {
+            let with_hint = |failure| with_spool_hint(failure, prepared.open_tail.clone());
+            match &prepared.work {
+                Work::Local(restore) => {
+                    let outcome = restore.run(restore.options()).await.map_err(with_hint)?;
+                    if !member.accepts_loss {
+                        report::outcome(&outcome.report.problems)?;
+                    }
+                }
+                Work::Agent(restore) if args.files.dry_run => {
+                    match wait_for(cluster, restore.submit(cluster).await?).await {
+                        Err(failure) if failure.kind == ErrorKind::Partial && member.accepts_loss => {}
+                        outcome => outcome?,
+                    }
+                }
+                Work::Agent(restore) => {
+                    check_vault(cluster, &restore.agent, planned.snapshot.root().clear.vault).await?;
+                    let backup = Backup::find(&planned.snapshot).await.map_err(lift)?;
+                    if let Some((recover_to, backup)) = planned.recover_to.as_ref().zip(backup) {
+                        let path = find_recovery_path(recover_to, &backup).await;
+                        path.map_err(lift).map_err(with_hint)?;
+                    }
+                    cluster.notices.note(format!(
+                        "only the WAL of {} was checked; agent {} checks the directory when that restore starts",
+                        member.source, restore.agent
+                    ));
+                }
+            }
+        }
+    }
+    Ok(complete_until)
+}
+
+/// Fails unless the agent is in the vault, whose keys it needs.
+async fn check_vault(cluster: &Cluster, name: &Name, vault: VaultId) -> Result<()> {
+    let request = |after| v1::ListRequest { after, limit: 0 };
+    let agents = cluster
+        .list(Control::list_agents, request, |page| (page.agents, page.next))
+        .await?;
+    match agents.iter().find(|agent| agent.name == name.as_str()) {
+        Some(agent) if agent.vault == bytes_of(vault.as_bytes()) => Ok(()),
+        Some(_) => Err(fault(
+            ErrorKind::Denied,
+            format!("agent {name} is not in the vault of this source"),
+        )),
+        None => Err(fault(ErrorKind::NotFound, format!("agent {name} does not exist"))),
+    }
+}
+
+async fn wait_for(cluster: &Cluster, job: JobId) -> Result<()> {
+    job::outcome(&job::follow(cluster, job).await?)
+}

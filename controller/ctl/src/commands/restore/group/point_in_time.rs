@@ -1,0 +1,219 @@
+//! Plans `restore --group --at` for a group with *continuous* members: those with archived WAL or a Redis stream.
+//!
+//! The restore of a single source decides whether and how a member reaches the target time. This module only combines
+//! its answers, and refuses the whole group if one of them is an error.
+
+use super::{
+    check::check,
+    coverage::Period,
+    member::{Member, RunSnapshot, directory_of, replays_to_time},
+    snapshots::{self, Content},
+};
+use crate::{
+    address::{Address, At},
+    cli::RestoreArgs,
+    cluster::Cluster,
+    commands::{backup::group, restore::plan},
+    error::{Result, fault},
+    rows::GroupRunRow,
+};
+use holdfast_client::Notice;
+use holdfast_core::{ErrorKind, SourceRef, UnixMillis};
+use holdfast_net::Fault;
+use holdfast_policy::GroupDocument;
+use holdfast_restore::redis::exact_time;
+use std::path::Path;
+
+/// Chooses and checks the restore of every member of `run`. Returns `None` if no member is continuous at `at`.
+///
+/// `args` is changed for each member, and its flags are then reset.
+pub(super) async fn plan_members(
+    cluster: &Cluster,
+    run: &GroupRunRow,
+    snapshots: &[RunSnapshot],
+    at: UnixMillis,
+    args: &mut RestoreArgs,
+    base_dir: &Path,
+) -> Result<Option<Vec<Member>>> {
+    let (dry_run, in_place, accept_loss) = (args.files.dry_run, args.files.in_place, args.target.accept_loss);
+    let mut planner = Planner {
+        cluster,
+        run,
+        at,
+        args,
+        base_dir,
+        in_place,
+        accept_loss,
+    };
+    let planned = planner.plan_all(snapshots).await;
+    (args.files.dry_run, args.files.in_place, args.target.accept_loss) = (dry_run, in_place, accept_loss);
+    planned
+}
+
+struct Planner<'p> {
+    cluster: &'p Cluster,
+    run: &'p GroupRunRow,
+    at: UnixMillis,
+    args: &'p mut RestoreArgs,
+    base_dir: &'p Path,
+    /// The flags as the user gave them.
+    in_place: bool,
+    accept_loss: bool,
+}
+
+impl Planner<'_> {
+    async fn plan_all(&mut self, snapshots: &[RunSnapshot]) -> Result<Option<Vec<Member>>> {
+        let mut found = Vec::new();
+        for snapshot in snapshots {
+            found.push(self.find_replay(snapshot).await);
+        }
+        if found.iter().all(|found| matches!(found, Ok((_, None)))) {
+            return Ok(None);
+        }
+        self.warn_about_new_members().await?;
+
+        // Check every member, so that the user learns of all problems at once.
+        let (mut members, mut failures) = (Vec::new(), Vec::new());
+        for (snapshot, found) in snapshots.iter().zip(found) {
+            let planned = match found {
+                Ok((content, replay)) => self.choose_and_check(snapshot, content, replay).await,
+                Err(failure) => Err(failure),
+            };
+            match planned {
+                Ok(member) => members.push(member),
+                Err(failure) if failure.kind == ErrorKind::Interrupted => return Err(failure),
+                Err(mut failure) => {
+                    let source = &snapshot.row.source;
+                    failure.message = format!("{source}: {}", failure.message);
+                    crate::report::fault(&failure);
+                    failures.push((source, failure.kind));
+                }
+            }
+        }
+        self.refusal(&failures).map_or(Ok(Some(members)), Err)
+    }
+
+    /// Determines what a member contains, and its replay if it is continuous.
+    async fn find_replay(&mut self, snapshot: &RunSnapshot) -> Result<(Content, Option<Member>)> {
+        let (content, source) = (Content::of(snapshot).await?, &snapshot.row.source);
+        let reason = match content {
+            Content::Postgres => "WAL is replayed to the target",
+            Content::Redis => "commands are replayed to the target",
+            _ => return Ok((content, None)),
+        };
+        let address = Address {
+            source: source.clone(),
+            at: At::Time(self.at),
+        };
+        // This plan only selects the base. The options that concern the target directory are checked later.
+        self.args.to = Some(directory_of(source, self.base_dir));
+        (self.args.files.dry_run, self.args.files.in_place) = (false, false);
+        (self.args.target.at, self.args.target.accept_loss) = (None, self.accept_loss);
+        let scoped = self.cluster.for_request();
+        let planned = Box::pin(plan(&scoped, address, self.args)).await;
+        let replay = planned.map(|planned| {
+            replays_to_time(&planned).then(|| Member {
+                source: source.clone(),
+                snapshot: planned.snapshot.root().clear.snapshot,
+                replay_to: Some(self.at),
+                period: Period::instant(self.at),
+                reason: reason.into(),
+                accepts_loss: false,
+            })
+        });
+        // Without a replay, the snapshot that the plan announces may not be the one that is restored.
+        let announces_snapshot =
+            |notice: &Notice| matches!(notice, Notice::Note(text) if text.starts_with("using "));
+        for notice in scoped.notices.recorded() {
+            if matches!(replay, Ok(Some(_))) || !announces_snapshot(&notice) {
+                self.cluster.notices.once(notice);
+            }
+        }
+        Ok((content, replay?))
+    }
+
+    async fn choose_and_check(
+        &mut self,
+        snapshot: &RunSnapshot,
+        content: Content,
+        replay: Option<Member>,
+    ) -> Result<Member> {
+        let mut member = match replay {
+            Some(member) => member,
+            None if self.args.run.is_some() => {
+                Member::of_snapshot(&snapshot.row, format!("snapshot of run {}", self.run.number))
+            }
+            None => snapshots::choose(self.cluster, snapshot, content, self.at, self.in_place).await?,
+        };
+        // `--accept-loss` applies only to the members that need it, so that the others are known to reach the target.
+        let problem = match self.check(&member, content).await {
+            Ok(_) => return Ok(member),
+            Err(problem) => problem,
+        };
+        if !self.accept_loss || problem.kind == ErrorKind::Interrupted || problem.kind.is_transient() {
+            return Err(problem);
+        }
+        member.accepts_loss = true;
+        let complete_until = self.check(&member, content).await?;
+        if member.replay_to.is_some() {
+            member.period.earliest = complete_until.min(self.at);
+            member.reason = format!(
+                "replayed with --accept-loss; changes after {} may be missing",
+                exact_time(member.period.earliest)
+            );
+        }
+        self.cluster.notices.warn(format!(
+            "accepting a loss in {}: {}",
+            member.source, problem.message
+        ));
+        Ok(member)
+    }
+
+    async fn check(&mut self, member: &Member, content: Content) -> Result<UnixMillis> {
+        self.args.files.in_place = self.in_place;
+        // The user has not named this snapshot, so its ID must not override the check of its origin.
+        let scoped = self.cluster.for_request();
+        let checked = Box::pin(check(&scoped, member, content, self.args, self.base_dir)).await;
+        for notice in scoped.notices.recorded() {
+            self.cluster.notices.once(notice);
+        }
+        checked
+    }
+
+    /// Warns about the group's current members that the run does not have.
+    async fn warn_about_new_members(&self) -> Result<()> {
+        let groups = group::list(self.cluster).await?.into_iter();
+        let documents = groups.filter_map(|row| serde_json::from_value::<GroupDocument>(row.document).ok());
+        let current = documents.filter(|document| document.name.as_str() == self.run.group);
+        for source in current.flat_map(|document| document.members) {
+            if self.run.members.iter().all(|member| member.source != source) {
+                self.cluster.notices.warn(format!(
+                    "{source} joined the group after run {} and is NOT restored; restore it as {source}@{}",
+                    self.run.number,
+                    exact_time(self.at)
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// The error for the whole group, if there are failures. The first one determines the exit code.
+    fn refusal(&self, failures: &[(&SourceRef, ErrorKind)]) -> Option<Fault> {
+        // Nothing was restored, so the exit code must not be that of a partial result.
+        let kind = match failures.first()?.1 {
+            ErrorKind::Partial => ErrorKind::Corrupt,
+            kind => kind,
+        };
+        let sources: Vec<String> = failures.iter().map(|(source, _)| source.to_string()).collect();
+        let text = format!(
+            "group {} cannot be restored to {}, and nothing was written; failed members: {}",
+            self.run.group,
+            exact_time(self.at),
+            sources.join(", ")
+        );
+        Some(fault(kind, text).with_hint(format!(
+            "fix the cause or choose another time; `--run {}` without --at restores only the snapshots of that run",
+            self.run.number
+        )))
+    }
+}
