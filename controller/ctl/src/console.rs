@@ -9,6 +9,7 @@ mod audit;
 mod chart;
 mod command;
 mod discovery;
+mod events;
 mod failure;
 mod files;
 mod format;

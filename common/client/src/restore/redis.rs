@@ -9,13 +9,15 @@ use crate::{
     cluster::Cluster,
     data::Opener,
     error::{Result, fault, invalid, lift},
+    events,
     latest::{self, Purpose},
     rows::SnapshotRow,
     streams::open_streams,
 };
-use holdfast_core::{ErrorKind, SourceRef, UnixMillis};
+use holdfast_core::{ErrorKind, SourceRef, StreamId, StreamPosition, UnixMillis};
 use holdfast_restore::{
     Snapshot, StreamReader,
+    events::{EventId, flush_time},
     latest::selection::{Measure, Rule},
     postgres::Generation,
     redis::{ReplayOptions, exact_time, position_of},
@@ -57,6 +59,9 @@ pub async fn select_replay(
     request: &RestoreRequest,
 ) -> Result<Option<(Snapshot, RedisReplay)>> {
     let (address, recovery) = (&request.address, &request.recovery);
+    if let Some(position) = recovery.before {
+        return select_before(cluster, request, position).await.map(Some);
+    }
     let is_given_by_id = matches!(address.at, At::Snapshot(_));
     let has_target = recovery.at.is_some() || recovery.latest;
     if !request.files.is_whole() || (is_given_by_id && !has_target) {
@@ -115,6 +120,67 @@ pub async fn select_replay(
         super::agent::refuse_local_only_options(request)?;
     }
     Ok(Some((base, RedisReplay { options, streams })))
+}
+
+/// Selects the newest base before a flush. The stream position decides, so a snapshot that finished after the flush can
+/// still be its base.
+async fn select_before(
+    cluster: &Cluster,
+    request: &RestoreRequest,
+    position: StreamPosition,
+) -> Result<(Snapshot, RedisReplay)> {
+    let (address, source) = (&request.address, &request.address.source);
+    let not_found = || events::not_found(source, EventId::Redis(position));
+    if request.recovery.implied_target().is_some() {
+        return Err(invalid("--action does not apply to a redis snapshot"));
+    }
+    if request.agent.is_some() {
+        super::agent::refuse_local_only_options(request)?;
+    }
+    let mut rows = snapshots_if_continuous(cluster, source)
+        .await?
+        .ok_or_else(not_found)?;
+    match address.at {
+        At::Snapshot(_) => rows = vec![cluster.resolve(address).await?],
+        At::Time(time) => rows.retain(|row| latest::is_base(row) && row.finished_millis <= time),
+        At::Latest => rows.retain(latest::is_base),
+    }
+    let newest = rows.first().ok_or_else(not_found)?;
+    let generation = Generation::of_snapshot(newest.sequence);
+    let streams = open_streams(cluster, source, newest.vault, Some(generation)).await?;
+    flush_time(&streams, position)
+        .await
+        .map_err(lift)?
+        .ok_or_else(not_found)?;
+
+    // The catalog's positions only narrow the search, because a rebuilt catalog has none.
+    let precedes =
+        |start: StreamPosition| start <= position && streams.span_at(start) == streams.span_at(position);
+    let may_precede = |row: &&SnapshotRow| {
+        row.position.as_ref().is_none_or(|start| {
+            precedes(StreamPosition {
+                stream: StreamId(start.stream),
+                offset: start.offset,
+            })
+        })
+    };
+    let candidates: Vec<&SnapshotRow> = rows.iter().filter(may_precede).collect();
+    let opener = Opener::new(cluster).await?;
+    for row in candidates {
+        let snapshot = opener.open(row).await?;
+        let start = position_of(&snapshot).await.map_err(lift)?;
+        if start.and_then(|start| start.in_journal()).is_some_and(precedes) {
+            let options = ReplayOptions {
+                before: Some(position),
+                accept_loss: request.recovery.accept_loss,
+                ..ReplayOptions::default()
+            };
+            return Ok((snapshot, RedisReplay { options, streams }));
+        }
+    }
+    let text =
+        format!("no selected snapshot of {source} precedes the event in the stored replication stream");
+    Err(fault(ErrorKind::NotFound, text).with_hint(format!("holdfastctl get snapshots {source}")))
 }
 
 /// Returns the visible snapshots, newest first, of a Redis source that is or was continuous. Returns `None` for other

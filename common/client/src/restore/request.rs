@@ -4,7 +4,7 @@ use crate::{
     address::{Address, parse_at, parse_time},
     error::{Result, invalid},
 };
-use holdfast_core::Name;
+use holdfast_core::{Name, StreamPosition};
 use holdfast_restore::postgres::{
     Lsn, NO_ARCHIVE, Recovery, RecoveryMode, RecoveryTarget, TargetAction, TargetTimeline,
 };
@@ -81,6 +81,8 @@ impl FileOptions {
 #[derive(Debug, Clone, Default)]
 pub struct RecoveryOptions {
     pub at: Option<String>,
+    /// The position of a Redis flush, before which replay stops.
+    pub before: Option<StreamPosition>,
     pub xid: Option<u64>,
     pub lsn: Option<String>,
     pub name: Option<String>,
@@ -95,6 +97,8 @@ pub struct RecoveryOptions {
     pub primary: Option<String>,
     pub restore_command: Option<String>,
     pub start: bool,
+    /// Start the server before its data has been fetched.
+    pub instant: bool,
     pub server_options: Option<String>,
 }
 

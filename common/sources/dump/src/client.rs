@@ -209,6 +209,16 @@ impl Client {
         })
     }
 
+    /// Rolls back the database's prepared transactions, which releases their locks. Use this only on a scratch server.
+    ///
+    /// # Errors
+    /// If the server refuses.
+    pub fn roll_back_prepared(&self) -> Result<()> {
+        let script = "SELECT format('ROLLBACK PREPARED %L', gid) FROM pg_prepared_xacts \
+                      WHERE database = current_database() \\gexec";
+        self.execute(script).map(drop)
+    }
+
     /// Runs a script without a time limit, stops at its first error, and returns its output.
     pub(crate) fn execute(&self, script: &str) -> Result<String> {
         let output = self

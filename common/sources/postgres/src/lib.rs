@@ -25,6 +25,7 @@ mod config;
 mod control_file;
 mod data_dir;
 mod error;
+mod events;
 mod fields;
 mod lsn;
 mod parse;
@@ -59,6 +60,9 @@ pub use data_dir::{
     unlogged::UnloggedRelations,
 };
 pub use error::PgError;
+pub use events::{
+    Accident, AccidentScan, BackupFiles, Damage, DamageKind, DatabaseFiles, Mark, MarkScan, ScanEnd,
+};
 pub use holdfast_core::Generation;
 pub use lsn::{Lsn, SystemId, TimelineId};
 pub use replay::{

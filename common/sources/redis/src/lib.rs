@@ -21,6 +21,7 @@ mod config;
 mod connection;
 mod databases;
 mod error;
+pub mod flushes;
 pub mod history;
 mod info;
 pub mod link;

@@ -3,7 +3,7 @@
 use super::OutputArgs;
 use clap::{Args, ValueEnum};
 use holdfast_core::Name;
-use holdfast_restore::postgres::TimelineId;
+use holdfast_restore::{events::EventId, postgres::TimelineId};
 use std::{
     ffi::OsString,
     path::{Path, PathBuf},
@@ -13,18 +13,23 @@ use std::{
 pub(crate) struct RestoreArgs {
     /// Snapshot to restore: SOURCE, SOURCE@latest, SOURCE@SNAPSHOT or SOURCE@TIME (with a time zone).
     pub(crate) source: String,
-    /// Treat SOURCE as the name of a group, and restore its newest good run, or the newest that had finished by --at.
-    /// Each member is restored to AGENT/SOURCE below --to. With --into, the Kubernetes members are restored
-    /// into that cluster.
+    /// Treat SOURCE as the name of a group, and restore its newest good run. With --at, PostgreSQL and continuous Redis
+    /// members are replayed to that time, and the others get the snapshots that best cover it; a group without such
+    /// members gets the newest run that had finished by then. Each member is restored to AGENT/SOURCE below --to. With
+    /// --into, the Kubernetes members of a run are restored into that cluster.
     #[arg(long, conflicts_with_all = [
         "paths", "tablespaces", "strip_prefix", "keep_newer", "only_missing", "overwrite", "numeric_owner", "delete",
         "into_command", "server_program", "repository", "xid", "lsn", "name", "immediate", "latest", "standby",
-        "start", "timeline", "action", "exclusive",
+        "start", "instant", "timeline", "action", "exclusive",
     ])]
     pub(crate) group: bool,
-    /// With --group: the number of the run to restore.
-    #[arg(long, value_name = "NUMBER", requires = "group", conflicts_with = "at")]
+    /// With --group: the number of the run to restore. With --at, the run supplies only the members that are not
+    /// replayed.
+    #[arg(long, value_name = "NUMBER", requires = "group")]
     pub(crate) run: Option<u64>,
+    /// Restore the state just before an accident that `holdfastctl events` lists.
+    #[arg(long, value_name = "EVENT", group = "target", conflicts_with_all = ["group", "exclusive", "timeline"])]
+    pub(crate) before: Option<EventId>,
     /// Directory to restore to.
     #[arg(long, required_unless_present_any = ["into", "into_command"])]
     pub(crate) to: Option<PathBuf>,
@@ -253,6 +258,10 @@ pub(crate) struct TargetArgs {
     /// Start a PostgreSQL or Redis server on the restored directory and wait until it is ready.
     #[arg(long)]
     pub(crate) start: bool,
+    /// With --start: start PostgreSQL before its data has been fetched. Blocks are fetched on demand and in the
+    /// background, and one short restart then leaves an ordinary data directory. Requires FUSE.
+    #[arg(long, requires = "start", help_heading = "PostgreSQL")]
+    pub(crate) instant: bool,
     /// With --start: options for the server, such as "-c port=5433" (PostgreSQL) or "--port 6380" (Redis).
     #[arg(long, value_name = "OPTIONS", requires = "start", allow_hyphen_values = true)]
     pub(crate) server_options: Option<String>,

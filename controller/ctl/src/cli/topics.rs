@@ -11,7 +11,7 @@ pub(super) const COMMANDS: [(&str, &str); 2] =
     [("restore", examples::RESTORE), ("recover", examples::RECOVER)];
 
 /// Long option names, separated by spaces, that stay in the command's main help although a topic lists them too.
-const COMMON_OPTIONS: &str = "to into path at in-place dry-run";
+const COMMON_OPTIONS: &str = "to into path at before in-place dry-run";
 
 /// The help page of one source kind.
 pub(super) struct Topic {
@@ -29,15 +29,15 @@ pub(super) const TOPICS: [Topic; 10] = [
     Topic {
         name: "files",
         about: "Files and directories",
-        options: "to path strip-prefix in-place keep-newer only-missing overwrite delete numeric-owner",
+        options: "to path before strip-prefix in-place keep-newer only-missing overwrite delete numeric-owner",
         restore_examples: examples::RESTORE_FILES,
         recover_arguments: "SNAPSHOT --to /srv/uploads --strip-prefix /srv/uploads --in-place",
     },
     Topic {
         name: "postgres",
         about: "Physical PostgreSQL backups",
-        options: "to in-place tablespace at xid lsn name immediate latest exclusive action timeline accept-loss \
-                  standby primary restore-command start server-options into table",
+        options: "to in-place tablespace at before xid lsn name immediate latest exclusive action timeline \
+                  accept-loss standby primary restore-command start instant server-options into table",
         restore_examples: examples::RESTORE_POSTGRES,
         recover_arguments: "SNAPSHOT --latest --to /srv/pg/restored",
     },
@@ -52,8 +52,8 @@ pub(super) const TOPICS: [Topic; 10] = [
     Topic {
         name: "redis",
         about: "Redis and Valkey data",
-        options: "to in-place at latest accept-loss start server-options into keys database replace password-file \
-                  tls-ca-file server-program",
+        options: "to in-place at before latest accept-loss start server-options into keys database replace \
+                  password-file tls-ca-file server-program",
         restore_examples: examples::RESTORE_REDIS,
         recover_arguments: "SNAPSHOT --keys 'user:*' --into redis://127.0.0.1:6379",
     },

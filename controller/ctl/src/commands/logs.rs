@@ -128,6 +128,9 @@ pub(crate) async fn plan_restore(
     address: &Address,
     args: &RestoreArgs,
 ) -> Result<LogRestore> {
+    if args.before.is_some() {
+        return Err(invalid("--before does not apply to a log source"));
+    }
     let mut query = restore_query(&args.files, &args.target)?;
     match address.at {
         At::Latest => {}
@@ -419,7 +422,7 @@ fn path_filter(patterns: &[OsString]) -> PathFilter {
 }
 
 /// Parses a time with a zone, or a duration before now.
-fn parse_time_or_age(text: &str) -> Result<UnixMillis> {
+pub(super) fn parse_time_or_age(text: &str) -> Result<UnixMillis> {
     if let Some(time) = parse_time(text) {
         return Ok(u64::try_from(time.as_millisecond()).unwrap_or(0));
     }

@@ -1,5 +1,6 @@
 //! `restore`: restores a snapshot to this machine with the administrator's keys, or to another host through its agent.
 
+mod before;
 mod bucket;
 pub(crate) mod by_kind;
 mod command;
@@ -19,12 +20,13 @@ pub(super) mod request;
 mod volumes;
 
 pub(crate) use confirm::this_host;
-pub(crate) use postgres::start as start_server;
+pub(crate) use postgres::{start as start_server, start_and_wait};
 
 use crate::{
     address::Address,
     cli::{ExistingPolicy, FilesArgs, RestoreArgs},
     cluster::Cluster,
+    commands::instant,
     error::Result,
     output::Format,
     progress::Ticker,
@@ -55,13 +57,16 @@ pub(crate) enum Method {
     Kind(Box<KindRestore>),
 }
 
-pub(crate) async fn run(cluster: &Cluster, address: Address, args: &mut RestoreArgs) -> Result<()> {
+pub(crate) async fn run(cluster: &Cluster, mut address: Address, args: &mut RestoreArgs) -> Result<()> {
+    before::resolve(cluster, &mut address, args).await?;
     if let (Some(target), None) = (&args.to, &args.agent) {
         confirm::warn_if_transient(target);
     }
     let request = request::from_args(address, args);
     // A user without the vault's keys cannot open the snapshot, but can have an agent restore its files.
-    if let Some((plan, restore)) = prepare_without_keys(cluster, &request).await? {
+    if args.before.is_none()
+        && let Some((plan, restore)) = prepare_without_keys(cluster, &request).await?
+    {
         git::check_kind(&args.git, None)?;
         redis::reject_options(&args.server)?;
         return on_agent::run(cluster, &restore, &plan, args).await;
@@ -74,7 +79,10 @@ pub(crate) async fn run(cluster: &Cluster, address: Address, args: &mut RestoreA
         (Method::Files(prepared), _) => prepared,
     };
     let restored = match &prepared.work {
-        Work::Local(restore) => restore_locally(restore, &args.files, format).await,
+        Work::Local(restore) => {
+            let backups = instant::Backups::Cluster(cluster.context.dir.clone());
+            restore_locally(restore, &args.files, &backups, format).await
+        }
         Work::Agent(restore) => {
             Origin::of(&snapshot, restore.agent.to_string()).print(format);
             on_agent::run(cluster, restore, &prepared.plan, args).await
@@ -84,7 +92,8 @@ pub(crate) async fn run(cluster: &Cluster, address: Address, args: &mut RestoreA
 }
 
 /// Chooses the snapshot and checks the options against it. Prints nothing and does not change the target.
-pub(crate) async fn plan(cluster: &Cluster, address: Address, args: &mut RestoreArgs) -> Result<Planned> {
+pub(crate) async fn plan(cluster: &Cluster, mut address: Address, args: &mut RestoreArgs) -> Result<Planned> {
+    before::resolve(cluster, &mut address, args).await?;
     let mut request = request::from_args(address, args);
     // A Redis restore that replays recorded commands on top of a snapshot.
     if let Some((base, replay)) = select_replay(cluster, &request).await?
@@ -129,8 +138,9 @@ pub(crate) async fn plan(cluster: &Cluster, address: Address, args: &mut Restore
     })
 }
 
-/// Restores to this machine, with a progress display and a confirmation prompt.
-pub(super) async fn restore_locally(restore: &LocalRestore, files: &FilesArgs, format: Format) -> Result<()> {
+/// Restores to this machine, with a progress display and a confirmation prompt. An instant restore continues to read
+/// from `backups`.
+pub(super) async fn restore_locally(restore: &LocalRestore, files: &FilesArgs, backups: &instant::Backups, format: Format) -> Result<()> {
     let origin = Origin::of(&restore.snapshot, this_host());
     origin.print(format);
     let (on_plan, mut planned) = confirm::channel();
@@ -173,6 +183,10 @@ pub(super) async fn restore_locally(restore: &LocalRestore, files: &FilesArgs, f
     if let Some(postgres_cluster) = &mut postgres_cluster {
         postgres_cluster.is_standby = outcome.is_standby;
         if let Some(start) = restore.server() {
+            if restore.is_instant() && postgres_cluster.complete {
+                instant::launch(&start.dir, backups).await?;
+                instant::explain(&start.dir, postgres_cluster.deferred_bytes.unwrap_or(0));
+            }
             start_server(postgres_cluster, start, Arc::default()).await?;
         }
     }

@@ -2,6 +2,7 @@
 
 use super::{
     chart::Bars,
+    events,
     failure::{Reply, section},
     format,
     history::{self, History},
@@ -33,6 +34,9 @@ pub(super) struct Selection {
     source: SourceRef,
     #[serde(default)]
     page: usize,
+    /// Number of days to search for accidents. The search reads the backups, so it runs only on request.
+    #[serde(default)]
+    events: u16,
 }
 
 pub(super) async fn show(page: Page, Query(selection): Query<Selection>) -> Reply {
@@ -44,7 +48,7 @@ pub(super) async fn show(page: Page, Query(selection): Query<Selection>) -> Repl
         .find(|source| source.name == *name);
     let source = source.ok_or_else(|| fault(ErrorKind::NotFound, format!("source {name} does not exist")))?;
     // Only the snapshots are required. If another request fails, its section of the page shows the error.
-    let (snapshots, status, recent_jobs, schedule, retention, policies, journal) = tokio::join!(
+    let (snapshots, status, recent_jobs, schedule, retention, policies, journal, events) = tokio::join!(
         cluster.snapshots(Some(name), false),
         status::fetch_with_certificates(cluster),
         query::recent_jobs(cluster, Some(name), history_start, history::PAGES_MAX),
@@ -52,6 +56,7 @@ pub(super) async fn show(page: Page, Query(selection): Query<Selection>) -> Repl
         retention_plan(cluster, name),
         policies(cluster),
         journal_coverage(cluster, &source),
+        events::search(cluster, name, selection.events),
     );
     let (snapshots, source_name) = (snapshots?, name.to_string());
     let loaded_status = status.as_ref().ok();
@@ -73,6 +78,7 @@ pub(super) async fn show(page: Page, Query(selection): Query<Selection>) -> Repl
     let timeline = Timeline::new(
         &snapshots,
         archive.unwrap_or(&Archive::default()),
+        events.iter().flatten().flat_map(|events| &events.items),
         recoverable_until,
         now,
     );
@@ -112,6 +118,8 @@ pub(super) async fn show(page: Page, Query(selection): Query<Selection>) -> Repl
         jobs => section(recent_jobs.map(|recent| Paged::of(recent.jobs, 1, JOBS_SHOWN).items)),
         // `goes` is set if retention will delete the snapshot.
         expiring => section(retention.map(|decisions| decisions.iter().filter(|decision| decision.goes).count())),
+        events => section(events),
+        event_days => selection.events,
         schedule => section(schedule),
         policies => section(policies),
         // The template needs only the errors of these two requests.

@@ -1,8 +1,12 @@
-//! Lays out the timeline chart of a source: its snapshots, archived WAL, recoverable periods and gaps on one time axis.
+//! Lays out the timeline chart of a source: its snapshots, archived WAL, recoverable periods, gaps and accidents on one
+//! time axis.
 //!
 //! A snapshot is drawn as a *mark* and a period as a *band*. Positions and widths are percentages of the axis.
 
-use super::chart::{Axis, Tick};
+use super::{
+    chart::{Axis, Tick},
+    events::Item,
+};
 use crate::{
     error::{Result, lift_display},
     rows::{JournalFileRow, SnapshotRow},
@@ -40,6 +44,15 @@ pub(super) struct Timeline {
     archived: Vec<Band>,
     recoverable: Vec<Band>,
     gaps: Vec<Band>,
+    events: Vec<EventMark>,
+}
+
+#[derive(Serialize)]
+struct EventMark {
+    x: f64,
+    at: UnixMillis,
+    title: String,
+    target: String,
 }
 
 #[derive(Serialize)]
@@ -61,9 +74,10 @@ struct Band {
 impl Timeline {
     /// Lays out the timeline. `snapshots` are ordered newest first. `until` is the latest time to which, according to
     /// the controller, the source can be recovered from its newest complete snapshot.
-    pub(super) fn new(
+    pub(super) fn new<'e>(
         snapshots: &[SnapshotRow],
         archive: &Archive,
+        events: impl Iterator<Item = &'e Item>,
         until: Option<UnixMillis>,
         now: UnixMillis,
     ) -> Self {
@@ -104,7 +118,18 @@ impl Timeline {
             at: snapshot.finished_millis,
             partial: snapshot.partial,
         });
+        let events = events.map(|event| EventMark {
+            x: axis.x(event.at),
+            at: event.at,
+            title: event
+                .lines
+                .first()
+                .map(|line| line[..2].join(" "))
+                .unwrap_or_default(),
+            target: event.target.clone(),
+        });
         Self {
+            events: events.collect(),
             ticks: axis.ticks(),
             now_x: axis.x(now),
             marks: marks.collect(),

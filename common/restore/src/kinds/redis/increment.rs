@@ -3,7 +3,7 @@
 //! A *base* is a snapshot with a position in the stored replication stream, from which replay can start.
 
 use crate::{
-    RestoreError, Result, Snapshot, StreamReader,
+    RestoreError, Result, Snapshot, StreamError, StreamReader,
     restorer::{Report, RestoreJob},
 };
 use holdfast_core::{ErrorKind, HasKind as _, StreamPosition, StreamRange, UnixMillis, count_of};
@@ -41,6 +41,9 @@ pub struct ReplayOptions {
     pub if_possible: bool,
     /// When the first base after the target finished. A refusal suggests this time.
     pub next_base: Option<UnixMillis>,
+    /// Stop before the command at this position, and before its transaction. Agents that predate this option reject it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub before: Option<StreamPosition>,
 }
 
 /// A snapshot's position in the replication stream. Only Redis snapshots of continuous sources have one.
@@ -113,6 +116,13 @@ impl Increment {
         }
         let position = manifest.position();
         let start = position.and_then(Position::in_journal);
+        if let Some(before) = options.before
+            && start.is_none_or(|start| start.stream != before.stream || start > before)
+        {
+            let message = "the snapshot does not precede the event in the stored replication stream; choose an \
+                           earlier snapshot";
+            return Err(RedisError::new(ErrorKind::Invalid, message).into());
+        }
         let span = start
             .zip(streams)
             .and_then(|(start, streams)| streams.span_at(start));
@@ -157,7 +167,13 @@ impl Increment {
         };
         let last = self.streams.entries().find(is_after_target);
         last.map_or(self.span.end, |entry| entry.end)
+            .min(self.end_offset())
             .saturating_sub(self.start.offset)
+    }
+
+    /// The offset at which reading stops, whatever the target time.
+    fn end_offset(&self) -> u64 {
+        self.options.before.map_or(u64::MAX, |before| before.offset)
     }
 
     /// Writes the commands to `file`, and returns the length to which the caller must truncate it.
@@ -169,8 +185,9 @@ impl Increment {
             self.options.until,
             &mut output,
         )?;
-        let mut records = self.streams.read(self.start);
+        let mut records = self.streams.read(self.start).until_offset(self.end_offset());
         let (mut needs_more, mut is_history_verified, mut last_time) = (true, false, started_at);
+        let mut reached = self.start;
         loop {
             file.write_all(&output)
                 .map_err(|source| RestoreError::io("write", "the AOF increment", source))?;
@@ -184,7 +201,13 @@ impl Increment {
             }
             let batch = match records.next_blocking(job.opener) {
                 Ok(Some(batch)) => batch,
-                Ok(None) => break,
+                Ok(None) => {
+                    // A store without the stream tail may end before the event.
+                    if let Some(before) = self.options.before.filter(|before| reached < *before) {
+                        self.accept_lost_data(StreamError::NotStored(before).into())?;
+                    }
+                    break;
+                }
                 Err(error) => {
                     self.accept_lost_data(error)?;
                     break;
@@ -197,7 +220,7 @@ impl Increment {
                 self.verify_history(cursor)?;
                 is_history_verified = true;
             }
-            last_time = batch.range().last_time;
+            (last_time, reached.offset) = (batch.range().last_time, batch.range().end);
             for record in batch.records() {
                 needs_more = needs_more && replay.push(record.time, record.bytes, &mut output)?;
             }
@@ -245,7 +268,7 @@ impl Increment {
         let has_successor = self.streams.ids().last() > Some(&self.start.stream);
         // `before` and `after` are the recoverable times on either side of the target.
         let (reason, before, after) = match replayed.shortfall {
-            None if self.options.until.is_none() && has_successor => {
+            None if self.options.until.is_none() && self.options.before.is_none() && has_successor => {
                 let end = exact_time(replayed.complete_until);
                 let note = format!("a gap follows this stream; changes after {end} require a newer snapshot");
                 self.notes.borrow_mut().push(note);

@@ -76,6 +76,11 @@ impl Record {
         self.crc.is_some_and(|crc| crc_matches(&self.head, crc))
     }
 
+    /// Returns the captured bytes, starting with the record header.
+    pub(crate) fn captured(&self) -> &[u8] {
+        &self.head
+    }
+
     /// Returns the ID of the transaction that wrote the record.
     pub(crate) fn xid(&self) -> Option<u32> {
         u32_at(&self.head, 4)

@@ -5,7 +5,10 @@ use crate::{
     cli::{Action, FilesArgs, RestoreArgs, RestoreLayout, TargetArgs, Timeline},
 };
 use holdfast_client::restore::{FileOptions, RecoveryOptions, RestoreRequest};
-use holdfast_restore::postgres::{TargetAction, TargetTimeline};
+use holdfast_restore::{
+    events::EventId,
+    postgres::{TargetAction, TargetTimeline},
+};
 
 pub(super) fn from_args(address: Address, args: &RestoreArgs) -> RestoreRequest {
     RestoreRequest {
@@ -14,7 +17,13 @@ pub(super) fn from_args(address: Address, args: &RestoreArgs) -> RestoreRequest 
         to: args.dir().to_path_buf(),
         delete: args.delete,
         files: file_options(&args.files, &args.target),
-        recovery: recovery_options(&args.target),
+        recovery: RecoveryOptions {
+            before: match args.before {
+                Some(EventId::Redis(position)) => Some(position),
+                _ => None,
+            },
+            ..recovery_options(&args.target)
+        },
     }
 }
 
@@ -37,6 +46,7 @@ pub(in super::super) fn file_options(files: &FilesArgs, target: &TargetArgs) -> 
 pub(in super::super) fn recovery_options(target: &TargetArgs) -> RecoveryOptions {
     RecoveryOptions {
         at: target.at.clone(),
+        before: None,
         xid: target.xid,
         lsn: target.lsn.clone(),
         name: target.name.clone(),
@@ -58,6 +68,7 @@ pub(in super::super) fn recovery_options(target: &TargetArgs) -> RecoveryOptions
         primary: target.primary.clone(),
         restore_command: target.restore_command.clone(),
         start: target.start,
+        instant: target.instant,
         server_options: target.server_options.clone(),
     }
 }

@@ -38,6 +38,8 @@ pub(super) struct Fields {
     /// Where a replay ends: `latest`, `time` (given in `at`) or `backup` (no replay).
     pub(super) until: String,
     pub(super) at: String,
+    /// The event before which a replay ends. It takes the place of `until`.
+    before: String,
     /// The time zone that the form named for `at`.
     pub(super) zone: String,
     accept_loss: String,
@@ -75,6 +77,8 @@ pub(super) enum Target {
     Implied,
     Latest,
     Time(String),
+    /// Just before the event with this ID.
+    Before(String),
 }
 
 impl Fields {
@@ -85,6 +89,10 @@ impl Fields {
 
     pub(super) fn target(&self) -> Result<Target> {
         match (self.until.as_str(), self.at.trim()) {
+            ("" | "latest", "") if !self.before.is_empty() => Ok(Target::Before(self.before.clone())),
+            _ if !self.before.is_empty() => {
+                Err(invalid("An event and another recovery target are selected."))
+            }
             ("time", "") => Err(invalid("Enter the time to recover to.")),
             // Without a snapshot, replay to the end is the default, which also accepts a source without archived WAL.
             ("latest", "") if !self.snapshot.is_empty() => Ok(Target::Latest),
@@ -115,6 +123,7 @@ impl Fields {
             Target::Implied => {}
             Target::Latest => command.flag("latest", true),
             Target::Time(time) => command.option("at", time),
+            Target::Before(event) => command.option("before", event),
         }
         command.option("agent", &self.agent);
         self.add_destination(&mut command)?;

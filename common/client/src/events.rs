@@ -1,0 +1,186 @@
+//! Lists the likely accidents of a source, and locates them for a restore. The data is encrypted, so this runs where
+//! the keys are.
+
+use crate::{
+    cluster::Cluster,
+    data::Opener,
+    error::{Result, fault, lift},
+    format::short_time,
+    journal, latest,
+    rows::SnapshotRow,
+    streams::open_journal,
+};
+use futures::{StreamExt as _, stream};
+use holdfast_core::{ErrorKind, SourceRef};
+use holdfast_net::Fault;
+use holdfast_restore::{
+    Journal, Snapshot, bucket,
+    events::{EventId, Findings, Query, WalStop, locate_in_wal, scan_files, scan_stream, scan_wal},
+    postgres::{Backup, Generation},
+    redis, volumes,
+};
+
+/// Maximum number of snapshots within the period that are opened. Older ones are omitted.
+const SNAPSHOTS_MAX: usize = 2000;
+/// Number of snapshots before the period that are opened, in case the newest is damaged or on another timeline.
+const EARLIER_SNAPSHOTS: usize = 16;
+/// Number of root objects that are requested concurrently.
+const ROOTS_IN_FLIGHT: usize = 16;
+
+/// Searches the backups of a source.
+pub async fn list(cluster: &Cluster, source: &SourceRef, query: Query) -> Result<Findings> {
+    let mut rows = visible_snapshots(cluster, source).await?;
+    let opener = Opener::new(cluster).await?;
+    let newest = open_newest(&opener, source, &rows).await?;
+    let backup = Backup::find(&newest).await.map_err(lift)?;
+    let mut findings = Findings::new(query);
+    match newest.root().sealed.source_kind().map(|kind| kind.as_str()) {
+        None if backup.is_some() => {}
+        Some(redis::KIND) => {}
+        None | Some(volumes::KIND | bucket::KIND) => {
+            let snapshots = open_period(&opener, rows, &query, &mut findings).await?;
+            return scan_files(&snapshots, findings).await.map_err(lift);
+        }
+        Some(kind) => {
+            let text = format!("events cannot be found in {kind} snapshots");
+            return Err(fault(ErrorKind::Unsupported, text)
+                .with_hint(format!("compare snapshots with holdfastctl diff {source}")));
+        }
+    }
+
+    let generation = Generation::of_snapshot(newest.root().clear.sequence);
+    let summary = journal::journal_summary(cluster, source).await?;
+    for closed in summary
+        .closed
+        .iter()
+        .filter(|closed| closed.closed_at > query.since)
+    {
+        let side = if closed.generation == generation.0 {
+            "after"
+        } else {
+            "before"
+        };
+        let time = short_time(closed.closed_at);
+        findings.omit(format!("{side} {time}: the journal was reset then"));
+    }
+    rows.retain(|row| latest::is_base(row) && Generation::of_snapshot(row.sequence) == generation);
+    let snapshots = open_period(&opener, rows, &query, &mut findings).await?;
+    let journal = journal_of(cluster, &newest).await?;
+    let streams = journal.streams();
+    if let Some(warning) = streams.tail_warning() {
+        findings.omit(warning);
+    }
+    let Some(backup) = backup else {
+        if streams.spans().is_empty() {
+            findings
+                .omit("everything: no replication stream is stored, which needs `continuous: true`".into());
+            return Ok(findings);
+        }
+        return scan_stream(&streams, snapshots, findings).await.map_err(lift);
+    };
+    if !journal.has_wal() {
+        findings.omit("everything: no WAL is archived or streamed".into());
+        return Ok(findings);
+    }
+    let mut findings = scan_wal(&journal, &snapshots, &backup, findings)
+        .await
+        .map_err(lift)?;
+    if findings.scanned().is_none_or(|(_, until)| until < query.until) {
+        if let Some(spools) = journal::journal(cluster, source, Some(generation))
+            .await?
+            .open_tail()
+        {
+            findings.omit(format!("WAL that may still be in a spool: {spools}"));
+        }
+        if streams.spans().is_empty() {
+            findings.omit(
+                "WAL that the server has not archived yet; to include it, run SELECT pg_switch_wal() there"
+                    .into(),
+            );
+        }
+    }
+    Ok(findings)
+}
+
+/// Checks that a PostgreSQL event is in the WAL of a source, and returns how a restore stops before it.
+pub async fn wal_stop(cluster: &Cluster, source: &SourceRef, event: EventId) -> Result<WalStop> {
+    let rows = visible_snapshots(cluster, source).await?;
+    let newest = open_newest(&Opener::shared(cluster), source, &rows).await?;
+    let (EventId::Postgres(timeline, mark), Some(backup)) =
+        (event, Backup::find(&newest).await.map_err(lift)?)
+    else {
+        return Err(not_found(source, event));
+    };
+    let journal = journal_of(cluster, &newest).await?;
+    let stop = locate_in_wal(&journal, &backup, timeline, mark)
+        .await
+        .map_err(lift)?;
+    stop.ok_or_else(|| not_found(source, event))
+}
+
+/// The error for an event that belongs to another source, was mistyped, or has expired.
+pub(crate) fn not_found(source: &SourceRef, event: EventId) -> Fault {
+    fault(
+        ErrorKind::NotFound,
+        format!("the backups of {source} do not contain event {event}"),
+    )
+    .with_hint(format!("holdfastctl events {source}"))
+}
+
+async fn visible_snapshots(cluster: &Cluster, source: &SourceRef) -> Result<Vec<SnapshotRow>> {
+    let mut rows = cluster.snapshots(Some(source), false).await?;
+    rows.retain(|row| row.is_visible());
+    Ok(rows)
+}
+
+/// Opens the newest usable snapshot, which determines the source's kind and the generation of its journal.
+async fn open_newest(opener: &Opener<'_>, source: &SourceRef, rows: &[SnapshotRow]) -> Result<Snapshot> {
+    match rows.iter().find(|row| latest::is_base(row)).or(rows.first()) {
+        Some(row) => opener.open(row).await,
+        None => Err(fault(ErrorKind::NotFound, format!("{source} has no snapshots"))
+            .with_hint("holdfastctl get sources")),
+    }
+}
+
+async fn journal_of(cluster: &Cluster, snapshot: &Snapshot) -> Result<Journal> {
+    let root = &snapshot.root().clear;
+    let generation = Generation::of_snapshot(root.sequence);
+    open_journal(cluster, &root.source, root.vault, Some(generation)).await
+}
+
+/// Opens the snapshots within the period and a few before it. `rows` are sorted newest first, and the result oldest
+/// first.
+async fn open_period(
+    opener: &Opener<'_>,
+    mut rows: Vec<SnapshotRow>,
+    query: &Query,
+    findings: &mut Findings,
+) -> Result<Vec<Snapshot>> {
+    rows.retain(|row| row.finished_millis <= query.until);
+    let within = rows
+        .iter()
+        .take_while(|row| row.finished_millis > query.since)
+        .count();
+    if within > SNAPSHOTS_MAX {
+        rows.truncate(SNAPSHOTS_MAX);
+        findings.omit(format!(
+            "before {}: only the newest {SNAPSHOTS_MAX} snapshots are read; use --until",
+            short_time(rows[SNAPSHOTS_MAX - 1].finished_millis)
+        ));
+    }
+    rows.truncate(within + EARLIER_SNAPSHOTS);
+    let mut opening = stream::iter(rows.into_iter().rev())
+        .map(|row| async move { (row.id, opener.open(&row).await) })
+        .buffered(ROOTS_IN_FLIGHT);
+    let mut snapshots = Vec::new();
+    while let Some((id, outcome)) = opening.next().await {
+        match outcome {
+            Ok(snapshot) => snapshots.push(snapshot),
+            Err(fault) if fault.kind.is_transient() || fault.kind == ErrorKind::ApprovalNeeded => {
+                return Err(fault);
+            }
+            Err(fault) => findings.omit(format!("snapshot {id}: {}", fault.message)),
+        }
+    }
+    Ok(snapshots)
+}

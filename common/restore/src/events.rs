@@ -1,0 +1,16 @@
+//! Finds likely accidents in WAL, Redis streams and file snapshots.
+//!
+//! Nothing is stored: each search reads the backups, and an [`EventId`] contains the position at which a restore stops.
+//! Only accidents that a backup precedes are found, because only those can be undone.
+
+mod files;
+mod findings;
+mod id;
+mod postgres;
+mod redis;
+
+pub use files::scan_files;
+pub use findings::{Damage, Event, EventKind, Findings, Query};
+pub use id::EventId;
+pub use postgres::{WalStop, locate_in_wal, scan_wal};
+pub use redis::{flush_time, scan_stream};

@@ -1,0 +1,82 @@
+//! The identifiers of events.
+
+use holdfast_core::{SnapshotId, StreamId, StreamPosition};
+use holdfast_postgres::{Lsn, Mark, TimelineId};
+use std::{fmt, str::FromStr};
+
+/// Identifies an event by the point at which a restore must stop to exclude it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum EventId {
+    /// `pg-TIMELINE-LSN-CHECK`: the first WAL record that is not replayed. The last two parts are hexadecimal.
+    Postgres(TimelineId, Mark),
+    /// `redis-STREAM-OFFSET`: the first command that is not replayed.
+    Redis(StreamPosition),
+    /// `files-SNAPSHOT`: the last snapshot that has the files.
+    Files(SnapshotId),
+}
+
+impl fmt::Display for EventId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Postgres(timeline, mark) => write!(f, "pg-{timeline}-{:X}-{:04X}", mark.lsn.0, mark.check),
+            Self::Redis(position) => write!(f, "redis-{}-{}", position.stream.0, position.offset),
+            Self::Files(snapshot) => write!(f, "files-{snapshot}"),
+        }
+    }
+}
+
+impl FromStr for EventId {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let parse = || match *text.splitn(5, '-').collect::<Vec<_>>() {
+            ["pg", timeline, lsn, check] => {
+                let mark = Mark {
+                    lsn: Lsn(u64::from_str_radix(lsn, 16).ok()?),
+                    check: u16::from_str_radix(check, 16).ok()?,
+                };
+                Some(Self::Postgres(TimelineId::new(timeline.parse().ok()?)?, mark))
+            }
+            ["redis", stream, offset] => Some(Self::Redis(StreamPosition {
+                stream: StreamId(stream.parse().ok()?),
+                offset: offset.parse().ok()?,
+            })),
+            ["files", snapshot] => snapshot.parse().ok().map(Self::Files),
+            _ => None,
+        };
+        parse().ok_or("not a valid event ID; list the IDs with `holdfastctl events SOURCE`")
+    }
+}
+
+impl serde::Serialize for EventId {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ids_and_their_mutations_round_trip_or_are_refused() {
+        for text in [
+            "pg-2-A05000148-0F3A",
+            "redis-1798538400000-4711",
+            "files-01MABV81M8ZESN5KP9YMR6D53X",
+        ] {
+            assert_eq!(text.parse::<EventId>().unwrap().to_string(), text);
+            for index in 0..text.len() {
+                for inserted in ["", "-", "0", "é", "99999999999999999999"] {
+                    let mutated = [&text[..index], inserted, &text[index + 1..]].concat();
+                    if let Ok(id) = mutated.parse::<EventId>() {
+                        assert_eq!(id.to_string().parse(), Ok(id));
+                    }
+                }
+            }
+        }
+        for text in ["", "pg-0-1-1", "pg-1-1", "pg-1-1-1-1", "redis-1", "files-x"] {
+            assert!(text.parse::<EventId>().is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,46 @@
+//! The results of a scan.
+
+use super::mark::Mark;
+use holdfast_core::UnixMillis;
+
+/// A committed transaction that probably destroyed data by mistake.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Accident {
+    /// The first record that must not be replayed.
+    pub stop: Mark,
+    /// The transaction's ID.
+    pub xid: u32,
+    /// The commit time, by the server's clock.
+    pub at: UnixMillis,
+    /// What the transaction did, the most severe first. Never empty.
+    pub damage: Vec<Damage>,
+}
+
+/// What happened to one table or database.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Damage {
+    /// The operation.
+    pub kind: DamageKind,
+    /// `DATABASE` or `DATABASE.SCHEMA.TABLE`, as before the transaction and in the server's encoding. A part whose name
+    /// is unknown is given by its number, such as `(schema 16390)`.
+    pub name: Vec<u8>,
+    /// The exact number of deleted or updated rows, or the planner's estimate for a dropped or truncated table.
+    pub rows: Option<u64>,
+    /// The approximate size of a dropped or truncated table without its indexes, or of a database.
+    pub bytes: Option<u64>,
+}
+
+/// An operation that destroys data, in order of severity.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DamageKind {
+    /// `DROP DATABASE`.
+    DropDatabase,
+    /// `DROP TABLE`, or a command that drops tables, such as `DROP SCHEMA … CASCADE`.
+    DropTable,
+    /// `TRUNCATE`.
+    Truncate,
+    /// Many deleted rows.
+    Delete,
+    /// Many updated rows.
+    Update,
+}

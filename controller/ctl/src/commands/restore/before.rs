@@ -1,0 +1,46 @@
+//! Translates `--before EVENT` into a recovery target or a snapshot.
+
+use crate::{
+    address::{Address, At},
+    cli::{RestoreArgs, RestoreLayout, Timeline},
+    cluster::Cluster,
+    error::{Result, invalid},
+};
+use holdfast_restore::events::EventId;
+
+/// Replaces `--before` with the equivalent options. A Redis event has none, so it stays for the selection of the replay.
+pub(super) async fn resolve(cluster: &Cluster, address: &mut Address, args: &mut RestoreArgs) -> Result<()> {
+    let Some(event) = args.before else {
+        return Ok(());
+    };
+    let is_whole = args.files.paths.is_empty() && args.files.layout == RestoreLayout::Auto;
+    match event {
+        EventId::Files(_) if address.at != At::Latest => {
+            return Err(invalid(
+                "this event selects the snapshot, so SOURCE@SNAPSHOT and SOURCE@TIME do not apply",
+            ));
+        }
+        EventId::Files(snapshot) => address.at = At::Snapshot(snapshot),
+        _ if !is_whole => {
+            return Err(invalid(
+                "--path and --layout files replay no changes, so they cannot be used with this event",
+            ));
+        }
+        EventId::Redis(_) => return Ok(()),
+        EventId::Postgres(_, mark) => {
+            let stop = holdfast_client::events::wal_stop(cluster, &address.source, event).await?;
+            args.target.lsn = Some(mark.lsn.to_string());
+            args.target.exclusive = true;
+            args.target.timeline = Some(Timeline::Id(stop.timeline));
+            if stop.is_prepared && args.dump.table.is_none() {
+                cluster.notices.warn(
+                    "the event is a prepared transaction, which will still hold its locks in the restored cluster; \
+                     find it in pg_prepared_xacts, and run ROLLBACK PREPARED"
+                        .into(),
+                );
+            }
+        }
+    }
+    args.before = None;
+    Ok(())
+}

@@ -1,0 +1,79 @@
+//! Searches a source for likely accidents, for its page.
+
+use super::format;
+use crate::{
+    cluster::Cluster,
+    commands::events::EventRow,
+    error::{Result, fault},
+};
+use holdfast_core::{ErrorKind, SourceRef, UnixMillis};
+use holdfast_restore::events::{EventId, Query};
+use serde::Serialize;
+use std::time::{Duration, Instant};
+use tokio::sync::Semaphore;
+
+/// A search stops after this time, so that the page can show its results before the request times out.
+const TIME_LIMIT: Duration = Duration::from_secs(90);
+/// Maximum number of events on the page. Older ones are omitted.
+const SHOWN_MAX: usize = 200;
+/// Limits the number of concurrent searches. Additional searches wait.
+static SEARCHES: Semaphore = Semaphore::const_new(2);
+
+/// The result of a search.
+#[derive(Serialize)]
+pub(super) struct Events {
+    /// Newest first.
+    pub(super) items: Vec<Item>,
+    omitted: usize,
+    scanned: Option<(UnixMillis, UnixMillis)>,
+    not_scanned: Vec<String>,
+}
+
+#[derive(Serialize)]
+pub(super) struct Item {
+    id: EventId,
+    /// The query parameter that makes the restore form stop before the event.
+    pub(super) target: String,
+    pub(super) at: UnixMillis,
+    /// The kind, name and size of each damage.
+    pub(super) lines: Vec<[String; 3]>,
+}
+
+/// Searches the last `days`, or does nothing if it is zero.
+pub(super) async fn search(cluster: &Cluster, source: &SourceRef, days: u16) -> Result<Option<Events>> {
+    if days == 0 {
+        return Ok(None);
+    }
+    let query = Query {
+        since: format::now().saturating_sub(u64::from(days) * super::history::DAY),
+        until: UnixMillis::MAX,
+        threshold: None,
+        deadline: Some(Instant::now() + TIME_LIMIT),
+    };
+    let (cluster, source) = (cluster.for_request(), source.clone());
+    let permit = SEARCHES.acquire().await;
+    // A search cannot be cancelled, so its task holds the permit even if the browser leaves.
+    let task = tokio::spawn(async move {
+        let _permit = permit;
+        holdfast_client::events::list(&cluster, &source, query).await
+    });
+    let findings = task
+        .await
+        .map_err(|error| fault(ErrorKind::Internal, format!("the search failed: {error}")))??;
+    let rows = EventRow::all(&findings);
+    let items = rows.iter().rev().take(SHOWN_MAX).map(|row| Item {
+        id: row.id,
+        target: match row.id {
+            EventId::Files(snapshot) => format!("snapshot={snapshot}"),
+            id => format!("before={id}"),
+        },
+        at: row.millis,
+        lines: row.lines(),
+    });
+    Ok(Some(Events {
+        items: items.collect(),
+        omitted: rows.len().saturating_sub(SHOWN_MAX),
+        scanned: findings.scanned(),
+        not_scanned: findings.omissions(),
+    }))
+}
