@@ -110,6 +110,7 @@ build_deb() {
     depends=${depends//-$architecture-cross/}
     if [ "$name" = holdfast-controller ]; then depends+=", systemd | systemd-sysusers"; fi
     if [ "$name" != holdfast-agent ]; then recommends+=", openssh-client"; fi
+    if [ "$name" = holdfastctl ]; then recommends+=", fuse3"; fi
     cat >"$root/DEBIAN/control" <<TEXT
 Package: $name
 Version: $version

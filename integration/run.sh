@@ -42,7 +42,7 @@ readonly AZURITE_VERSION=3.35.0
 # These tests mount file systems, create namespaces or switch users. Each entry is a part of test names.
 readonly ROOT_TESTS="bucket::late_deletions_ controllers::partitions:: controllers::tolerance:: git::repositories_refs_ agent_socket:: full_disk:: \
 isolated::a_mapped_ isolated::replication_over_tls_ left_out::disks_ odd_targets:: primary_bucket::minio_ \
-power_cut:: powercut:: units::"
+files::mount:: postgres::instant:: power_cut:: powercut:: units::"
 # Bucket sources, direct transfers, the shop example and the first-day tutorial need MinIO. The others use Object Lock requests that moto
 # does not support.
 readonly MINIO_TESTS="primary_bucket::direct:: primary_bucket::minio_ \

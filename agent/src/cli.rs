@@ -9,7 +9,10 @@ use crate::{
     jobs,
     join::{Join, join_as, remove_token},
     protect::{self, ProtectArgs},
-    restore::service::RestoreService,
+    restore::{
+        instant::{self, InstantCommand},
+        service::RestoreService,
+    },
     sources::postgres::wal,
 };
 use clap::{Parser, Subcommand};
@@ -83,6 +86,9 @@ enum Command {
         #[arg(long, default_value = "/etc/holdfast/agent.toml")]
         config: PathBuf,
     },
+    /// Follow, finish or resume an instant restore on this host.
+    #[command(subcommand)]
+    Instant(InstantCommand),
     /// Archive or fetch WAL for a PostgreSQL server on this host.
     #[command(subcommand)]
     Wal(WalCommand),
@@ -179,13 +185,24 @@ pub fn main() -> ExitCode {
     ) {
         holdfast_core::give_freed_buffers_back();
     }
+    let serves_mount = matches!(cli.command, Command::Instant(InstantCommand::Serve { .. }));
+    if serves_mount {
+        holdfast_core::share_heaps();
+    }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .thread_name("agent")
         .worker_threads(2)
         .enable_all()
         .build();
     let result = match runtime {
-        Ok(runtime) => runtime.block_on(run(cli.command)),
+        Ok(runtime) => {
+            let result = runtime.block_on(run(cli.command));
+            if serves_mount {
+                // Fetches may still run on other threads, and would delay the exit.
+                std::mem::forget(runtime);
+            }
+            result
+        }
         Err(error) => Err(AgentError::Internal(format!("start the runtime: {error}"))),
     };
     match result {
@@ -293,6 +310,7 @@ async fn run(command: Command) -> Result<()> {
             let restore_to = restore_to.into_iter().map(absolute).collect::<Result<Vec<_>>>()?;
             run_join(&request, name.as_ref(), &restore_to, install_unit).await
         }
+        Command::Instant(command) => instant::run(command).await,
         Command::Protect(args) => protect::run(args).await,
         Command::Run {
             config, check: true, ..

@@ -12,6 +12,7 @@ mod direct;
 mod fetch;
 #[cfg(test)]
 pub(crate) mod fixture;
+mod in_use;
 pub(crate) mod journal;
 mod one_store;
 mod reads;
@@ -267,6 +268,7 @@ impl Data {
                 root,
                 snapshot: None,
                 store,
+                is_marked_in_use: false,
             });
         }
         let view = self.parts.catalog.read().await?;
@@ -284,6 +286,7 @@ impl Data {
             root: root?,
             snapshot: Some(wire::snapshot(&snapshot)),
             store: self.local_store(reader),
+            is_marked_in_use: false,
         })
     }
 
@@ -426,9 +429,14 @@ impl DataService for Data {
     ) -> Result<Response<pb::GetRootResponse>, Status> {
         let reader = access::reader(&request)?;
         let client = reads::client(&request)?;
-        let response = respond(self.root(&reader, request.into_inner()).await)?.into_inner();
-        let admitted = self.reads.admit_root(client.as_ref(), &response.root).await;
-        respond(admitted.map(|()| response))
+        let request = request.into_inner();
+        let mut response = respond(self.root(&reader, request.clone()).await)?.into_inner();
+        respond(self.reads.admit_root(client.as_ref(), &response.root).await)?;
+        // Journal pages have no snapshot record.
+        if request.marks_in_use && response.snapshot.is_some() {
+            response.is_marked_in_use = respond(self.mark_in_use(&request.snapshot).await)?.into_inner();
+        }
+        Ok(Response::new(response))
     }
 
     async fn report_local_restore(

@@ -349,6 +349,9 @@ impl SourceContext {
         if reasons.is_empty() {
             reasons.extend(self.suspension.clone());
         }
+        if snapshot.is_in_use(now) {
+            reasons.push("used by a mount or an instant restore within the last day".into());
+        }
         if snapshot.is_held(now) {
             reasons.push(format!("held: {}", snapshot.hold));
         }

@@ -267,6 +267,9 @@ impl Preflight<'_> {
             cluster::build_request(self.context, source, spec, spec.target.clone().into(), &opened).await?;
         self.check_data_directory(&opened, &backup, request, &spec.tablespaces, bytes)
             .await?;
+        if spec.instant {
+            blocking(|| postgres::instant::check_mount().map_err(error_with_hint)).await?;
+        }
         if spec.start {
             check_server_programs(&backup).await?;
             self.check_server_files(&opened.snapshot, &backup).await?;

@@ -19,6 +19,7 @@ mod compat;
 pub mod context;
 pub mod data;
 pub mod error;
+pub mod events;
 pub mod format;
 pub mod journal;
 pub mod keyring;

@@ -47,6 +47,9 @@ pub struct RestoreStep {
     /// Start PostgreSQL or Redis on the restored directory.
     #[serde(skip_serializing_if = "Not::not")]
     pub start: bool,
+    /// With `start`: start PostgreSQL before its relation files have been fetched.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub instant: bool,
     /// How much of its journal PostgreSQL or Redis replays. The default is `latest` for a source and `snapshot` in a
     /// group.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -243,6 +246,9 @@ impl RestoreStep {
             if path.as_ref().is_some_and(|path| !is_plain(Path::new(path))) {
                 return Err(format!("`{name}` must be an absolute path without `..`"));
             }
+        }
+        if self.instant && !self.start {
+            return Err("`instant` requires `start`".into());
         }
         if self.replace && self.existing.is_some() {
             return Err("set either `replace` or `existing`".into());

@@ -108,6 +108,20 @@ pub struct Step {
 }
 
 impl RecoveryPlan {
+    /// Whether any step uses an instant restore.
+    #[must_use]
+    pub fn has_instant_restore(&self) -> bool {
+        let mut steps: Vec<&Step> = self.steps.iter().collect();
+        while let Some(step) = steps.pop() {
+            let mut targets = step.restore.iter().flat_map(RestoreStep::targets);
+            if targets.any(|target| target.instant) {
+                return true;
+            }
+            steps.extend(step.parallel.iter().chain(step.undo.as_deref()));
+        }
+        false
+    }
+
     /// Parses and validates a plan.
     ///
     /// # Errors

@@ -25,6 +25,9 @@ pub enum RestoreError {
     /// A controller refused the request, or no controller responded.
     #[error("{0}")]
     Fetch(Fault),
+    /// A mount or an instant restore cannot proceed.
+    #[error("{0}")]
+    Mount(Fault),
     /// A store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -248,7 +251,7 @@ fn format_packs(packs: &[PackId]) -> String {
 impl HasKind for RestoreError {
     fn kind(&self) -> ErrorKind {
         match self {
-            Self::Fetch(fault) => fault.kind,
+            Self::Fetch(fault) | Self::Mount(fault) => fault.kind,
             Self::Store(error) => error.kind(),
             Self::Missing { .. } | Self::Damaged { .. } | Self::BadTree(_) | Self::Incomplete(_) => {
                 ErrorKind::Corrupt
@@ -279,7 +282,7 @@ impl HasKind for RestoreError {
         match self {
             Self::At { source, .. } => source.hint(),
             Self::Stream(error) => error.hint(),
-            Self::Fetch(fault) => fault.hint.clone(),
+            Self::Fetch(fault) | Self::Mount(fault) => fault.hint.clone(),
 Self::Store(error) if error.is_denied() => Some(cause::Cause::Unreadable.hint().into()),
             Self::Postgres(error) => error.hint().map(str::to_owned),
             Self::Missing { .. } | Self::Damaged { .. } | Self::BadTree(_) | Self::Incomplete(_) => Some(

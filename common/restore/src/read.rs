@@ -5,6 +5,7 @@ pub(crate) mod content;
 pub(crate) mod file_segments;
 pub mod find;
 pub(crate) mod journal;
+pub(crate) mod ranges;
 pub(crate) mod source;
 pub(crate) mod stream;
 pub(crate) mod tree;

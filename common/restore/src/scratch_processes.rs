@@ -150,6 +150,8 @@ fn stop_matching(dir: &Path, first_signal: Signal, matches: ProcessFilter<'_>) -
     let dir = match dir.canonicalize() {
         Ok(dir) => dir,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        // The mount of an instant restore has lost its process. The caller has resolved its path.
+        Err(error) if error.kind() == io::ErrorKind::NotConnected => dir.to_owned(),
         Err(error) => return Err(error),
     };
     for signal in [first_signal, Signal::KILL] {

@@ -300,6 +300,7 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
             reason,
             until,
         } => snapshots::hold(cx, *snapshot, reason, *until),
+        Command::MarkSnapshotInUse { snapshot } => snapshots::mark_in_use(cx, *snapshot),
         Command::AcceptChange { source } => policies::accept(cx, source),
         Command::PauseRetention => {
             users::revoke_all(cx)?;

@@ -273,6 +273,8 @@ pub enum Command {
         reason: String,
         until: UnixMillis,
     },
+    /// Records that a mount or an instant restore uses a snapshot.
+    MarkSnapshotInUse { snapshot: SnapshotId },
     /// Accepts as intended the loss of files or the sudden change that a source's latest backups showed.
     AcceptChange { source: SourceRef },
     /// Records the progress of the scrub, which rereads all stored data.

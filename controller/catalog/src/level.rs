@@ -4,7 +4,7 @@
 use crate::{
     command::{Command, NewPage},
     error::{Refusal, Result},
-    model::{CLUSTER_LEVEL, PostgresSpec, ReplicaChange, RosterChange, Source},
+    model::{CLUSTER_LEVEL, JobWork, PostgresSpec, ReplicaChange, RosterChange, Source},
     query::Queries,
     recovery::RecoveryChange,
     settings::SettingsChange,
@@ -39,6 +39,8 @@ pub const EXTENDED_STORES: u8 = 6;
 pub const PRIMARY_BUCKET: u8 = 6;
 /// The level that adds asynchronous members.
 pub const ASYNC_MEMBERS: u8 = 6;
+/// The level that adds instant restores on agents, and the retention of snapshots that are in use.
+pub const INSTANT_RESTORES: u8 = 6;
 
 /// Returns the level at which entries are applied. A single controller always uses the highest level that its version
 /// supports.
@@ -99,6 +101,12 @@ impl Command {
             Self::AppendJournal { page, .. } | Self::TakeOverPage { page, .. } if has_ranges(page) => STREAMS,
             // An older member could not decode a log entry with such a plan, nor read its document after becoming
             // leader.
+            Self::Recovery(RecoveryChange::Start(run)) if run.plan.has_instant_restore() => INSTANT_RESTORES,
+            Self::Recovery(RecoveryChange::Put { document, .. })
+                if RecoveryPlan::from_json(document).is_ok_and(|plan| plan.has_instant_restore()) =>
+            {
+                INSTANT_RESTORES
+            }
             Self::Recovery(RecoveryChange::Start(run)) if has_drill_options(&run.plan) => DRILL_OPTIONS,
             Self::Recovery(RecoveryChange::Put { document, .. })
                 if RecoveryPlan::from_json(document).is_ok_and(|plan| has_drill_options(&plan)) =>
@@ -141,6 +149,11 @@ impl Command {
                 postgres.as_ref().is_some_and(|spec| spec.streaming.is_some())
             }
             Self::Primary(_) => return PRIMARY_BUCKET,
+            Self::MarkSnapshotInUse { .. } => return INSTANT_RESTORES,
+            Self::CreateJob {
+                work: JobWork::RestoreCluster(spec),
+                ..
+            } if spec.instant => return INSTANT_RESTORES,
             Self::Audit(_) => return FIRST_DAY,
             Self::PutSourceSpec { spec, .. } => spec.journal.is_some(),
             Self::Registration(_) => return FIRST_DAY,
@@ -204,6 +217,13 @@ mod tests {
             Command::Recovery(RecoveryChange::Put { name, document }).level()
         };
         assert_eq!(plan_level(""), FIRST);
+        let instant =
+            r#"{"name":"f","restore":{"source":"a/b","agent":"s","to":"/x","start":true,"instant":true}}"#;
+        let nested = Command::Recovery(RecoveryChange::Put {
+            name: "p".parse().unwrap(),
+            document: format!(r#"{{"kind":"RecoveryPlan","name":"p","steps":[{{"parallel":[{instant}]}}]}}"#),
+        });
+        assert_eq!(nested.level(), 6);
         assert_eq!(plan_level(r#""omit":["a/c"],"#), 3);
         assert_eq!(plan_level(r#""drill":{"backup":"random"},"#), 3);
         let policy_level = |fields: &str| {

@@ -7,6 +7,7 @@ mod disaster;
 mod discover;
 mod drill;
 mod dump;
+mod events;
 mod examples;
 mod fleet;
 mod forced;
@@ -16,6 +17,7 @@ mod kubernetes;
 mod logs;
 mod members;
 mod monitoring;
+mod mount;
 mod plan;
 mod restore;
 pub(crate) mod settings;
@@ -32,6 +34,7 @@ pub(crate) use disaster::{DoctorArgs, ExportArgs, TakeoverArgs};
 pub(crate) use discover::{DiscoverArgs, DiscoverCommand};
 pub(crate) use drill::{DrillCommand, ReportFormat};
 pub(crate) use dump::DumpArgs;
+pub(crate) use events::EventsArgs;
 pub(crate) use fleet::{AddressCommand, AgentCommand, DeleteKind};
 pub(crate) use forced::{ForceArgs, FormerMemberArgs};
 pub(crate) use keys::{KeyArgs, KeyCommand};
@@ -39,6 +42,7 @@ pub(crate) use kubernetes::{ExistingPolicy, KubernetesArgs};
 pub(crate) use logs::{LogFormat, LogsArgs};
 pub(crate) use members::{AddMembersArgs, ClusterCommand, SetAddressArgs};
 pub(crate) use monitoring::{ConsoleArgs, NotifyCommand, StatusArgs};
+pub(crate) use mount::{InstantCommand, MountArgs, StoreAccessArgs};
 pub(crate) use plan::{FollowArgs, PlanCommand, ProtectPlanArgs, RunPlanArgs};
 pub(crate) use restore::{
     Action, FilesArgs, FindArgs, GitArgs, RecoverArgs, RestoreArgs, RestoreLayout, ServerArgs, TargetArgs,
@@ -165,6 +169,11 @@ pub(crate) enum Command {
                                 holdfastctl restore [OPTIONS] --into <SERVER> <SOURCE>\n       \
                                 holdfastctl restore [OPTIONS] --to <TO> --group <GROUP>")]
     Restore(RestoreArgs),
+    // These three commands are documented on their argument types.
+    Events(EventsArgs),
+    Mount(MountArgs),
+    #[command(subcommand)]
+    Instant(InstantCommand),
     /// List the files in a snapshot.
     #[command(after_help = examples::LS)]
     Ls {

@@ -13,8 +13,8 @@ use crate::{
         backup::{self, check, group, job, journal, retention, snapshot},
         browse::{self, compare, find},
         cluster::{address, members, site},
-        connect, discover, doctor, export, get, init, logs, manual, notify, plan, policy, recover, restore,
-        setup, status,
+        connect, discover, doctor, events, export, get, init, instant, logs, manual, mount, notify, plan,
+        policy, recover, restore, setup, status,
         stores::{self, gc, takeover, verify},
     },
     context,
@@ -135,6 +135,9 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             }
             restore::run(&cluster, address, &mut args).await
         }
+        Command::Events(args) => events::run(config_dir, &args).await,
+        Command::Mount(args) => mount::run(config_dir, args).await,
+        Command::Instant(command) => instant::run(config_dir, command).await,
         Command::Ls {
             source,
             path,

@@ -60,6 +60,13 @@ pub fn run() -> ExitCode {
     if !matches!(cli.command, cli::Command::Man(_)) {
         holdfast_core::keep_files_private();
     }
+    let serves_mount = matches!(
+        cli.command,
+        cli::Command::Mount(_) | cli::Command::Instant(cli::InstantCommand::Serve { .. })
+    );
+    if serves_mount {
+        holdfast_core::share_heaps();
+    }
     let runtime = match tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
@@ -83,8 +90,8 @@ pub fn run() -> ExitCode {
         guard.shutdown().await;
         outcome
     });
-    if is_console {
-        // Leak the runtime: downloads and searches may still run on other threads, and would panic if its timers
+    if is_console || serves_mount {
+        // Leak the runtime: downloads, searches and fetches may still run on other threads, and would panic if its timers
         // stopped.
         std::mem::forget(runtime);
     }

@@ -54,6 +54,7 @@ impl Data {
             }
         };
         Ok(pb::GetRootResponse {
+            is_marked_in_use: false,
             root,
             snapshot,
             store: None,

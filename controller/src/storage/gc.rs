@@ -438,7 +438,7 @@ struct DeletedSnapshots {
 }
 
 /// Classifies deleted snapshots by whether their undo period has ended or, with `ignore_undo`, whether they were
-/// deleted more than a day ago. Held snapshots and the parents of open sessions are retained.
+/// deleted more than a day ago. Snapshots that are held or in use, and the parents of open sessions, are retained.
 fn classify_deleted(view: &CatalogView, now: Now, ignore_undo: bool) -> Result<DeletedSnapshots> {
     let pinned: HashSet<SnapshotId> = view
         .open_sessions()?
@@ -448,8 +448,8 @@ fn classify_deleted(view: &CatalogView, now: Now, ignore_undo: bool) -> Result<D
     let mut deleted = DeletedSnapshots::default();
     for snapshot in paged(|after, limit| view.snapshots(after, limit)) {
         let snapshot = snapshot?;
-        if snapshot.state != SnapshotState::Deleted || snapshot.is_held(now) || pinned.contains(&snapshot.id)
-        {
+        let is_needed = snapshot.is_held(now) || snapshot.is_in_use(now) || pinned.contains(&snapshot.id);
+        if snapshot.state != SnapshotState::Deleted || is_needed {
             continue;
         }
         let remaining_ms = snapshot.undo_left(now, ignore_undo);

@@ -35,6 +35,7 @@ pub fn cluster_restore_spec(wire: Option<v1::ClusterRestoreSpec>) -> Result<Clus
         accept_loss,
         no_space_check,
         start,
+        instant,
     } = wire.ok_or_else(|| invalid("the request does not specify what to restore"))?;
     if !target.starts_with('/') {
         return Err(invalid(format!("the target {target:?} is not an absolute path")));
@@ -50,6 +51,7 @@ pub fn cluster_restore_spec(wire: Option<v1::ClusterRestoreSpec>) -> Result<Clus
         accept_loss,
         no_space_check,
         start,
+        instant,
     })
 }
 
@@ -67,6 +69,7 @@ pub fn wire_cluster_restore(spec: &ClusterRestoreSpec) -> v1::ClusterRestoreSpec
         accept_loss,
         no_space_check,
         start,
+        instant,
     } = spec.clone();
     v1::ClusterRestoreSpec {
         snapshot: snapshot.as_bytes().to_vec().into(),
@@ -79,6 +82,7 @@ pub fn wire_cluster_restore(spec: &ClusterRestoreSpec) -> v1::ClusterRestoreSpec
         accept_loss,
         no_space_check,
         start,
+        instant,
     }
 }
 
@@ -190,6 +194,7 @@ mod tests {
             exclusive: true,
             action: "pause".into(),
             accept_loss: true,
+            instant: true,
             no_space_check: true,
             start: true,
         };

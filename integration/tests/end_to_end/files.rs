@@ -2,6 +2,7 @@
 
 mod atomic_replacement;
 mod metadata;
+mod mount;
 #[cfg(debug_assertions)]
 mod on_change;
 mod restore_in_place;

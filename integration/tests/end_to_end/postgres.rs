@@ -5,6 +5,7 @@ mod backup;
 mod check;
 pub(super) mod dump;
 mod in_place;
+pub(super) mod instant;
 mod isolated;
 mod kills;
 mod layouts;

@@ -13,14 +13,17 @@ use crate::{
     config::drop_in,
     error::{AgentError, Result, error_with_hint},
     job_context::{JobContext, Phase},
+    restore::instant::serve_command,
     sources::postgres::DEFAULT_PORT,
 };
-use holdfast_core::{ErrorKind, HasKind as _, SourceRef, count_of, limits::LISTED_PROBLEMS_MAX};
+use holdfast_core::{
+    ErrorKind, HasKind as _, SourceRef, count_of, format_size, limits::LISTED_PROBLEMS_MAX, shell,
+};
 use holdfast_net::Fault;
 use holdfast_proto::v1::{CheckFinding, ClusterReport, ClusterRestoreSpec, JobResult};
 use holdfast_restore::{
     Progress, RestoreError,
-    postgres::{self, Backup, Network, PostgresReport, RecoverTo, Request, Start, Started, Until},
+    postgres::{self, Backup, Network, PostgresReport, RecoverTo, Request, Start, Started, Until, instant},
     shown,
 };
 use std::{
@@ -57,14 +60,28 @@ pub async fn run(
         };
     let request = build_request(context, source, spec, target, &opened).await?;
     let until = request.recover_to.as_ref().map_or(Until::Ready, RecoverTo::until);
-    let restored = restore(context, &opened, &backup, request).await?;
+    let (server_options, note) = private.unzip();
+    let server = Start {
+        dir: request.dir.clone(),
+        major: backup.manifest.version,
+        options: server_options,
+        until,
+        network: Network::Shared,
+        for_others: true,
+    };
+    let is_instant = spec.instant && spec.start;
+    let restored = if is_instant {
+        let options = options(context, &Arc::default(), false);
+        let restoring = instant::restore(&opened.snapshot, &backup, request, options, server.clone());
+        restoring.await.map_err(error_with_hint)?
+    } else {
+        restore(context, &opened, &backup, request).await?
+    };
     let mut report = truncate_lists(restored.told(&backup));
     let mut result = completed_result(describe_incomplete(&restored, &backup));
     let mut socket_note = None;
     if restored.complete && spec.start {
-        let dir = &restored.plan.dir;
-        let (options, note) = private.unzip();
-        match start(context, dir.clone(), backup.manifest.version, until, options).await {
+        match start(context, server, is_instant).await {
             Ok(started) => {
                 report.server = Some(started.into());
                 socket_note = note.filter(|_| until != Until::Stopped);
@@ -73,7 +90,7 @@ pub async fn run(
             Err(error) => {
                 let error = match error {
                     RestoreError::Interrupted => AgentError::Interrupted(
-                        "all files are restored; the server was started and continues recovery in the background".into(),
+                        "the server was started and continues recovery in the background".into(),
                     ),
                     error => error_with_hint(error),
                 };
@@ -99,6 +116,7 @@ pub async fn run(
             .into_iter()
             .chain(notes)
             .chain(socket_note)
+            .chain((is_instant && restored.complete).then(|| instant_note(&restored)))
             .collect(),
         ..result
     })
@@ -139,6 +157,7 @@ pub(crate) async fn build_request(
         accept_loss,
         no_space_check,
         start: _,
+        instant: _,
     } = spec;
     let recover_to = match recovery {
         Some(recovery_spec) => Some(RecoverTo {
@@ -209,27 +228,33 @@ why: "the restored server listens only on a socket in its data directory, and no
     Ok((options, note))
 }
 
-/// Starts the restored server of PostgreSQL version `major`, and waits until it reaches the state `until`.
-async fn start(
-    context: &JobContext,
-    dir: PathBuf,
-    major: u32,
-    until: Until,
-    options: Option<String>,
-) -> Result<Started, RestoreError> {
+/// Starts the restored server, and waits until it has recovered. The directory of an instant restore is mounted first.
+async fn start(context: &JobContext, server: Start, is_instant: bool) -> Result<Started, RestoreError> {
     context.set_phase(Phase::Recover);
-    let start = Start {
-        dir,
-        major,
-        options,
-        until,
-        network: Network::Shared,
-        for_others: true,
-    };
-    let cancel = Arc::clone(&context.cancel);
-    let starting =
-        tokio::task::spawn_blocking(move || postgres::start(&start, |_| !cancel.load(Ordering::Relaxed)));
+    let (cancel, config) = (Arc::clone(&context.cancel), Arc::clone(&context.config));
+    let starting = tokio::task::spawn_blocking(move || {
+        if is_instant {
+            instant::launch(&server.dir, serve_command(&config)?)?;
+        }
+        postgres::start(&server, |_| !cancel.load(Ordering::Relaxed))
+    });
     starting.await.map_err(|_| RestoreError::Worker)?
+}
+
+/// Tells the operator what remains to be done after an instant restore.
+fn instant_note(restored: &PostgresReport) -> CheckFinding {
+    CheckFinding {
+        what: "cluster".into(),
+        why: format!(
+            "{} will be fetched in the background; until then, the server depends on the backup, and needs \
+             `holdfast-agent instant resume` after a reboot",
+            format_size(restored.deferred_bytes)
+        ),
+        fix: format!(
+            "on that host, run: holdfast-agent instant finish {}",
+            shell::quoted(&restored.plan.dir.to_string_lossy())
+        ),
+    }
 }
 
 /// Describes the files that could not be restored, or else the blocks that were already corrupt in the backup.

@@ -181,6 +181,7 @@ fn postgres_spec(
         accept_loss: options.accept_loss,
         no_space_check: files.no_space_check,
         start: options.start,
+        instant: options.instant,
     })
 }
 

@@ -121,9 +121,13 @@ impl LocalRestore {
             checks_space: !self.files.no_space_check,
             allowed: None,
         };
-        let outcome = postgres::restore(&self.snapshot, backup, request, options)
-            .await
-            .map_err(lift)?;
+        let outcome = match self.server().filter(|_| self.is_instant()) {
+            Some(server) => {
+                postgres::instant::restore(&self.snapshot, backup, request, options, server).await
+            }
+            None => postgres::restore(&self.snapshot, backup, request, options).await,
+        };
+        let outcome = outcome.map_err(lift)?;
         Ok(LocalOutcome {
             // `told` summarises the outcome as a report.
             cluster: Some(outcome.told(backup)),
@@ -133,6 +137,11 @@ impl LocalRestore {
             report: outcome.report,
             notes: outcome.notes,
         })
+    }
+
+    /// Whether the restored directory must be mounted with `postgres::instant::launch` before its server starts.
+    pub fn is_instant(&self) -> bool {
+        self.recovery.instant && self.recovery.start
     }
 
     /// How to start the server on the restored cluster, if that was requested.

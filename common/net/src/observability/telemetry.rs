@@ -271,11 +271,13 @@ fn install(
 /// Log levels of libraries that the filter does not mention. openraft logs several errors a second while a member is
 /// down, which the controller reports once. The index database logs routine flushes and compactions at INFO.
 /// The OpenTelemetry SDK logs every failed export, which the exporter reports once.
-const QUIET_LIBRARIES: [(&str, &str); 6] = [
+const QUIET_LIBRARIES: [(&str, &str); 7] = [
     // It logs whole responses, which contain the environment variables of containers.
     ("bollard", "off"),
     ("openraft", "off"),
     ("fjall", "warn"),
+    // It warns about each optional operation that a file system does not implement.
+    ("fuser", "error"),
     ("lsm_tree", "warn"),
     ("opentelemetry", "off"),
     // At TRACE it logs from a thread-local destructor. The formatter's own thread-local buffer may be gone by then,

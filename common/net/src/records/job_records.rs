@@ -8,6 +8,10 @@ use holdfast_core::UnixMillis;
 use holdfast_proto::v1;
 use serde::{Deserialize, Serialize};
 
+fn is_zero(value: &u64) -> bool {
+    *value == 0
+}
+
 /// Defines records and their conversions. A field that only the record or only the message has is a compile error.
 macro_rules! records {
     ($(
@@ -131,6 +135,9 @@ records! {
         pub damaged: Vec<DamagedBlock>,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pub replayed: Option<ReplayedWal>,
+        /// The bytes that an instant restore fetches after the server has started.
+        #[serde(default, skip_serializing_if = "is_zero")]
+        pub deferred_bytes: u64,
     }
 
     /// How recent a restored PostgreSQL cluster is after WAL replay.

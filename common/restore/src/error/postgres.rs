@@ -469,7 +469,7 @@ impl PostgresError {
             }
             Self::Newer(_) => "upgrade Holdfast on the host that runs the restore",
             Self::NoPrograms { .. } => {
-                "the restored files are complete; start the server on a host with that version, or install it \
+                "the restore need not be repeated; start the server on a host with that version, or install it \
                  and run its pg_ctl start. If the programs are in another directory, add it to PATH"
             }
             Self::NotRecovered { said: log_end, .. } if log_end.contains(TARGET_NOT_REACHED) => {
@@ -478,11 +478,11 @@ impl PostgresError {
                  pg_switch_wal()); or, if nothing was written since, restore without the target"
             }
             Self::NotRecovered { .. } => {
-                "the restored files are complete; fix the error that the server reports, and start it with \
+                "the restore need not be repeated; fix the error that the server reports, and start it with \
                  pg_ctl start"
             }
             Self::Replaceable { .. } => {
-                "the restored files are complete; start the server with pg_ctl start, or restore below a \
+                "the restore need not be repeated; start the server with pg_ctl start, or restore below a \
                  directory owned by root"
             }
             Self::Mapping(_) | Self::Busy { .. } | Self::NotTheirs { .. } => return None,

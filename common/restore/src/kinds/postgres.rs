@@ -23,6 +23,7 @@ mod apply;
 mod backup;
 mod data_dir;
 mod files;
+pub mod instant;
 mod locked_data_dir;
 mod manifest;
 mod marker;

@@ -10,7 +10,7 @@ pub use store::StoreSource;
 use crate::{RestoreError, Result};
 use async_trait::async_trait;
 use bytes::Bytes;
-use holdfast_core::{ChunkId, PackId};
+use holdfast_core::{ChunkId, PackId, SnapshotId};
 
 /// An unverified blob, and the pack from which it was read.
 pub type Fetched = (Bytes, Option<PackId>);
@@ -30,6 +30,11 @@ pub trait BlobSource: Send + Sync {
 
     /// Fetches a blob from a pack other than the `bad` ones. Returns `None` if there is no other copy.
     async fn fetch_avoiding(&self, id: ChunkId, bad: &[PackId]) -> Result<Option<Fetched>>;
+
+    /// Asks the controllers to retain a snapshot for another day. A source without controllers does nothing.
+    async fn mark_in_use(&self, _snapshot: SnapshotId) -> Result<()> {
+        Ok(())
+    }
 
     /// The error for a blob that this source did not return.
     fn why_missing(&self, id: ChunkId) -> RestoreError {

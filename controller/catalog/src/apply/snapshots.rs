@@ -110,6 +110,7 @@ pub(super) fn commit<R: Read>(
         last_test: None,
         anomaly: None,
         is_assessed: false,
+        used_at: None,
     };
     anomalies::assess(cx, &mut snapshot, details.comparison.as_deref())?;
     shortfalls::update_losses(cx, &session, &details.file_counts)?;
@@ -301,6 +302,14 @@ pub(super) fn hold<R: Read>(
     snapshot.hold = reason.chars().take(HOLD_REASON_MAX).collect();
     snapshot.hold_until = if reason.is_empty() { 0 } else { until };
     snapshot.held_at = (snapshot.hold_until != 0).then_some(now(cx)?);
+    cx.txn.put(keys::snapshot(id), &snapshot)?;
+    Ok(Reply::Snapshot(Box::new(snapshot)))
+}
+
+/// Records the use of a snapshot. It may already be deleted; garbage collection then keeps its content.
+pub(super) fn mark_in_use<R: Read>(cx: &mut Context<'_, '_, R>, id: SnapshotId) -> Outcome {
+    let mut snapshot = find(cx, id)?;
+    snapshot.used_at = Some(now(cx)?);
     cx.txn.put(keys::snapshot(id), &snapshot)?;
     Ok(Reply::Snapshot(Box::new(snapshot)))
 }

@@ -21,4 +21,6 @@ pub struct ClusterRestoreSpec {
     pub accept_loss: bool,
     pub no_space_check: bool,
     pub start: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub instant: bool,
 }

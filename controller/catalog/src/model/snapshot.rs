@@ -121,6 +121,9 @@ pub struct Snapshot {
     /// versions without anomaly detection.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_assessed: bool,
+    /// When a mount or an instant restore last reported that it uses the snapshot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub used_at: Option<Now>,
 }
 
 impl Now {
@@ -144,6 +147,15 @@ pub struct RootDamage {
 }
 
 impl Snapshot {
+    /// How long a reported use retains a snapshot. It also covers the restart of a host during an instant restore.
+    pub const USE_PERIOD_MS: u64 = 24 * 3600 * 1000;
+
+    /// Whether a mount or an instant restore has used the snapshot within [`Self::USE_PERIOD_MS`].
+    #[must_use]
+    pub fn is_in_use(&self, now: Now) -> bool {
+        self.used_at.is_some_and(|at| now.since(at) < Self::USE_PERIOD_MS)
+    }
+
     /// Whether the snapshot has an active hold. Setting the clock ahead does not end a hold.
     #[must_use]
     pub fn is_held(&self, now: Now) -> bool {

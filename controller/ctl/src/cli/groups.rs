@@ -11,7 +11,9 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ),
     (
         "Restore commands",
-        &["restore", "ls", "find", "cat", "diff", "logs"],
+        &[
+            "restore", "events", "instant", "mount", "ls", "find", "cat", "diff", "logs",
+        ],
     ),
     (
         "Monitoring commands",

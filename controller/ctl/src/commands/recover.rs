@@ -170,7 +170,13 @@ pub(crate) async fn run(args: &RecoverArgs) -> Result<()> {
     {
         message!("{warning}");
     }
-    restore::restore_locally(&local, &args.files, args.output.output).await
+    let backups = super::instant::Backups::Store(crate::cli::StoreAccessArgs {
+        from: Some(args.from.clone()),
+        kit: Some(args.kit.clone()),
+        credentials: args.credentials.clone(),
+        locked: args.locked,
+    });
+    restore::restore_locally(&local, &args.files, &backups, args.output.output).await
 }
 
 /// Returns the commands to replay after the snapshot of a continuous Redis source. Returns `None` for other snapshots,
@@ -262,7 +268,7 @@ pub(super) async fn open(
     Ok((open_repository(store, kit).await?, id))
 }
 
-async fn open_repository(store: Arc<dyn Store>, kit: &RecoveryKit) -> Result<OfflineRepository> {
+pub(super) async fn open_repository(store: Arc<dyn Store>, kit: &RecoveryKit) -> Result<OfflineRepository> {
     let repository = OfflineRepository::open(store, kit).await.map_err(lift)?;
     findings::warn_refused(repository.refused());
     Ok(repository)

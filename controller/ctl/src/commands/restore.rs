@@ -140,7 +140,12 @@ pub(crate) async fn plan(cluster: &Cluster, mut address: Address, args: &mut Res
 
 /// Restores to this machine, with a progress display and a confirmation prompt. An instant restore continues to read
 /// from `backups`.
-pub(super) async fn restore_locally(restore: &LocalRestore, files: &FilesArgs, backups: &instant::Backups, format: Format) -> Result<()> {
+pub(super) async fn restore_locally(
+    restore: &LocalRestore,
+    files: &FilesArgs,
+    backups: &instant::Backups,
+    format: Format,
+) -> Result<()> {
     let origin = Origin::of(&restore.snapshot, this_host());
     origin.print(format);
     let (on_plan, mut planned) = confirm::channel();

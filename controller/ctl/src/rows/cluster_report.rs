@@ -27,6 +27,9 @@ pub(crate) struct ClusterReportRow {
     /// The server's state, if it was started.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) server: Option<ServerRow>,
+    /// The bytes that an instant restore fetches after the start. Until then, the directory depends on its mount.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) deferred_bytes: Option<u64>,
     pub(crate) damaged_count: u64,
     pub(crate) damaged: Vec<DamagedBlock>,
 }
@@ -75,6 +78,7 @@ impl From<v1::ClusterReport> for ClusterReportRow {
             damaged_count,
             damaged,
             replayed: _,
+            deferred_bytes,
         } = wire;
         Self {
             dir,
@@ -86,6 +90,7 @@ impl From<v1::ClusterReport> for ClusterReportRow {
             wal_aside: text(wal_aside),
             recovery: recovery.map(RecoveryRow::from),
             server: server.map(ServerRow::from),
+            deferred_bytes: Some(deferred_bytes).filter(|bytes| *bytes > 0),
             damaged_count,
             damaged: damaged.into_iter().map(DamagedBlock::from).collect(),
         }

@@ -60,6 +60,7 @@ impl Kind {
                 &[
                     "in_place",
                     "start",
+                    "instant",
                     "replay",
                     "timeline",
                     "accept_loss",
@@ -90,6 +91,7 @@ impl Kind {
         let given = [
             ("in_place", step.in_place),
             ("start", step.start),
+            ("instant", step.instant),
             ("replay", step.replay.is_some()),
             ("timeline", step.timeline.is_some()),
             ("tablespaces", !step.tablespaces.is_empty()),
@@ -142,6 +144,7 @@ pub(super) fn cluster_restore(
         accept_loss: step.accept_loss,
         no_space_check: false,
         start: step.start,
+        instant: step.instant,
     })
 }
 

@@ -104,6 +104,7 @@ impl History {
             last_test: None,
             anomaly: None,
             is_assessed: false,
+            used_at: None,
         };
         if position.is_some() && !partial {
             self.bases.push((snapshot.clone(), self.run));

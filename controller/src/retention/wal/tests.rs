@@ -46,6 +46,7 @@ fn snapshot(day: u64, timeline: u32, first: u32, last: u32) -> Snapshot {
         last_test: None,
         anomaly: None,
         is_assessed: false,
+        used_at: None,
     }
 }
 

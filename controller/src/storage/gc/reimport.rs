@@ -303,6 +303,7 @@ impl Gc {
             last_test: None,
             anomaly: None,
             is_assessed: false,
+            used_at: None,
         })
     }
 

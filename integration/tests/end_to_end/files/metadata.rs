@@ -19,12 +19,12 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-fn is_root() -> bool {
+pub(super) fn is_root() -> bool {
     rustix::process::geteuid().is_root()
 }
 
 /// Runs `program` in `dir` and returns its output.
-fn run_tool(dir: &Path, program: &str, args: &[&str]) -> String {
+pub(super) fn run_tool(dir: &Path, program: &str, args: &[&str]) -> String {
     let output = Command::new(program)
         .args(args)
         .current_dir(dir)
@@ -41,7 +41,7 @@ fn run_tool(dir: &Path, program: &str, args: &[&str]) -> String {
 }
 
 /// Clears the immutable and append-only flags in these trees on drop, so that they can be removed.
-struct ClearFlagsOnDrop(Vec<PathBuf>);
+pub(super) struct ClearFlagsOnDrop(pub(super) Vec<PathBuf>);
 
 impl Drop for ClearFlagsOnDrop {
     fn drop(&mut self) {
@@ -54,7 +54,7 @@ impl Drop for ClearFlagsOnDrop {
     }
 }
 
-fn make_tree(root: &Path) {
+pub(super) fn make_tree(root: &Path) {
     let at = |name: &str| root.join(name);
     for dir in ["dir", "dir/deep", "listed", "empty", "capable", "flagged"] {
         fs::create_dir_all(at(dir)).unwrap();
@@ -184,6 +184,24 @@ const LIST_FLAGS: &str = r"find . \( -type f -o -type d \) -print0 | sort -z | x
 
 /// Asserts that no tool finds a difference between the two trees.
 fn assert_same(source: &Path, restored: &Path) {
+    assert_same_but_flags(source, restored);
+    if is_root() {
+        let flags = |dir| run_tool(dir, "sh", &["-c", LIST_FLAGS]);
+        assert_eq!(flags(source), flags(restored));
+    }
+    // Holes are preserved: a restored sparse file occupies at most a few more blocks.
+    for name in ["sparse-small", "sparse-large", "sparse.db", "hollow"] {
+        let blocks = |root: &Path| fs::metadata(root.join(name)).unwrap().blocks();
+        let (expected, actual) = (blocks(source), blocks(restored));
+        assert!(
+            actual <= expected + 16,
+            "{name}: {actual} blocks instead of {expected}"
+        );
+    }
+}
+
+/// Like `assert_same`, without inode flags and allocated blocks.
+pub(super) fn assert_same_but_flags(source: &Path, restored: &Path) {
     let from = format!("{}/", source.display());
     let to = format!("{}/", restored.display());
     let changes = run_tool(
@@ -206,7 +224,7 @@ fn assert_same(source: &Path, restored: &Path) {
             lines.sort();
             lines
         };
-        let find_format = "%P\\t%y\\t%m\\t%U:%G\\t%n\\t%T@\\t%l\\n";
+        let find_format = "%P\\t%y\\t%m\\t%U:%G\\t%T@\\t%l\\n";
         let mut listings = vec![
             sorted(run_tool(
                 dir,
@@ -218,6 +236,12 @@ fn assert_same(source: &Path, restored: &Path) {
                 "find",
                 &[".", "-type", "f", "-printf", "%P\\t%s\\n"],
             )),
+            // The link count of a directory depends on the file system.
+            sorted(run_tool(
+                dir,
+                "find",
+                &[".", "!", "-type", "d,s", "-printf", "%P\\t%n\\n"],
+            )),
             vec![run_tool(dir, "sh", &["-c", LIST_ACLS])],
             sorted(run_tool(
                 dir,
@@ -227,22 +251,12 @@ fn assert_same(source: &Path, restored: &Path) {
         ];
         if is_root() {
             listings.push(sorted(run_tool(dir, "getcap", &["-r", "."])));
-            listings.push(vec![run_tool(dir, "sh", &["-c", LIST_FLAGS])]);
         }
         listings
     };
     for (expected, actual) in describe(source).into_iter().zip(describe(restored)) {
         assert!(!expected.is_empty());
         assert_eq!(expected, actual);
-    }
-    // Holes are preserved: a restored sparse file occupies at most a few more blocks.
-    for name in ["sparse-small", "sparse-large", "sparse.db", "hollow"] {
-        let blocks = |root: &Path| fs::metadata(root.join(name)).unwrap().blocks();
-        let (expected, actual) = (blocks(source), blocks(restored));
-        assert!(
-            actual <= expected + 16,
-            "{name}: {actual} blocks instead of {expected}"
-        );
     }
 }
 

@@ -175,7 +175,10 @@ fn secrets_never_appear_in_output_or_logs() {
     );
 
     // sled's trace messages can abort a process while a thread exits.
-    assert!(!all_output.contains("sled::pagecache"), "sled logs at level trace");
+    assert!(
+        !all_output.contains("sled::pagecache"),
+        "sled logs at level trace"
+    );
 
     let ports = serve_metrics(&mut scenario.cluster, AGENT);
     scenario.backup();

@@ -40,6 +40,8 @@ impl PhysicalTableRestorer {
         let (scratch, notes) =
             ScratchServer::recover(job, &self.backup, self.recover_to.clone(), self.accept_loss)?;
         let source = self.connect_superuser(job, &scratch, &database)?;
+        // A transaction that was prepared at the target, such as a `DROP TABLE`, would block the copy forever.
+        source.roll_back_prepared()?;
         if Table::require(&source, name)?.is_unlogged {
             return Err(DumpError::new(
                 ErrorKind::Unsupported,
@@ -47,7 +49,8 @@ impl PhysicalTableRestorer {
             )
             .into());
         }
-        let mut report = copy_table(restorer, job, &source, &target, name)?;
+        let copied = copy_table(restorer, job, &source, &target, name);
+        let mut report = copied.map_err(|error| scratch.explain(error))?;
         report.notes.extend(notes);
         Ok(report)
     }

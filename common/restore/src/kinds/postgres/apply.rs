@@ -4,17 +4,17 @@
 //! The *replaced cluster* is the one that an in-place restore overwrites, and `old_wal` is its WAL. A *survey* reads
 //! WAL in replay order. It records commits, new tablespaces and any *break*: a damaged record that ends replay early.
 
+mod defer;
+mod simulate;
+
 use super::{
     Backup, DATA, Request, SavedConfig, TablespaceTarget, WAL,
     backup::tablespace_tree,
     files::{self, Owner, failed},
+    instant::{self, Deferral},
     locked_data_dir::{self, CONTROL_ASIDE, LockedDataDir},
     marker::{self, Phase},
-    plan::{
-        self, Plan, confine, inspect, moved_parts, owner,
-        space::{self, SEGMENTS_SPARE},
-        tablespace_map, user_files,
-    },
+    plan::{self, Plan, confine, inspect, moved_parts, owner, tablespace_map, user_files},
     settings::ConfigWriter,
     wal::{
         directory, loss,
@@ -26,19 +26,16 @@ use super::{
     },
 };
 use crate::{
-    BlobOpener, Layout, OnRemoval, Owners, Renumbered, RestoreError, RestoreOptions, RestoreReport, Result,
-    Snapshot,
+    BlobOpener, Layout, Owners, Renumbered, RestoreOptions, RestoreReport, Result, Snapshot,
     error::{check_cancelled, postgres::PostgresError},
     files::Destination,
-    target_dir,
 };
-use holdfast_core::{ErrorKind, UnixMillis};
+use holdfast_core::UnixMillis;
 use holdfast_fs::open_dir;
 use holdfast_postgres::{ControlFile, MadeTablespace, StandbyLimits, WalSurvey};
 use std::{
     os::fd::{AsFd as _, BorrowedFd, OwnedFd},
     path::PathBuf,
-    sync::Arc,
 };
 
 /// The first version that has `summarize_wal`.
@@ -72,6 +69,8 @@ pub struct PostgresReport {
     pub notes: Vec<Note>,
     /// When the last transaction that the server replays was committed, if that is certain.
     pub last_commit_at: Option<UnixMillis>,
+    /// The size of the files that an instant restore fetches after the server has started.
+    pub deferred_bytes: u64,
 }
 
 /// The blocking implementation of [`super::restore`].
@@ -81,6 +80,18 @@ pub(super) fn run(
     backup: &Backup,
     request: &Request,
     options: &RestoreOptions,
+) -> Result<PostgresReport> {
+    run_deferring(opener, snapshot, backup, request, options, &Deferral::Nothing)
+}
+
+/// Like [`run`]. If files are deferred, the directory must be mounted before a server can start.
+pub(super) fn run_deferring(
+    opener: &mut BlobOpener,
+    snapshot: &Snapshot,
+    backup: &Backup,
+    request: &Request,
+    options: &RestoreOptions,
+    deferral: &Deferral,
 ) -> Result<PostgresReport> {
     let segment_size = backup.manifest.wal_segment_size;
     let request = &Request {
@@ -103,7 +114,14 @@ pub(super) fn run(
     }
 
     let (owner, renumbered) = owner::of(snapshot, options.owners)?;
+    let deferred = match deferral {
+        Deferral::Nothing => Vec::new(),
+        Deferral::Instant(_) | Deferral::OnDemand => defer::select(opener, snapshot, &plan)?,
+    };
     let mut restore = ClusterRestore {
+        deferral,
+        // A dry run checks that the store has all content.
+        deferred: if options.dry_run { &[] } else { &deferred },
         snapshot,
         backup,
         plan: &plan,
@@ -141,6 +159,7 @@ pub(super) fn run(
         made_elsewhere: outcome.external_tablespaces,
         notes,
         last_commit_at: outcome.last_commit_at,
+        deferred_bytes: defer::total_bytes(&deferred),
     })
 }
 
@@ -152,6 +171,7 @@ fn plan_targets(snapshot: &Snapshot, backup: &Backup, request: &Request) -> Resu
     if let Some(allowed) = &request.allowed {
         confine::check(allowed, &request.dir, &tablespaces, relocated_map.as_deref())?;
     }
+    instant::state::refuse_overwrite(&request.dir)?;
     let target_state = inspect::inspect_targets(request, &tablespaces)?;
     let plan = plan::plan(&backup.manifest, request, tablespaces, &target_state)?;
     inspect::refuse_hidden_wal(backup, request, &plan)?;
@@ -184,6 +204,8 @@ struct ClusterRestore<'w> {
     plan: &'w Plan,
     options: &'w RestoreOptions,
     request: &'w Request,
+    deferral: &'w Deferral,
+    deferred: &'w [defer::DeferredTree],
     recovery_path: Option<&'w RecoveryPath>,
     owner: Owner,
     notes: Vec<Note>,
@@ -192,41 +214,6 @@ struct ClusterRestore<'w> {
 }
 
 impl ClusterRestore<'_> {
-    /// Refuses the restore if it would overwrite a cluster while the store lacks some of the backup's content, or if
-    /// free space is insufficient. To find out, it simulates the restore without reporting progress or deletions.
-    fn check_content_and_space(&self, opener: &mut BlobOpener) -> Result<()> {
-        // With `--dry-run`, missing content is listed in the report instead.
-        let checks_content =
-            self.plan.replaces_cluster() && !self.request.accept_loss && !self.options.dry_run;
-        if !checks_content && !self.request.checks_space {
-            return Ok(());
-        }
-        let simulation_options = RestoreOptions {
-            dry_run: true,
-            on_removal: OnRemoval::default(),
-            progress: Arc::default(),
-            ..self.options.clone()
-        };
-        let mut simulation = ClusterRestore {
-            options: &simulation_options,
-            ..self.clone()
-        };
-        let required = simulation.required_space(opener)?;
-        let problems = &simulation.report.problems.listed;
-        if checks_content && problems.iter().any(|problem| problem.kind == ErrorKind::Corrupt) {
-            return Err(RestoreError::Target {
-                target: self.plan.dir.display().to_string(),
-                reason: "content of this backup is missing from the store (--dry-run lists it), so the cluster was \
-                     not changed; choose another snapshot, or use --accept-loss to try with the data in the \
-                     cluster's existing files",
-            });
-        }
-        if self.request.checks_space {
-            space::check(required, space::replaced_files(self.plan)?)?;
-        }
-        Ok(())
-    }
-
     /// Writes the cluster. The files that let a server start are written only if everything else was restored.
     fn write_cluster(
         &mut self,
@@ -270,7 +257,14 @@ impl ClusterRestore<'_> {
                 notes: &mut self.notes,
             };
             settings.write(saved_config.as_ref(), recovery, limits)?;
-            locked_dir.make_startable(&backup.label, relocated_map, &backup.control, owner, recovery)?;
+            let control_name = if self.deferred.is_empty() {
+                "pg_control"
+            } else {
+                self.write_deferred(&locked_dir)?;
+                instant::state::CONTROL_NAME
+            };
+            let control = (control_name, &backup.control[..]);
+            locked_dir.make_startable(&backup.label, relocated_map, control, owner, recovery)?;
         }
         Ok(outcome)
     }
@@ -288,16 +282,6 @@ impl ClusterRestore<'_> {
             .replaces_cluster()
             .then(|| self.check_wal_in_advance(opener, old_wal));
         Ok((saved, early_survey.transpose()?))
-    }
-
-    /// For a dry run, checks that `prepare` succeeds and that the targets are writable. `prepare` is skipped if content
-    /// is missing: the report already lists that content, and `prepare` would only fail with a vaguer message.
-    fn check_restore_could_begin(&self, opener: &mut BlobOpener, old_wal: Option<&OldWal>) -> Result<()> {
-        if self.report.problems.count == 0 {
-            self.prepare(opener, old_wal)?;
-        }
-        let tablespaces = self.plan.tablespaces.iter().map(|target| &target.dir);
-        (tablespaces.chain([&self.plan.dir])).try_for_each(|dir| target_dir::check_writable(dir))
     }
 
     /// Reads and checks the WAL to be replayed, before an existing cluster is overwritten.
@@ -410,62 +394,6 @@ impl ClusterRestore<'_> {
         wal_tablespaces.create_dirs(owner)
     }
 
-    /// Computes the number of bytes that each target directory receives. `self.options` must specify a dry run.
-    fn required_space(&mut self, opener: &mut BlobOpener) -> Result<Vec<(PathBuf, u64)>> {
-        let plan = self.plan;
-        let mut required = Vec::with_capacity(1 + plan.tablespaces.len());
-        for target in &plan.tablespaces {
-            let before = self.report.bytes;
-            self.restore_tablespace(opener, target, &Destination::path(&target.dir))?;
-            required.push((target.dir.clone(), self.report.bytes - before));
-        }
-        let before = self.report.bytes;
-        let dir = Destination::path(&plan.dir);
-        self.restore_data_dir(opener, &dir, Vec::new())?;
-        let data_bytes = self.report.bytes - before;
-        let wal_path = plan.dir.join(directory::NAME);
-        self.restore_backup_wal(opener, &Destination::path(&wal_path))?;
-        let segment_bytes = u64::from(self.backup.manifest.wal_segment_size.bytes());
-        let replayed_bytes = self.recovery_path.map_or(0, |path| path.bytes);
-        let later_wal_bytes = replayed_bytes.saturating_add(segment_bytes.saturating_mul(SEGMENTS_SPARE));
-        let total = (self.report.bytes - before).saturating_add(later_wal_bytes);
-        let allowed = self.request.allowed.as_ref();
-        let data_dir = target_dir::open_existing(&plan.dir, None)?;
-        match data_dir.and_then(|dir| directory::open_if_separate(dir.as_fd(), self.owner, allowed)) {
-            Some(_) => required.extend([(plan.dir.clone(), data_bytes), (wal_path, total - data_bytes)]),
-            None => required.push((plan.dir.clone(), total)),
-        }
-        Ok(required)
-    }
-
-    /// The dry run: counts all trees and the files that would be deleted.
-    fn preview(&mut self, opener: &mut BlobOpener) -> Result<()> {
-        // Check that the journal's pages can be opened. WAL that was archived after a key rotation needs a newer key
-        // than the base backup.
-        if let (Some(recovery_path), Some(recover_to)) = (self.recovery_path, &self.request.recover_to) {
-            let journal = &recover_to.journal;
-            for name in recovery_path
-                .files
-                .iter()
-                .filter(|name| journal.files().contains_key(*name))
-            {
-                check_cancelled(&self.options.cancel)?;
-                journal.check_page(name)?;
-            }
-        }
-        let plan = self.plan;
-        for target in &plan.tablespaces {
-            self.restore_tablespace(opener, target, &Destination::path(&target.dir))?;
-        }
-        let dir = Destination::path(&plan.dir);
-        let kept = match target_dir::open_existing(&plan.dir, None)? {
-            Some(data_dir) => user_files::kept_names(data_dir.as_fd())?,
-            None => Vec::new(),
-        };
-        self.restore_data_dir(opener, &dir, kept)?;
-        self.restore_backup_wal(opener, &Destination::path(&plan.dir.join(directory::NAME)))
-    }
-
     /// Restores one tablespace. Its location may also contain directories of other PostgreSQL versions, so files are
     /// deleted only below the snapshot's own top-level entries.
     fn restore_tablespace(
@@ -494,7 +422,7 @@ impl ClusterRestore<'_> {
     ) -> Result<()> {
         let mut options = self.tree_options(DATA);
         let components = |names: &[&[u8]]| names.iter().map(|name| name.to_vec()).collect::<Vec<_>>();
-        options.except = vec![
+        options.except.extend([
             components(&[marker::NAME.as_bytes()]),
             components(&[holdfast_postgres::LOST_AND_FOUND]),
             // `pg_wal` is created and filled separately.
@@ -502,7 +430,7 @@ impl ClusterRestore<'_> {
             // The control file is written last or not at all, regardless of what the snapshot has here.
             components(&[b"global", b"pg_control"]),
             components(&[b"global", CONTROL_ASIDE.as_bytes()]),
-        ];
+        ]);
         options.except.extend(kept.iter().map(|name| components(&[name])));
         // Skip the tablespace links. They lead out of the data directory, so only `link_tablespaces` creates them, from
         // the validated plan.
@@ -569,7 +497,7 @@ impl ClusterRestore<'_> {
     fn tree_options(&self, path: &str) -> RestoreOptions {
         RestoreOptions {
             paths: Vec::new(),
-            except: Vec::new(),
+            except: self.deferred_paths(path),
             layout: Layout::Tree {
                 path: path.as_bytes().to_vec(),
                 below: Vec::new(),

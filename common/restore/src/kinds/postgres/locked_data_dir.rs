@@ -194,12 +194,12 @@ impl LockedDataDir {
     }
 
     /// Writes the files that make the directory a startable cluster. The control file is written last, once everything
-    /// else is on disk.
+    /// else is on disk. `control` is its name and content.
     pub(super) fn make_startable(
         self,
         label: &[u8],
         map: Option<&[u8]>,
-        control: &[u8],
+        control: (&str, &[u8]),
         owner: Owner,
         recovery: Option<&Recovery>,
     ) -> Result<()> {
@@ -220,7 +220,7 @@ impl LockedDataDir {
             .map_err(failed("set the owner of", b"the data directory"))?;
         fs::syncfs(&self.dir).map_err(failed("sync", b"the data directory"))?;
         let global = open_dir(&self.dir, b"global").map_err(failed("enter", b"global"))?;
-        files::write(global.as_fd(), b"pg_control", control, owner)?;
+        files::write(global.as_fd(), control.0.as_bytes(), control.1, owner)?;
         files::remove(global.as_fd(), CONTROL_ASIDE.as_bytes())?;
         files::remove(self.dir(), marker::NAME.as_bytes())
     }

@@ -10,7 +10,7 @@ pub(super) mod scratch;
 pub mod scratch_settings;
 mod start_log;
 
-use super::{DataDir, wal::replay_end};
+use super::{DataDir, files, wal::replay_end};
 use crate::{
     RestoreError, Result,
     error::{
@@ -27,7 +27,7 @@ use std::{
     collections::BTreeSet,
     env,
     io::Read as _,
-    os::unix::process::CommandExt as _,
+    os::{fd::BorrowedFd, unix::process::CommandExt as _},
     path::{Path, PathBuf},
     process::{Child, Stdio},
     thread,
@@ -37,9 +37,11 @@ use std::{
 const PID_FILE: &str = "postmaster.pid";
 const CONTROL_FILE: &str = "global/pg_control";
 /// Interval between checks of the server's state.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The timeout for `pg_ctl`. It is very long because replay may take days, and a server that exits is noticed anyway.
 const PG_CTL_TIMEOUT_SECS: &str = "8640000";
+/// How long a fast shutdown may take. Its checkpoint writes all changed buffers.
+const STOP_TIMEOUT_SECS: &str = "3600";
 /// Maximum number of bytes read from `postmaster.pid`.
 const PID_FILE_LEN_MAX: usize = 4096;
 /// Maximum number of attempts to read the control file. Its checksum can be wrong while the server is writing it.
@@ -64,7 +66,7 @@ pub struct Start {
 }
 
 /// The state that a server should reach after recovery.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Until {
     /// It accepts writes.
     Ready,
@@ -120,6 +122,13 @@ pub fn start(start: &Start, mut on_progress: impl FnMut(Lsn) -> bool) -> Result<
     let old_timelines = timelines_with_history(dir)?;
     // The last commit in the WAL, which replay must reach.
     let last_commit = replay_end::last_commit(dir, control_file(dir)?.wal_segment_size)?;
+    if let Some(pid) = dir
+        .read(PID_FILE, PID_FILE_LEN_MAX)?
+        .as_deref()
+        .and_then(parse_pid)
+    {
+        process::wait_until_reaped(pid);
+    }
     let mut logs = StartLog::before_start(dir);
     let mut pg_ctl = launch(start, &bin, owner, &log)?;
     let mut has_pg_ctl_failed = false;
@@ -172,6 +181,54 @@ pub fn start(start: &Start, mut on_progress: impl FnMut(Lsn) -> bool) -> Result<
         }
         thread::park_timeout(POLL_INTERVAL);
     }
+}
+
+/// Shuts down the server in the directory `dir`, whose path is `path`, and waits for it. Sessions are disconnected.
+pub(super) fn stop(dir: BorrowedFd<'_>, path: &Path, major: u32) -> Result<()> {
+    let stat = rustix::fs::fstat(dir).map_err(|errno| io_error("inspect", path)(errno.into()))?;
+    let owner = RunAs {
+        uid: stat.st_uid,
+        gid: stat.st_gid,
+    };
+    let program = programs(major, owner)
+        .ok_or(PostgresError::NoPrograms { major })?
+        .join("pg_ctl");
+    let mut command = owner.command(&program, Network::Shared);
+    command.args([
+        "stop",
+        "--mode=fast",
+        "--wait",
+        "--silent",
+        "--timeout",
+        STOP_TIMEOUT_SECS,
+        "--pgdata",
+    ]);
+    let status = command.arg(path).status().map_err(io_error("run", &program))?;
+    if status.success() {
+        return Ok(());
+    }
+    Err(io_error("stop the server in", path)(std::io::Error::other(
+        status.to_string(),
+    )))
+}
+
+/// Whether the directory has a `postmaster.pid`, which a server removes when it shuts down.
+pub(super) fn has_pid_file(dir: BorrowedFd<'_>) -> bool {
+    !matches!(files::read(dir, PID_FILE.as_bytes(), PID_FILE_LEN_MAX), Ok(None))
+}
+
+/// Whether a server is running in the directory.
+pub(super) fn is_running_in(dir: BorrowedFd<'_>) -> bool {
+    state_in(dir).is_some()
+}
+
+/// Whether the server in the directory has started to accept connections.
+pub(super) fn answers_queries(dir: BorrowedFd<'_>) -> bool {
+    state_in(dir) == Some(PidFileState::Ready)
+}
+
+fn state_in(dir: BorrowedFd<'_>) -> Option<PidFileState> {
+    running_state(&files::read(dir, PID_FILE.as_bytes(), PID_FILE_LEN_MAX).ok()??)
 }
 
 /// Finds the directory with the programs of this major version, in the usual package locations or on `PATH`.
@@ -252,15 +309,25 @@ enum PidFileState {
 
 /// The server's state, or `None` if no server is running. A killed server leaves a stale file.
 fn read_state(dir: &DataDir) -> Result<Option<PidFileState>> {
-    let Some(bytes) = dir.read(PID_FILE, PID_FILE_LEN_MAX)? else {
-        return Ok(None);
-    };
-    let text = String::from_utf8_lossy(&bytes);
-    let pid = text.lines().next().and_then(|line| line.trim().parse().ok());
-    let is_gone = pid
-        .and_then(rustix::process::Pid::from_raw)
-        .is_some_and(|pid| !is_running(pid));
-    Ok((!is_gone).then(|| parse_state(&text)))
+    Ok(dir
+        .read(PID_FILE, PID_FILE_LEN_MAX)?
+        .and_then(|bytes| running_state(&bytes)))
+}
+
+fn running_state(pid_file: &[u8]) -> Option<PidFileState> {
+    let is_gone = parse_pid(pid_file).is_some_and(|pid| !is_running(pid));
+    (!is_gone).then(|| parse_state(&String::from_utf8_lossy(pid_file)))
+}
+
+fn parse_pid(pid_file: &[u8]) -> Option<rustix::process::Pid> {
+    let pid: i32 = String::from_utf8_lossy(pid_file)
+        .lines()
+        .next()?
+        .trim()
+        .parse()
+        .ok()?;
+    // A single-user server writes its process ID as a negative number.
+    rustix::process::Pid::from_raw(pid.checked_abs()?)
 }
 
 /// Parses the state in the eighth line. That line is written last, so a file without it means that the server is
@@ -289,7 +356,7 @@ fn control_file(dir: &DataDir) -> Result<ControlFile> {
                 .into());
             }
         }
-        thread::park_timeout(POLL_INTERVAL / 10);
+        thread::park_timeout(POLL_INTERVAL / 2);
     }
 }
 

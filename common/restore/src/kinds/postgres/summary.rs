@@ -16,6 +16,7 @@ impl PostgresReport {
             wal_aside,
             way,
             last_commit_at,
+            deferred_bytes,
         } = self;
         let manifest = &backup.manifest;
         let tablespaces = plan.tablespaces.iter().map(|target| v1::RestoredTablespace {
@@ -42,6 +43,7 @@ impl PostgresReport {
             recovery: way.as_ref().map(v1::ClusterRecovery::from),
             server: None,
             damaged_count: manifest.damaged_count,
+            deferred_bytes: *deferred_bytes,
             damaged: damaged.collect(),
             // `until` is the latest time up to which the restored cluster is known to have every commit.
             replayed: complete.then(|| v1::ReplayedWal {

@@ -131,6 +131,7 @@ impl GrpcSource {
         let request = v1::GetRootRequest {
             snapshot: Bytes::copy_from_slice(snapshot.as_bytes()),
             only_store: store.to_owned(),
+            marks_in_use: false,
         };
         let client = DataServiceClient::new(connection).max_decoding_message_size(MESSAGE_MAX);
         let answer = across_failover(|| async { client.clone().get_root(request.clone()).await })
@@ -378,6 +379,22 @@ fn header_matches(id: ChunkId, blob: &Bytes) -> bool {
 
 #[async_trait]
 impl BlobSource for GrpcSource {
+    async fn mark_in_use(&self, snapshot: SnapshotId) -> Result<()> {
+        let request = v1::GetRootRequest {
+            snapshot: Bytes::copy_from_slice(snapshot.as_bytes()),
+            only_store: String::new(),
+            marks_in_use: true,
+        };
+        let answer = across_failover(|| async { self.client().get_root(request.clone()).await }).await;
+        if answer.map_err(RestoreError::Fetch)?.is_marked_in_use {
+            return Ok(());
+        }
+        Err(RestoreError::Fetch(Fault::new(
+            holdfast_core::ErrorKind::Unsupported,
+            "this needs cluster level 6; use `holdfastctl snapshot hold` instead",
+        )))
+    }
+
     async fn missing(&self, ids: &[ChunkId]) -> Result<Vec<ChunkId>> {
         let mut missing = Vec::new();
         for batch in ids.chunks(IDS_PER_QUERY) {

@@ -212,6 +212,7 @@ fn describe(command: &Command) -> (&'static str, String) {
         }
         Command::DeleteSnapshot { snapshot, .. } => ("snapshot.delete", snapshot.to_string()),
         Command::UndeleteSnapshot { snapshot } => ("snapshot.undelete", snapshot.to_string()),
+        Command::MarkSnapshotInUse { snapshot } => ("snapshot.use", snapshot.to_string()),
         Command::GcBegin | Command::GcBeginBeside => ("gc.begin", String::new()),
         Command::GcCondemn { packs, .. } => ("gc.condemn", format!("{} packs", packs.len())),
         Command::GcSpare { packs, .. } => ("gc.spare", format!("{} packs", packs.len())),

@@ -154,6 +154,7 @@ pub(crate) fn operation(view: &impl Queries, command: &Command) -> Result<Option
         | Command::TakeOverPage { .. }
         | Command::TakeOverSource { .. }
         | Command::UndeleteSnapshot { .. }
+        | Command::MarkSnapshotInUse { .. }
         // Steps of operations that begin with `Authorize` if they are destructive.
         | Command::GcBegin
         | Command::GcBeginBeside

@@ -18,6 +18,7 @@ fn spec(snapshot: SnapshotId) -> ClusterRestoreSpec {
         exclusive: false,
         action: "promote".into(),
         accept_loss: false,
+        instant: false,
         no_space_check: false,
         start: true,
     }
@@ -45,6 +46,7 @@ fn report() -> ClusterReport {
         damaged_count: 0,
         damaged: Vec::new(),
         replayed: None,
+        deferred_bytes: 0,
     }
 }
 

@@ -211,6 +211,7 @@ impl Request<'_> {
                 self.server.into_command.is_some() && kind != holdfast_restore::command::KIND,
             ),
             ("--delete", self.delete),
+            ("--instant", self.target.instant),
             ("--keep-newer", self.files.keep_newer),
             ("--only-missing", self.files.only_missing),
             ("--overwrite", self.files.overwrite),

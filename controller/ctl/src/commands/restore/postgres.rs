@@ -9,7 +9,7 @@ use holdfast_proto::v1;
 use holdfast_restore::{
     RestoreError,
     postgres::PostgresError,
-    postgres::{self, Note, Start},
+    postgres::{self, Note, Start, Started},
     shown,
 };
 use std::{
@@ -40,6 +40,12 @@ pub(crate) async fn start(cluster: &mut ClusterReportRow, start: Start, stop: Ar
     if !cluster.complete {
         return Ok(());
     }
+    cluster.server = Some(v1::StartedServer::from(start_and_wait(start, stop).await?).into());
+    Ok(())
+}
+
+/// Starts the server, and waits until it has recovered or `stop` is set.
+pub(crate) async fn start_and_wait(start: Start, stop: Arc<AtomicBool>) -> Result<Started> {
     let dir = start.dir.clone();
     let stopping = Arc::clone(&stop);
     // The time and the LSN of the last progress message.
@@ -68,14 +74,14 @@ pub(crate) async fn start(cluster: &mut ClusterReportRow, start: Start, stop: Ar
     };
     // The outer error is a failure of the blocking task; the inner one is a failure to start the server.
     let started = started.map_err(|error| fault(ErrorKind::Internal, error.to_string()))?;
-    let started = started.map_err(|error| match error {
+    started.map_err(|error| match error {
         // Replace the usual hint for an interrupted restore: this restore is complete, and the server keeps running.
         RestoreError::Interrupted => fault(
             ErrorKind::Interrupted,
             "stopped waiting; the server continues to run",
         )
         .with_hint(format!(
-            "the restore is complete; the server logs to {}/holdfast-start.log",
+            "the restore need not be repeated; the server logs to {}/holdfast-start.log",
             dir.display()
         )),
         error => {
@@ -85,7 +91,5 @@ pub(crate) async fn start(cluster: &mut ClusterReportRow, start: Start, stop: Ar
             }
             lift(error)
         }
-    });
-    cluster.server = Some(v1::StartedServer::from(started?).into());
-    Ok(())
+    })
 }

@@ -20,6 +20,14 @@ pub(crate) fn is_running(pid: Pid) -> bool {
     test_kill_process(pid) != Err(Errno::SRCH) && !is_zombie(pid)
 }
 
+/// Waits briefly until an exited process has been reaped. PostgreSQL takes a zombie for a running server.
+pub(crate) fn wait_until_reaped(pid: Pid) {
+    let started = Instant::now();
+    while is_zombie(pid) && started.elapsed() < EXIT_TIMEOUT {
+        thread::park_timeout(POLL_INTERVAL);
+    }
+}
+
 /// Whether sessions of a dead server are still attached to the shared memory named in `pid_file`. They may still write,
 /// and PostgreSQL also refuses to start while they exist.
 pub(crate) fn has_sessions(pid_file: &str) -> bool {

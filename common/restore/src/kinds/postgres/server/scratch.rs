@@ -7,13 +7,16 @@ use super::{preload, scratch_settings};
 use crate::{
     RestoreError, Result,
     error::{io_error, postgres::PostgresError},
+    fuse,
     kinds::postgres::{
-        Backup, DataDir, Network, RecoverTo, Request, RunAs, Start, Until, apply, programs, start,
+        Backup, DataDir, Network, RecoverTo, Request, RunAs, Start, Until, apply,
+        instant::{Deferral, served::Served},
+        programs, start,
     },
     restorer::RestoreJob,
     scratch_processes,
 };
-use holdfast_core::{ErrorKind, limits::PG_SETTINGS_MAX, shell};
+use holdfast_core::{ErrorKind, HasKind as _, limits::PG_SETTINGS_MAX, shell};
 use holdfast_dump::{DumpError, Server, manifest::Database};
 use holdfast_postgres::{PgError, SegmentSize, StandbyLimits};
 use std::{
@@ -41,6 +44,8 @@ const AUTO_SETTINGS: &str = "postgresql.auto.conf";
 pub(crate) struct ScratchServer {
     dir: PathBuf,
     is_detached: bool,
+    /// The mounts through which a physical backup is read on demand. They are removed after the server has stopped.
+    served: Option<Served>,
 }
 
 impl Drop for ScratchServer {
@@ -93,7 +98,7 @@ impl ScratchServer {
         Ok(scratch)
     }
 
-    /// Restores a physical backup and recovers it. Also returns warnings about the recovery.
+    /// Restores a physical backup and recovers it. Where FUSE is available, relation files are read on demand. Also returns warnings about the recovery.
     pub fn recover(
         job: &mut RestoreJob<'_>,
         backup: &Backup,
@@ -107,7 +112,7 @@ impl ScratchServer {
                 "the snapshot lacks files of the cluster, so rows could be missing; select another snapshot",
             );
         }
-        let scratch = Self::prepare(job)?;
+        let mut scratch = Self::prepare(job)?;
         find_programs(manifest.version)?;
         let tablespaces = manifest
             .tablespaces
@@ -133,7 +138,18 @@ impl ScratchServer {
             dry_run: false,
             ..job.options.clone()
         };
-        let restored = apply::run(job.opener, &job.snapshot, backup, &request, &options)?;
+        let mut notes = Vec::new();
+        let deferral = match fuse::probe(&scratch.dir) {
+            Ok(()) => Deferral::OnDemand,
+            Err(error) => {
+                notes.push(format!(
+                    "the whole cluster was restored to scratch space ({error})"
+                ));
+                Deferral::Nothing
+            }
+        };
+        let restored =
+            apply::run_deferring(job.opener, &job.snapshot, backup, &request, &options, &deferral)?;
         if !restored.complete {
             let message = "files of the backup could not be restored; run `holdfastctl verify --read-data`, or select another snapshot";
             return Err(DumpError::new(ErrorKind::Corrupt, message).into());
@@ -146,15 +162,18 @@ impl ScratchServer {
             );
         }
         let extensions = preload::for_backup(job.opener, &job.snapshot, manifest.version)?;
-        scratch.start(
+        if let Deferral::OnDemand = deferral {
+            scratch.served = Some(Served::mount(&request.dir, &job.snapshot)?);
+        }
+        let started = scratch.start(
             job,
             manifest.version,
             manifest.wal_segment_size,
             backup.standby_limits(),
             &extensions,
             Network::None,
-        )?;
-        let mut notes = Vec::new();
+        );
+        started.map_err(|error| scratch.explain(error))?;
         if let Some(recovery_path) = restored.way {
             notes.extend(
                 recovery_path
@@ -187,6 +206,18 @@ impl ScratchServer {
         Server::scratch(&self.dir.join(SOCKET_DIR), scratch_settings::PORT, user, options)
     }
 
+    /// Adds the cause to an error of the server, which sees a failed fetch only as an I/O error.
+    pub fn explain(&self, error: RestoreError) -> RestoreError {
+        match self.served.as_ref().and_then(Served::last_error) {
+            Some(cause) if error.kind() != ErrorKind::Interrupted => DumpError::new(
+                error.kind(),
+                format!("{error} (the backup could not be read: {cause})"),
+            )
+            .into(),
+            _ => error,
+        }
+    }
+
     /// Leaves the server running.
     pub fn detach(mut self) {
         self.is_detached = true;
@@ -206,6 +237,7 @@ impl ScratchServer {
         Ok(Self {
             dir,
             is_detached: false,
+            served: None,
         })
     }
 

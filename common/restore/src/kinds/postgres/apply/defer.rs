@@ -1,0 +1,88 @@
+//! The steps that an instant restore adds to a cluster restore.
+
+use super::ClusterRestore;
+use crate::{
+    BlobOpener, Result, Snapshot,
+    kinds::postgres::{
+        DATA, Plan,
+        backup::tablespace_tree,
+        files::failed,
+        instant::{
+            Deferral,
+            deferred::{self, DeferredFiles},
+            state::{State, Tree},
+        },
+        locked_data_dir::{self, LockedDataDir},
+    },
+    names,
+};
+use holdfast_fs::place_of;
+use std::{os::fd::AsFd as _, path::PathBuf};
+
+/// A tree with files that are fetched later.
+pub(super) struct DeferredTree {
+    path: String,
+    dir: PathBuf,
+    files: DeferredFiles,
+}
+
+/// Selects the deferred files, beginning with those of the data directory. A tablespace that is restored in place has
+/// none, because its location may hold other files, which limits the restore to selected paths.
+pub(super) fn select(opener: &mut BlobOpener, snapshot: &Snapshot, plan: &Plan) -> Result<Vec<DeferredTree>> {
+    let tablespaces = plan.tablespaces.iter().filter(|target| !target.in_use);
+    let tablespaces = tablespaces.map(|target| (tablespace_tree(target.oid), &target.dir));
+    let mut trees = Vec::new();
+    for (path, dir) in [(DATA.to_owned(), &plan.dir)].into_iter().chain(tablespaces) {
+        let files = deferred::select(opener, snapshot, &path)?;
+        if path == DATA || !files.is_empty() {
+            let dir = dir.clone();
+            trees.push(DeferredTree { path, dir, files });
+        }
+    }
+    Ok(trees)
+}
+
+/// The total size of the deferred files.
+pub(super) fn total_bytes(trees: &[DeferredTree]) -> u64 {
+    let files = trees.iter().flat_map(|tree| &tree.files);
+    files.map(|(_, file)| file.size).sum()
+}
+
+impl ClusterRestore<'_> {
+    /// The paths of a tree's deferred files, as components.
+    pub(super) fn deferred_paths(&self, tree: &str) -> Vec<Vec<Vec<u8>>> {
+        let matching = self.deferred.iter().filter(|deferred| deferred.path == tree);
+        let files = matching.flat_map(|deferred| &deferred.files);
+        files.map(|(path, _)| names(path)).collect()
+    }
+
+    /// Creates the placeholders and the state from which the directory is mounted.
+    pub(super) fn write_deferred(&self, locked_dir: &LockedDataDir) -> Result<()> {
+        let mut trees = Vec::new();
+        for DeferredTree { path, dir, files } in self.deferred {
+            let root = match path.as_str() {
+                DATA => locked_dir.handle()?,
+                _ => locked_data_dir::open_or_create(dir, self.request.allowed.as_ref())?,
+            };
+            deferred::create_placeholders(root.as_fd(), files, self.owner)?;
+            let tree = Tree {
+                path: path.clone(),
+                dir: place_of(&root).map_err(crate::error::io_error("resolve", dir))?,
+                inode: rustix::fs::fstat(&root)
+                    .map_err(failed("inspect", path.as_bytes()))?
+                    .st_ino,
+            };
+            trees.push((tree, files));
+        }
+        let server = match self.deferral {
+            Deferral::Instant(server) => Some(server),
+            Deferral::Nothing | Deferral::OnDemand => None,
+        };
+        State::create(
+            locked_dir.dir(),
+            self.snapshot.root().clear.snapshot,
+            server,
+            trees,
+        )
+    }
+}

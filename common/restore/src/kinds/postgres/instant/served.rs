@@ -1,0 +1,275 @@
+//! Mounts the directories of an instant restore, and runs the background process that completes them.
+
+use super::{
+    control::{LiveStatus, Phase, Status},
+    deferred,
+    state::{self, State},
+};
+use crate::{
+    RestoreError, Result, Snapshot,
+    error::io_error,
+    fuse::{self, MARK_INTERVAL, Mount, refusal},
+    kinds::postgres::{files, marker, plan::inspect, server},
+    overlay::{self, DeferredFile, Extras, Overlay, PageMap, Pages},
+    read::ranges::{ContentCache, RangeReader},
+    target_dir,
+};
+use holdfast_core::ErrorKind;
+use holdfast_net::retry::Backoff;
+use rustix::{
+    fs::{self, FlockOperation, OFlags},
+    io::Errno,
+    process::{Resource, getrlimit, setrlimit},
+};
+use std::{
+    os::fd::{AsFd as _, BorrowedFd},
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
+    thread,
+    time::{Duration, Instant},
+};
+
+/// Interval between checks for the end of the process.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The background fetch waits at most this long for the server, whose start it would slow down.
+const START_WAIT: Duration = Duration::from_secs(30);
+/// The first and the longest pause after a failed attempt to fetch. Attempts continue until the process is stopped.
+const RETRY_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+
+/// The mounted directories of an instant restore. They are detached on drop.
+pub(crate) struct Served {
+    /// In both lists, the data directory comes first.
+    mounts: Vec<Mount>,
+    overlays: Vec<Arc<Overlay>>,
+    pages: Arc<Pages>,
+    state: State,
+    is_complete: Arc<AtomicBool>,
+    marking: tokio::task::JoinHandle<()>,
+}
+
+impl Drop for Served {
+    fn drop(&mut self) {
+        self.marking.abort();
+    }
+}
+
+impl Served {
+    /// Mounts the data directory `dir` and its tablespaces. Must be called on a blocking thread of a tokio runtime.
+    pub(crate) fn mount(dir: &Path, snapshot: &Snapshot) -> Result<Self> {
+        let dir = &fuse::resolve(dir)?;
+        let data_dir = open(dir)?;
+        let (mut state, state_dir) = State::read(data_dir.as_fd(), dir)?;
+        if state.snapshot != snapshot.root().clear.snapshot {
+            return Err(RestoreError::Invalid(
+                "the directory was restored from another snapshot",
+            ));
+        }
+        // The data directory may have been renamed.
+        dir.clone_into(&mut state.trees[0].dir);
+        let maps = state::open(&state_dir, state::MAPS_FILE, OFlags::RDWR)?;
+        if fs::flock(&maps, FlockOperation::NonBlockingLockExclusive) == Err(Errno::WOULDBLOCK) {
+            return Err(refusal(
+                ErrorKind::Conflict,
+                format!("another process still serves {}", dir.display()),
+                "stop the programs that use its earlier mount, and try again",
+            ));
+        }
+        inspect::refuse_running(data_dir.as_fd(), dir)?;
+        // The restore may have been interrupted just before it removed its marker.
+        files::remove(data_dir.as_fd(), marker::NAME.as_bytes())?;
+        // A killed process may have left changes of the maps that are not yet durable.
+        maps.sync_all().map_err(io_error("sync the page maps of", dir))?;
+
+        let reader = RangeReader::new(snapshot.reader(), &ContentCache::new()?);
+        let pages = Arc::new(Pages::new(reader, maps));
+        let (mut opener, mut map_offset, mut loaded) = (snapshot.reader().opener()?, 0, Vec::new());
+        let mut total_bytes = 0;
+        for tree in &state.trees {
+            let root = open(&tree.dir)?;
+            if fs::fstat(&root).map(|stat| stat.st_ino) != Ok(tree.inode) {
+                return Err(refusal(
+                    ErrorKind::Conflict,
+                    format!("{} is not the directory that was restored", tree.dir.display()),
+                    "mount its disk; an unfinished instant restore cannot be copied",
+                ));
+            }
+            let mut files = Vec::new();
+            for (path, stored) in deferred::select(&mut opener, snapshot, &tree.path)? {
+                let size = stored.size;
+                files.push(Arc::new(DeferredFile::load(
+                    &pages,
+                    root.as_fd(),
+                    path,
+                    stored,
+                    map_offset,
+                )?));
+                map_offset += PageMap::stored_len(size);
+                total_bytes += size;
+            }
+            loaded.push((root, files));
+        }
+
+        let is_complete = Arc::new(AtomicBool::new(false));
+        let all_files = loaded
+            .iter()
+            .flat_map(|(_, files)| files.iter().cloned())
+            .collect();
+        let mut extras = Some(extras(&state, total_bytes, all_files, &pages, &is_complete));
+        let overlays = loaded.into_iter();
+        let overlays: Vec<_> = overlays
+            .map(|(root, files)| Overlay::new(root, files, &pages, extras.take()))
+            .collect();
+        // The data directory is mounted last, because a server can start as soon as it is.
+        let mut mounts = Vec::new();
+        for (overlay, tree) in overlays.iter().zip(&state.trees).rev() {
+            mounts.insert(0, overlay.mount(&tree.dir)?);
+        }
+        let snapshot = snapshot.clone();
+        let marking = tokio::spawn(async move {
+            loop {
+                fuse::mark_in_use(snapshot.clone()).await;
+                tokio::time::sleep(MARK_INTERVAL).await;
+            }
+        });
+        Ok(Self {
+            mounts,
+            overlays,
+            pages,
+            state,
+            is_complete,
+            marking,
+        })
+    }
+
+    /// Why the last fetch failed.
+    pub(crate) fn last_error(&self) -> Option<String> {
+        self.pages.last_error()
+    }
+
+    /// The data directory below its mount.
+    fn data_dir(&self) -> BorrowedFd<'_> {
+        self.overlays[0].root.as_fd()
+    }
+
+    /// Fetches all missing pages on another thread, which ends when they are durable.
+    fn start_filling(&self) -> thread::JoinHandle<()> {
+        let (pages, overlays) = (Arc::clone(&self.pages), self.overlays.clone());
+        thread::spawn(move || {
+            let started = Instant::now();
+            while started.elapsed() < START_WAIT && !server::answers_queries(overlays[0].root.as_fd()) {
+                thread::park_timeout(POLL_INTERVAL);
+            }
+            while is_paused_by_test() {
+                thread::park_timeout(POLL_INTERVAL);
+            }
+            let mut backoff = Backoff::between(RETRY_PAUSE);
+            while !overlay::fill(&pages, &overlays) {
+                thread::park_timeout(backoff.advance());
+            }
+        })
+    }
+
+    /// Turns the directory below the mount into an ordinary data directory. All pages must be durable.
+    fn complete(&self) -> Result<()> {
+        let dir = &self.state.trees[0].dir;
+        self.overlays[0]
+            .end_alias()
+            .map_err(io_error("rename the control file in", dir))?;
+        state::remove(self.data_dir())?;
+        self.is_complete.store(true, SeqCst);
+        self.marking.abort();
+        Ok(())
+    }
+
+    fn stop_server(&self) -> Result<()> {
+        match &self.state.server {
+            Some(settings) if server::is_running_in(self.data_dir()) => {
+                server::stop(self.data_dir(), &self.state.trees[0].dir, settings.major)
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Whether the file that `HOLDFAST_TEST_PAUSE_FILL` names exists.
+fn is_paused_by_test() -> bool {
+    let file = std::env::var_os("HOLDFAST_TEST_PAUSE_FILL").filter(|_| cfg!(debug_assertions));
+    file.is_some_and(|file| Path::new(&file).exists())
+}
+
+fn open(dir: &Path) -> Result<std::os::fd::OwnedFd> {
+    target_dir::open_existing(dir, None)?.ok_or_else(|| io_error("open", dir)(Errno::NOENT.into()))
+}
+
+fn extras(
+    state: &State,
+    total_bytes: u64,
+    files: Vec<Arc<DeferredFile>>,
+    pages: &Arc<Pages>,
+    is_complete: &Arc<AtomicBool>,
+) -> Extras {
+    let (state, pages, is_complete) = (state.clone(), Arc::clone(pages), Arc::clone(is_complete));
+    let status = move || {
+        let is_complete = is_complete.load(SeqCst);
+        let live = LiveStatus {
+            status: Status {
+                phase: if is_complete {
+                    Phase::Fetched
+                } else {
+                    Phase::Fetching
+                },
+                snapshot: Some(state.snapshot),
+                total_bytes: Some(total_bytes),
+                missing_bytes: Some(files.iter().map(|file| file.missing_bytes()).sum()),
+                error: pages.last_error().filter(|_| !is_complete),
+                pid: Some(std::process::id()),
+            },
+            server: state.server.clone(),
+        };
+        serde_json::to_vec(&live).unwrap_or_default()
+    };
+    Extras {
+        hidden: state::DIR.as_bytes(),
+        alias: (state::CONTROL_PATH.as_bytes(), state::CONTROL_NAME.as_bytes()),
+        status_name: state::STATUS_FILE.as_bytes(),
+        status: Box::new(status),
+    }
+}
+
+/// Serves the instant restore in `dir` until it is complete and no longer used. If `should_stop` returns true, it stops
+/// the server and returns earlier. Must be called on a blocking thread of a tokio runtime, in a process that exits
+/// afterwards.
+///
+/// # Errors
+/// If the directory cannot be mounted, or a sync fails.
+pub fn serve(dir: &Path, snapshot: &Snapshot, should_stop: impl Fn() -> bool) -> Result<()> {
+    // This process opens every file that any session of the server has open.
+    let mut limit = getrlimit(Resource::Nofile);
+    limit.current = limit.maximum;
+    let _ = setrlimit(Resource::Nofile, limit);
+
+    let served = Served::mount(dir, snapshot)?;
+    let mut filling = Some(served.start_filling());
+    // The tablespaces stay mounted as long as a server may use them through the data directory.
+    while !served.mounts[0].has_ended() {
+        if served.pages.has_sync_failed() {
+            return Err(io_error("sync", dir)(Errno::IO.into()));
+        }
+        if should_stop() {
+            return served.stop_server();
+        }
+        if let Some(filled) = filling.take_if(|filling| filling.is_finished()) {
+            filled.join().map_err(|_| RestoreError::Worker)?;
+            served.complete()?;
+        }
+        // An unmount fails while the directory is in use, so a server that starts now sees each one in a single way.
+        if served.is_complete.load(SeqCst) && !server::has_pid_file(served.data_dir()) {
+            let _ = served.mounts.iter().rev().all(Mount::try_unmount);
+        }
+        thread::park_timeout(POLL_INTERVAL);
+    }
+    Ok(())
+}

@@ -1,0 +1,195 @@
+//! `mount`: shows snapshots as a read-only file system, through the controllers or from a store.
+
+use super::{connect, recover};
+use crate::{
+    address::{Address, At},
+    cli::{MountArgs, StoreAccessArgs},
+    cluster::Cluster,
+    error::{Result, fault, invalid, io, lift},
+    selector::Selector,
+};
+use holdfast_client::data::Opener;
+use holdfast_core::{ErrorKind, SnapshotId, SourceRef, message};
+use holdfast_net::{Fault, kit::RecoveryKit};
+use holdfast_restore::{
+    OfflineRepository, RestoreError, Snapshot,
+    latest::{Candidate, LatestRule, latest},
+    mount::{ListedSnapshot, SnapshotList, SnapshotMount},
+};
+use std::{path::PathBuf, time::Duration};
+use tokio::{
+    runtime::Handle,
+    signal::unix::{SignalKind, signal},
+};
+
+/// Interval between checks whether the directory was unmounted.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+pub(crate) async fn run(config_dir: Option<PathBuf>, args: MountArgs) -> Result<()> {
+    let selector: Selector = args.source.parse()?;
+    let shows_all = args.source.parse::<SourceRef>().is_ok();
+    if args.store.from.is_some() {
+        let Selector::Address(address) = selector else {
+            return Err(
+                invalid("with --from, specify SOURCE, or SOURCE@SNAPSHOT with the full ID")
+                    .with_hint("holdfastctl recover --from STORE --kit FILE --list"),
+            );
+        };
+        let (store, kit) = open_store(&args.store).await?;
+        let list = StoreSnapshots {
+            repository: recover::open_repository(store, &kit).await?,
+            source: address.source.clone(),
+        };
+        let chosen = list.choose(&address)?;
+        serve(list, Some(chosen).filter(|_| !shows_all), args).await
+    } else {
+        let cluster = connect(config_dir).await?;
+        let address = selector.resolve(&cluster).await?;
+        // Opening one snapshot reports missing keys or permissions now, and not as an I/O error later.
+        let chosen = cluster.resolve(&address).await?;
+        Opener::shared(&cluster).open(&chosen).await?;
+        let list = ClusterSnapshots {
+            cluster,
+            source: address.source,
+        };
+        serve(list, Some(chosen.id).filter(|_| !shows_all), args).await
+    }
+}
+
+/// Opens the store of `--from`, and loads the kit.
+pub(super) async fn open_store(
+    args: &StoreAccessArgs,
+) -> Result<(std::sync::Arc<dyn holdfast_store::Store>, RecoveryKit)> {
+    let (Some(from), Some(kit)) = (&args.from, &args.kit) else {
+        return Err(invalid("--from and --kit are required"));
+    };
+    let kit = RecoveryKit::load(kit).map_err(lift)?;
+    let store = recover::open_location(from, args.credentials.as_deref(), args.locked, &kit).await?;
+    Ok((store, kit))
+}
+
+async fn serve(list: impl SnapshotList, only: Option<SnapshotId>, args: MountArgs) -> Result<()> {
+    let handle = |kind| signal(kind).map_err(io("handle signals"));
+    let (mut interrupt, mut terminate, mut hangup) = (
+        handle(SignalKind::interrupt())?,
+        handle(SignalKind::terminate())?,
+        handle(SignalKind::hangup())?,
+    );
+    let dir = args.dir.clone();
+    let mount = blocking(move || SnapshotMount::new(list, only, &dir, args.allow_other)).await?;
+    message!(
+        "mounted {} on {}; press Ctrl-C to unmount",
+        args.source,
+        args.dir.display()
+    );
+    while !mount.has_ended() {
+        tokio::select! {
+            _ = interrupt.recv() => break,
+            _ = terminate.recv() => break,
+            _ = hangup.recv() => break,
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
+        }
+    }
+    Ok(())
+}
+
+/// Runs `work` on a thread that may block.
+pub(super) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, RestoreError> + Send + 'static,
+) -> Result<T> {
+    let outcome = tokio::task::spawn_blocking(work).await;
+    outcome.unwrap_or(Err(RestoreError::Worker)).map_err(lift)
+}
+
+fn wait<T>(work: impl Future<Output = Result<T, Fault>>) -> Result<T, RestoreError> {
+    Handle::current().block_on(work).map_err(RestoreError::Fetch)
+}
+
+struct ClusterSnapshots {
+    cluster: Cluster,
+    source: SourceRef,
+}
+
+impl SnapshotList for ClusterSnapshots {
+    fn list(&self) -> Result<Vec<ListedSnapshot>, RestoreError> {
+        let rows = wait(self.cluster.snapshots(Some(&self.source), false))?;
+        let address = Address {
+            source: self.source.clone(),
+            at: At::Latest,
+        };
+        let latest = match rows[..] {
+            [] => None,
+            _ => Some(wait(self.cluster.latest(&address, false, &rows))?.snapshot.id),
+        };
+        let listed = rows.iter().map(|row| ListedSnapshot {
+            id: row.id,
+            finished_at: row.finished_millis,
+            is_partial: row.partial,
+            is_latest: Some(row.id) == latest,
+        });
+        Ok(listed.collect())
+    }
+
+    fn open(&self, id: SnapshotId) -> Result<Snapshot, RestoreError> {
+        wait(async {
+            Opener::shared(&self.cluster)
+                .open(&self.cluster.snapshot(id).await?)
+                .await
+        })
+    }
+}
+
+struct StoreSnapshots {
+    repository: OfflineRepository,
+    source: SourceRef,
+}
+
+impl StoreSnapshots {
+    fn choose(&self, address: &Address) -> Result<SnapshotId> {
+        let mut all = self.repository.snapshots();
+        all.retain(|snapshot| {
+            snapshot.source == self.source
+                && match address.at {
+                    At::Latest => true,
+                    At::Snapshot(id) => snapshot.id == id,
+                    At::Time(time) => snapshot.finished_at <= time,
+                }
+        });
+        all.reverse();
+        let candidates = all.iter().map(|snapshot| Candidate {
+            finished_at: snapshot.finished_at,
+            files: Some(snapshot.files),
+            partial: snapshot.partial,
+        });
+        let index = latest(&candidates.collect::<Vec<_>>(), LatestRule::Files).unwrap_or(0);
+        all.get(index).map(|snapshot| snapshot.id).ok_or_else(|| {
+            fault(
+                ErrorKind::NotFound,
+                format!("this store has no such snapshot of {}", self.source),
+            )
+            .with_hint("holdfastctl recover --from STORE --kit FILE --list")
+        })
+    }
+}
+
+impl SnapshotList for StoreSnapshots {
+    fn list(&self) -> Result<Vec<ListedSnapshot>, RestoreError> {
+        let address = Address {
+            source: self.source.clone(),
+            at: At::Latest,
+        };
+        let (latest, all) = (self.choose(&address).ok(), self.repository.snapshots());
+        let own = all.into_iter().filter(|snapshot| snapshot.source == self.source);
+        let listed = own.map(|snapshot| ListedSnapshot {
+            id: snapshot.id,
+            finished_at: snapshot.finished_at,
+            is_partial: snapshot.partial,
+            is_latest: Some(snapshot.id) == latest,
+        });
+        Ok(listed.collect())
+    }
+
+    fn open(&self, id: SnapshotId) -> Result<Snapshot, RestoreError> {
+        Handle::current().block_on(self.repository.snapshot(id))
+    }
+}

@@ -1,0 +1,199 @@
+//! No acknowledged commit of an instant restore is lost to a killed process or a power cut.
+
+use super::{Fixture, IS_BALANCED, Restored, is_mounted, kill, pgbench};
+use holdfast_integration::{
+    harness::{Output, Process, archiving::SOURCE, stdout_of},
+    seed, wait,
+};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+    time::Duration,
+};
+
+/// Stops an ext4 file system at once, without writing its journal or its cached data.
+const SHUT_DOWN: &str = "import fcntl, os, struct, sys
+EXT4_IOC_SHUTDOWN, NOLOGFLUSH = 0x8004587D, 2
+fcntl.ioctl(os.open(sys.argv[1], os.O_RDONLY), EXT4_IOC_SHUTDOWN, struct.pack('I', NOLOGFLUSH))";
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Fault {
+    Mount,
+    Power,
+    Server,
+    Leader,
+}
+
+/// An ext4 file system in a file.
+struct Disk {
+    image: PathBuf,
+    point: PathBuf,
+}
+
+impl Disk {
+    fn create(image: PathBuf, point: PathBuf) -> Self {
+        fs::File::create(&image).unwrap().set_len(1 << 30).unwrap();
+        stdout_of(Command::new("/usr/sbin/mkfs.ext4").arg("-q").arg(&image));
+        fs::create_dir(&point).unwrap();
+        let disk = Self { image, point };
+        disk.mount();
+        disk
+    }
+
+    fn mount(&self) {
+        stdout_of(
+            Command::new("mount")
+                .args(["-o", "loop"])
+                .args([&self.image, &self.point]),
+        );
+    }
+}
+
+impl Drop for Disk {
+    fn drop(&mut self) {
+        unmount("-l", &self.point);
+    }
+}
+
+fn unmount(option: &str, point: &Path) -> bool {
+    let mut command = Command::new("umount");
+    command.args(["--no-canonicalize", option]).arg(point);
+    Output::of(command).code == 0
+}
+
+fn is_alive(pid: &serde_json::Value) -> bool {
+    Path::new(&format!("/proc/{pid}")).exists()
+}
+
+/// Runs pgbench during a fault, and recovers. Returns the number of commits that pgbench saw.
+fn run_with_fault(fault: Fault, restored: &Restored<'_>, disk: &Disk, before_fault: impl FnOnce()) -> i64 {
+    let (server, dir) = (&restored.server, restored.server.data());
+    let pid_file = fs::read_to_string(dir.join("postmaster.pid")).unwrap();
+    let (postmaster, mount) = (
+        pid_file.lines().next().unwrap().parse().unwrap(),
+        restored.status()["pid"].take(),
+    );
+    let mut command = server.client("pgbench");
+    command.args(["--no-vacuum", "--client=2", "--time=3600"]);
+    // The summary, which pgbench also prints if its connections break, goes to the process's log.
+    let mut shell = Command::new("sh");
+    shell
+        .args(["-c", r#"exec "$@" >&2"#, "sh"])
+        .arg(command.get_program())
+        .args(command.get_args());
+    shell.envs(
+        command
+            .get_envs()
+            .filter_map(|(name, value)| Some((name, value?))),
+    );
+    let workload = Process::start("pgbench", shell, None);
+    let wait_for_commits = || {
+        let count = || server.number("SELECT count(*) FROM pgbench_history");
+        let goal = count() + 100;
+        wait::until("commits", || (count() >= goal).then_some(()));
+    };
+    // After this checkpoint, WAL replay no longer repairs the pages that were written before it.
+    wait_for_commits();
+    server.execute("CHECKPOINT");
+    wait_for_commits();
+    before_fault();
+    match fault {
+        Fault::Mount => kill(&mount),
+        Fault::Server => kill(&postmaster),
+        Fault::Leader => {
+            wait_for_commits();
+            server.execute(
+                "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'pgbench'",
+            );
+        }
+        Fault::Power => {
+            stdout_of(Command::new("python3").args(["-c", SHUT_DOWN]).arg(&disk.point));
+            kill(&mount);
+            kill(&postmaster);
+            unmount("-l", dir);
+            wait::until("the disk to be unused", || {
+                unmount("--", &disk.point).then_some(())
+            });
+            disk.mount();
+        }
+    }
+    wait::until("pgbench to exit", || workload.exited());
+    if matches!(fault, Fault::Server | Fault::Power) {
+        let uses_dir = |process: &PathBuf| fs::read_link(process.join("cwd")).is_ok_and(|cwd| cwd == dir);
+        wait::until("the server's processes to exit", || {
+            let processes = holdfast_integration::harness::entries("/proc".as_ref());
+            (!is_alive(&postmaster) && !processes.iter().any(uses_dir)).then_some(())
+        });
+    }
+    wait::until("the summary of pgbench", || {
+        let lines = workload.lines();
+        lines
+            .iter()
+            .find_map(|line| line.split_once("actually processed: ")?.1.trim().parse().ok())
+    })
+}
+
+#[test]
+fn acknowledged_commits_survive_kills_and_power_cuts() {
+    let mut rng = seed::Rng::new(seed::of_run("instant_kills"));
+    let mut fixture = Fixture::start(seed::long());
+    let archiving = &fixture.archiving;
+    let _ = archiving.cluster.backup(SOURCE).ok();
+    pgbench(&archiving.server, &["--no-vacuum", "--transactions=100"]);
+    archiving.archive_all();
+    let disk = Disk::create(archiving.path("disk.img"), archiving.path("disk"));
+    let dir = disk.point.join("pg");
+    let faults = [Fault::Mount, Fault::Power, Fault::Server, Fault::Leader];
+    for (round, fault) in faults.into_iter().cycle().take(seed::count(3, 32)).enumerate() {
+        fixture.set_paused(true);
+        let restored = fixture.restore(&dir, &["restore", SOURCE]);
+        let leader = fixture
+            .members
+            .as_ref()
+            .map(|_| fixture.archiving.cluster.wait_in_sync());
+        let commits = run_with_fault(fault, &restored, &disk, || {
+            // Some faults hit the background fetch, or its end.
+            fixture.set_paused(rng.chance(0.3));
+            if let (Fault::Leader, Some(members), Some(leader)) = (fault, &fixture.members, &leader) {
+                members.process(leader).kill();
+            }
+            wait::pause_for(Duration::from_millis(rng.below(400)));
+        });
+        let was_mounted = is_mounted(&dir);
+        let resumed = restored.instant("resume", &[]).ok();
+        println!(
+            "round {round}: {fault:?}, {commits} commits, mounted: {was_mounted}; {}",
+            resumed.text().trim()
+        );
+        if resumed.text().starts_with("finished") && resumed.stderr.contains("no server was started") {
+            let (options, log) = (restored.server.options(), dir.join("log"));
+            let start = [
+                "start",
+                "--wait",
+                "--options",
+                &options,
+                "--log",
+                log.to_str().unwrap(),
+            ];
+            let _ = super::tool("pg_ctl", &start, &dir).ok();
+        }
+        let history = || restored.server.number("SELECT count(*) FROM pgbench_history") - 100;
+        // Each client may have one commit whose acknowledgement it did not receive.
+        assert!(
+            (commits..=commits + 2).contains(&history()),
+            "{} of {commits}",
+            history()
+        );
+        assert_eq!(restored.server.query(IS_BALANCED), "t");
+        fixture.set_paused(false);
+        let _ = restored.instant("finish", &[]).ok();
+        assert!(history() >= commits);
+        restored.assert_ordinary();
+        drop(restored);
+        fs::remove_dir_all(&dir).unwrap();
+        if let (Fault::Leader, Some(members), Some(leader)) = (fault, &mut fixture.members, &leader) {
+            members.start(&fixture.archiving.cluster, leader);
+        }
+    }
+}
