@@ -20,7 +20,8 @@ Environment: CARGO_TARGET_DIR is honoured. HOLDFAST_SEED repeats a seeded test r
              HOLDFAST_BENCH_ROUNDS (3), HOLDFAST_BENCH_SCALE (1.0), HOLDFAST_BENCH_DIR, HOLDFAST_BENCH_JSON,
              HOLDFAST_BENCH_MINUTES (60: no round starts that would end later), HOLDFAST_BENCH_TOOLS,
              HOLDFAST_BENCH_PIPELINE (as in level=1,workers=3: the agent's settings) and HOLDFAST_BENCH_DATA
-             (tree,image,text; also many; or bucket, copies, daily, dump, git, plan, postgres, redis, replay, streaming or load alone) configure the benchmark.
+             (tree,image,text; also many, text-image and real, which reads the directories in HOLDFAST_BENCH_FILES; or bucket, copies, daily,
+             dump, git, in-place, plan, postgres, postgres-restore, redis, replay, streaming or load alone) configure the benchmark.
              The tool holdfast-cluster has three controllers; holdfast-baseline runs the programs in HOLDFAST_BENCH_BASELINE.
              HOLDFAST_SCREENSHOTS names a directory for the screenshots that --long takes of the console in Chromium.
              HOLDFAST_FUZZ_SECONDS (300) per target, HOLDFAST_FUZZ_TARGETS (all) configure the fuzzing.
@@ -237,6 +238,8 @@ test_postgres_versions() {
     for version in 13 14 16 17 18 19; do
         if fetch_postgres "$version" "$HOLDFAST_POSTGRES_DIR/$version"; then
             step "PostgreSQL $version" cargo test --workspace --locked --test end_to_end -- --ignored --exact "postgres::versions::version_$version"
+            HOLDFAST_POSTGRES_VERSION=$version step "events in PostgreSQL $version" \
+                cargo test --workspace --locked --test end_to_end -- --ignored accidents_are_listed_and_undone_in_other_versions
         else
             printf '\n=== PostgreSQL %s: NOT TESTED, it could not be installed (that takes micromamba, for 19 npm)\n' "$version"
         fi

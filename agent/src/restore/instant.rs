@@ -88,7 +88,7 @@ pub(crate) async fn run(command: InstantCommand) -> Result<()> {
         }
         InstantCommand::Resume { dir, config } => {
             let command = serve_command(&Config::load(&config)?).map_err(error_with_hint)?;
-            blocking(move || start_and_report(&dir, instant::launch(&dir, command)?)).await
+            blocking(move || start_and_report(&dir, instant::resume(&dir, command)?)).await
         }
         InstantCommand::Stop { dir } => {
             report(&format!("{}\n", blocking(move || instant::stop(&dir)).await?));
@@ -109,15 +109,9 @@ async fn blocking<T: Send + 'static>(
 }
 
 fn start_and_report(dir: &Path, server: Option<Start>) -> Result<(), RestoreError> {
-    match server {
-        Some(server) => {
-            let started = postgres::start(&server, |_| true)?;
-            message!(
-                "the server is running; its output is in {}",
-                started.log.display()
-            );
-        }
-        None => message!("no server was started"),
+    if let Some(server) = server {
+        let started = postgres::start(&server, |_| true)?;
+        message!("started the server; its output is in {}", started.log.display());
     }
     report(&format!("{}\n", instant::status(dir)?));
     Ok(())

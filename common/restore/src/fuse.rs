@@ -13,7 +13,10 @@ use rustix::{
 use std::{
     ffi::CString,
     io,
-    os::fd::{AsFd as _, AsRawFd as _, BorrowedFd},
+    os::{
+        fd::{AsFd as _, AsRawFd as _, BorrowedFd},
+        unix::process::CommandExt as _,
+    },
     path::{Path, PathBuf},
     process::{Command, Stdio},
     thread::{self, JoinHandle},
@@ -63,8 +66,8 @@ impl Mount {
             refusal(
                 ErrorKind::Unsupported,
                 format!("cannot mount a FUSE file system: {}", error.to_string().trim()),
-                "this needs access to /dev/fuse, and either root or fusermount3 (package fuse3); a container also \
-                 needs CAP_SYS_ADMIN",
+                "FUSE needs access to /dev/fuse; a container also needs CAP_SYS_ADMIN; a user other than root needs \
+                 fusermount3 (package fuse3) and write access to the directory",
             )
         })?;
         let thread = thread::Builder::new().name("fuse".into());
@@ -81,9 +84,9 @@ impl Mount {
         self.session.is_finished()
     }
 
-    /// Unmounts the file system unless it is in use. Returns whether it is no longer mounted.
-    pub(crate) fn try_unmount(&self) -> bool {
-        self.has_ended() || unmount(&self.path, UnmountFlags::empty()).is_ok()
+    /// Unmounts the file system unless it is in use.
+    pub(crate) fn try_unmount(&self) {
+        let _ = unmount(&self.path, UnmountFlags::empty());
     }
 }
 
@@ -138,6 +141,8 @@ fn unmount(path: &Path, flags: UnmountFlags) -> io::Result<()> {
     let options = if flags.is_empty() { "-uq" } else { "-uqz" };
     let run = |program| {
         let mut command = Command::new(program);
+        // A signal to the process group of a mount must not interrupt its unmount.
+        command.process_group(0);
         command
             .args([options, "--"])
             .arg(path)

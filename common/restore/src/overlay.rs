@@ -20,6 +20,13 @@ mod operations;
 mod page_map;
 
 pub(crate) use deferred_file::{DeferredFile, Pages};
-pub(crate) use fill::fill;
 pub(crate) use operations::{Extras, Overlay};
 pub(crate) use page_map::PageMap;
+
+/// Splits a path into its directory and its name.
+pub(crate) fn split(path: &[u8]) -> (&[u8], &[u8]) {
+    match path.iter().rposition(|byte| *byte == b'/') {
+        Some(slash) => (&path[..slash], &path[slash + 1..]),
+        None => (b"", path),
+    }
+}

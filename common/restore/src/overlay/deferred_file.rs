@@ -1,6 +1,9 @@
 //! Reads, writes and syncs a deferred file according to the rules in the parent module. All methods may block.
 
-use super::page_map::{PageMap, whole_pages};
+use super::{
+    page_map::{PageMap, whole_pages},
+    split,
+};
 use crate::{
     RestoreError, Result,
     read::ranges::{RangeReader, StoredFile},
@@ -28,7 +31,8 @@ use std::{
 /// What the deferred files of one restore share: the snapshot, and the file with their page maps.
 pub(crate) struct Pages {
     pub(super) reader: RangeReader,
-    maps: File,
+    /// Locked during a write and its sync, because the kernel reports a failed sync to only one caller.
+    maps: Mutex<File>,
     has_sync_failed: AtomicBool,
     last_error: Mutex<Option<String>>,
 }
@@ -37,10 +41,15 @@ impl Pages {
     pub(crate) fn new(reader: RangeReader, maps: File) -> Self {
         Self {
             reader,
-            maps,
+            maps: Mutex::new(maps),
             has_sync_failed: AtomicBool::new(false),
             last_error: Mutex::default(),
         }
+    }
+
+    /// Makes the maps durable that [`DeferredFile::load`] has written.
+    pub(crate) fn sync_maps(&self) -> io::Result<()> {
+        self.maps.lock().sync_all()
     }
 
     /// Whether a sync has failed. The directory must then be mounted again.
@@ -98,6 +107,7 @@ struct State {
 
 impl DeferredFile {
     /// Loads the page map of the file at `path` below `root`, and brings it up to date with the file's size.
+    /// [`Pages::sync_maps`] must be called before the file is used.
     pub(crate) fn load(
         pages: &Pages,
         root: BorrowedFd<'_>,
@@ -107,22 +117,32 @@ impl DeferredFile {
     ) -> Result<Self> {
         let failed = |error| RestoreError::io("load the page map of", shown(&path), error);
         let mut bytes = vec![0; PageMap::stored_len(stored.size) as usize];
-        pages.maps.read_exact_at(&mut bytes, map_offset).map_err(failed)?;
+        pages
+            .maps
+            .lock()
+            .read_exact_at(&mut bytes, map_offset)
+            .map_err(failed)?;
         let map = PageMap::decode(stored.size, &bytes);
         let mut map = map.ok_or_else(|| failed(io::ErrorKind::InvalidData.into()))?;
-        // After a killed process, the file's size or removal may not be durable yet.
         let size = match holdfast_fs::open_file(root, &path) {
             Ok(file) => file.metadata().map_err(failed)?.len(),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
-            Err(error) => return Err(failed(error)),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
+            // A directory is removed only after the removal of its files is recorded, so its disk is not mounted.
+            Err(error) if map.missing_bytes() > 0 && holdfast_fs::open_dir(root, split(&path).0).is_err() => {
+                return Err(RestoreError::io("open", shown(&path), error));
+            }
+            Err(_) => 0,
         };
         if map.truncate(size) {
-            let saved = fs::syncfs(root)
-                .map_err(io::Error::from)
-                .and_then(|()| pages.maps.write_all_at(&map.encode(), map_offset))
-                .and_then(|()| pages.maps.sync_data());
-            saved.map_err(failed)?;
+            // After a killed process, the file's size or removal may not be durable yet.
+            fs::syncfs(root).map_err(|errno| failed(errno.into()))?;
         }
+        // Write even an unchanged map. After a failed sync, the kernel may have it in memory only, and consider it saved.
+        pages
+            .maps
+            .lock()
+            .write_all_at(&map.encode(), map_offset)
+            .map_err(failed)?;
         Ok(Self {
             path,
             stored,
@@ -150,6 +170,11 @@ impl DeferredFile {
     pub(super) fn is_complete(&self) -> bool {
         let (_saving, state) = (self.saving.lock(), self.state.lock());
         state.is_removed || (state.is_saved && state.map.missing_bytes() == 0)
+    }
+
+    pub(super) fn has_unsaved_pages(&self) -> bool {
+        let (_saving, state) = (self.saving.lock(), self.state.lock());
+        !state.is_saved
     }
 
     pub(super) fn missing(&self, range: Range<u64>) -> Vec<Range<u64>> {
@@ -232,8 +257,9 @@ impl DeferredFile {
     }
 
     fn save(&self, pages: &Pages, map: &[u8]) -> io::Result<()> {
-        pages.maps.write_all_at(map, self.map_offset)?;
-        pages.maps.sync_data()
+        let maps = pages.maps.lock();
+        maps.write_all_at(map, self.map_offset)?;
+        maps.sync_data()
     }
 
     /// Changes the file's size. The kernel sends no writes for the file until this returns.

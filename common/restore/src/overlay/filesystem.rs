@@ -33,6 +33,8 @@ use tokio::runtime::Handle;
 const LIFETIME: Duration = Duration::from_secs(60);
 /// The inode of the status file. The other numbers are counted from 1.
 const STATUS_INODE: u64 = 1 << 62;
+/// Maximum number of reads that the kernel sends at once. During an outage, those of missing pages must not take all places.
+const BACKGROUND_REQUESTS_MAX: u16 = 256;
 /// The unit of `st_blocks`.
 const SECTOR: u64 = 512;
 
@@ -174,6 +176,11 @@ fn timespec(time: Option<TimeOrNow>) -> Timespec {
 }
 
 impl Filesystem for OverlayFs {
+    fn init(&mut self, _: &Request<'_>, config: &mut fuser::KernelConfig) -> std::result::Result<(), i32> {
+        let _ = config.set_max_background(BACKGROUND_REQUESTS_MAX);
+        Ok(())
+    }
+
     fn lookup(&mut self, _: &Request<'_>, parent: u64, name: &OsStr, reply: ReplyEntry) {
         let status_name = self.overlay.extras.as_ref().map(|extras| extras.status_name);
         if parent != fuser::FUSE_ROOT_ID || status_name != Some(name.as_bytes()) {

@@ -5,10 +5,7 @@ use crate::{RestoreError, Result, bounds::REGION_BYTES, read::content::SegmentRe
 use parking_lot::Mutex;
 use std::{
     os::fd::{AsFd as _, BorrowedFd},
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
     thread,
 };
 
@@ -17,41 +14,50 @@ const THREADS: usize = 2;
 /// A file is synced after this many regions, which bounds both the work that a crash loses and the wait of an `fsync`.
 const REGIONS_PER_SYNC: usize = 16;
 
-/// Makes one attempt to fetch everything that is missing. Returns whether all files are now complete and durable.
-/// Failures are recorded in `pages`.
-pub(crate) fn fill(pages: &Pages, overlays: &[Arc<Overlay>]) -> bool {
-    let all_files = || {
-        let each = overlays.iter();
-        each.flat_map(|overlay| overlay.files.iter().map(|file| (overlay.root.as_fd(), &**file)))
-    };
-    let (queue, has_failed) = (Mutex::new(all_files()), AtomicBool::new(false));
-    let fail = |error: RestoreError| {
-        has_failed.store(true, Relaxed);
-        pages.record_error(&error);
-    };
-    let work = || {
-        let mut loader = match pages.reader.loader() {
-            Ok(loader) => loader,
-            Err(error) => return fail(error),
+impl Overlay {
+    /// Makes one attempt to fetch everything that is missing. Returns whether all files are now complete and durable.
+    /// Failures are recorded in the overlay's `Pages`.
+    pub(crate) fn fill(&self) -> bool {
+        let (pages, root) = (&*self.pages, self.root.as_fd());
+        let (queue, has_failed) = (Mutex::new(self.files.iter()), AtomicBool::new(false));
+        let fail = |error: RestoreError| {
+            has_failed.store(true, Relaxed);
+            pages.record_error(&error);
         };
-        let next = || queue.lock().next();
-        while let Some((root, file)) = next() {
-            // Damage affects only its own region, but an outage or a full disk ends the attempt.
-            if let Err(error) = fill_file(pages, root, file, &mut loader, &fail) {
-                return fail(error.at(&file.path));
+        let work = || {
+            let mut loader = match pages.reader.loader() {
+                Ok(loader) => loader,
+                Err(error) => return fail(error),
+            };
+            let next = || queue.lock().next();
+            while let Some(file) = next() {
+                // Damage affects only its own region, but an outage or a full disk ends the attempt.
+                if let Err(error) = fill_file(pages, root, file, &mut loader, &fail) {
+                    return fail(error.at(&file.path));
+                }
+                if !has_failed.load(Relaxed) {
+                    pages.clear_error();
+                }
             }
-            if !has_failed.load(Relaxed) {
-                pages.clear_error();
+        };
+        thread::scope(|scope| {
+            for _ in 1..THREADS {
+                scope.spawn(work);
+            }
+            work();
+        });
+        self.files.iter().all(|file| file.is_complete()) && !pages.has_sync_failed()
+    }
+
+    /// Makes every page that is present durable.
+    pub(crate) fn sync(&self) -> std::io::Result<()> {
+        for deferred in self.files.iter().filter(|file| file.has_unsaved_pages()) {
+            if let Some(file) = deferred.open(self.root.as_fd())? {
+                deferred.sync(&self.pages, &file)?;
             }
         }
-    };
-    thread::scope(|scope| {
-        for _ in 1..THREADS {
-            scope.spawn(work);
-        }
-        work();
-    });
-    all_files().all(|(_, file)| file.is_complete()) && !pages.has_sync_failed()
+        Ok(())
+    }
 }
 
 fn fill_file(

@@ -3,7 +3,7 @@
 //! The kernel has already checked the caller's permissions. Paths are opened without following symlinks, so the owner of
 //! the directory cannot lead a process that runs as root out of it.
 
-use super::{DeferredFile, Pages, nodes::Nodes};
+use super::{DeferredFile, Pages, nodes::Nodes, split};
 use holdfast_fs::{open_below, open_dir};
 use parking_lot::{Mutex, MutexGuard};
 use rustix::{
@@ -24,8 +24,8 @@ const PERMITTED_MODE: u32 = 0o1777;
 
 /// The differences between the mounted view and the directory below it.
 pub(crate) struct Extras {
-    /// A top-level name that the mount hides.
-    pub(crate) hidden: &'static [u8],
+    /// The name and the handle of a top-level directory that the mount hides.
+    pub(crate) hidden: (&'static [u8], OwnedFd),
     /// A path that the mount shows, and the name that this file has in the same directory below the mount.
     pub(crate) alias: (&'static [u8], &'static [u8]),
     /// The top-level name of a read-only file that is not listed, and the function that generates its content.
@@ -49,6 +49,7 @@ pub(crate) struct Overlay {
 pub(super) struct Entry<'o> {
     pub(super) dir: OwnedFd,
     pub(super) name: Vec<u8>,
+    overlay: &'o Overlay,
     _alias: Option<MutexGuard<'o, bool>>,
 }
 
@@ -56,7 +57,8 @@ impl Entry<'_> {
     /// Opens the entry itself, even if it is a symlink or a socket.
     pub(super) fn handle(&self) -> Result<File> {
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        Ok(fs::openat(&self.dir, &self.name[..], flags, Mode::empty())?.into())
+        let handle = fs::openat(&self.dir, &self.name[..], flags, Mode::empty())?;
+        Ok(self.overlay.unless_hidden(handle)?.into())
     }
 
     pub(super) fn open(&self, flags: OFlags) -> Result<File> {
@@ -127,8 +129,20 @@ impl Overlay {
     fn is_hidden(&self, path: &[u8]) -> bool {
         self.extras.as_ref().is_some_and(|extras| {
             let (shown, stored) = extras.alias;
-            path == extras.hidden || path == extras.status_name || split(path) == (split(shown).0, stored)
+            path == extras.hidden.0 || path == extras.status_name || split(path) == (split(shown).0, stored)
         })
+    }
+
+    /// Refuses the hidden directory under any name. The owner of the directory below the mount can rename it to a name
+    /// whose permissions the kernel has cached.
+    fn unless_hidden(&self, handle: OwnedFd) -> Result<OwnedFd> {
+        if let Some(extras) = &self.extras {
+            let (found, hidden) = (fs::fstat(&handle)?, fs::fstat(&extras.hidden.1)?);
+            if (found.st_dev, found.st_ino) == (hidden.st_dev, hidden.st_ino) {
+                return Err(Errno::NOENT.into());
+            }
+        }
+        Ok(handle)
     }
 
     pub(super) fn entry(&self, path: &[u8]) -> Result<Entry<'_>> {
@@ -148,8 +162,9 @@ impl Overlay {
             _ => name,
         };
         Ok(Entry {
-            dir: open_dir(&self.root, parent)?,
+            dir: self.unless_hidden(open_dir(&self.root, parent)?)?,
             name: name.to_vec(),
+            overlay: self,
             _alias: guard,
         })
     }
@@ -332,14 +347,6 @@ fn as_caller((uid, gid): (u32, u32), create: impl FnOnce() -> rustix::io::Result
     set_thread_res_uid(None, Uid::ROOT, None)?;
     set_thread_res_gid(None, own_gid, None)?;
     Ok(created?)
-}
-
-/// Splits a path into its directory and its name.
-fn split(path: &[u8]) -> (&[u8], &[u8]) {
-    match path.iter().rposition(|byte| *byte == b'/') {
-        Some(slash) => (&path[..slash], &path[slash + 1..]),
-        None => (b"", path),
-    }
 }
 
 fn joined(dir: &[u8], name: &[u8]) -> Vec<u8> {

@@ -60,7 +60,8 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, command: InstantCommand) ->
                 Some(_) => Backups::Store(store),
                 None => Backups::Cluster(context::directory(config_dir)?),
             };
-            start_and_report(&dir, launch(&dir, &backups).await?).await
+            let (path, command) = (dir.clone(), serve_command(&backups)?);
+            start_and_report(&dir, blocking(move || instant::resume(&path, command)).await?).await
         }
         InstantCommand::Stop { dir } => {
             output::report(&format!("{}\n", blocking(move || instant::stop(&dir)).await?));
@@ -71,22 +72,22 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, command: InstantCommand) ->
 }
 
 async fn start_and_report(dir: &Path, server: Option<Start>) -> Result<()> {
-    match server {
-        Some(server) => {
-            let started = start_and_wait(server, Arc::default()).await?;
-            message!(
-                "the server is running; its output is in {}",
-                started.log.display()
-            );
-        }
-        None => message!("no server was started"),
+    if let Some(server) = server {
+        let started = start_and_wait(server, Arc::default()).await?;
+        message!("started the server; its output is in {}", started.log.display());
     }
     output::report(&format!("{}\n", instant::status(dir).map_err(lift)?));
     Ok(())
 }
 
-/// Starts the background process for `dir`. Returns how to start the server, if that is needed.
-pub(crate) async fn launch(dir: &Path, backups: &Backups) -> Result<Option<Start>> {
+/// Starts the background process for `dir`.
+pub(crate) async fn launch(dir: &Path, backups: &Backups) -> Result<()> {
+    let (dir, command) = (dir.to_owned(), serve_command(backups)?);
+    blocking(move || instant::launch(&dir, command)).await.map(drop)
+}
+
+/// The command of the background process, without its directory.
+fn serve_command(backups: &Backups) -> Result<Command> {
     // The process runs in another working directory.
     let absolute = |path: &Path| std::path::absolute(path).map_err(io(format!("resolve {}", path.display())));
     let mut command = Command::new(std::env::current_exe().map_err(io("find this program"))?);
@@ -111,8 +112,7 @@ pub(crate) async fn launch(dir: &Path, backups: &Backups) -> Result<Option<Start
             }
         }
     }
-    let dir = dir.to_owned();
-    blocking(move || instant::launch(&dir, command)).await
+    Ok(command)
 }
 
 /// Tells the operator what remains to be done after an instant restore.

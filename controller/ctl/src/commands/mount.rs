@@ -69,6 +69,7 @@ pub(super) async fn open_store(
 }
 
 async fn serve(list: impl SnapshotList, only: Option<SnapshotId>, args: MountArgs) -> Result<()> {
+    let survives_hangup = ignores_hangup();
     let handle = |kind| signal(kind).map_err(io("handle signals"));
     let (mut interrupt, mut terminate, mut hangup) = (
         handle(SignalKind::interrupt())?,
@@ -86,11 +87,19 @@ async fn serve(list: impl SnapshotList, only: Option<SnapshotId>, args: MountArg
         tokio::select! {
             _ = interrupt.recv() => break,
             _ = terminate.recv() => break,
-            _ = hangup.recv() => break,
+            _ = hangup.recv(), if !survives_hangup => break,
             () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
     }
     Ok(())
+}
+
+/// Whether this process was started with `SIGHUP` ignored, as by `nohup`.
+fn ignores_hangup() -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    // SIGHUP has the number 1, and therefore the lowest bit.
+    ignored.is_some_and(|mask| u64::from_str_radix(mask.trim(), 16).is_ok_and(|mask| mask & 1 == 1))
 }
 
 /// Runs `work` on a thread that may block.

@@ -205,11 +205,13 @@ fn server_is_usable_before_its_data_is_fetched() {
     };
     assert_changed();
 
+    assert!(is_mounted(&dir) && !is_mounted(&space));
+
     // Without the mount, the directory can neither be started nor be overwritten.
     let overwrite = [&command[..], &["--in-place", "--to", dir.to_str().unwrap()]].concat();
     assert_reports(cluster.ctl(&overwrite), 11, "unfinished instant restore");
     let _ = restored.instant("stop", &[]).ok();
-    assert!(!is_mounted(&dir) && !is_mounted(&space));
+    assert!(!is_mounted(&dir));
     assert_reports(restored.instant("status", &[]), 1, "instant resume");
     assert_reports(cluster.ctl(&overwrite), 11, "unfinished instant restore");
     let start = tool("pg_ctl", &["start", "--wait"], &dir);
@@ -219,19 +221,18 @@ fn server_is_usable_before_its_data_is_fetched() {
         start.text()
     );
 
-    // A tablespace whose disk is not mounted must not be taken for removed files.
-    let moved = base.join("moved");
+    // PostgreSQL suggests creating the missing control file. That must not be taken for a finished restore.
+    fs::write(dir.join("global/pg_control"), "").unwrap();
+    assert_reports(restored.instant("resume", &[]), 11, "remove that file");
+    fs::remove_file(dir.join("global/pg_control")).unwrap();
+    // Files on a disk that is not mounted must not be taken for removed ones.
     let rename = |from: &Path, to: &Path| rustix::fs::rename(from, to).unwrap();
-    rename(&space, &moved);
-    Server::make_dir(&space);
-    assert_reports(
-        restored.instant("resume", &[]),
-        1,
-        "is not the directory that was restored",
-    );
-    rename(&moved, &space);
+    rename(&dir.join("base"), &base.join("moved"));
+    assert_reports(restored.instant("resume", &[]), 1, "open base/");
+    rename(&base.join("moved"), &dir.join("base"));
 
     let _ = restored.instant("resume", &[]).ok();
+    assert_changed();
     kill(&restored.status()["pid"]);
     wait::until("the kill", || {
         (restored.status()["phase"] == "interrupted").then_some(())
@@ -245,13 +246,50 @@ fn server_is_usable_before_its_data_is_fetched() {
         .ok();
     assert_changed();
     fixture.set_paused(false);
+    // A server that could not be restarted as it runs now is left running.
+    let settings = dir.join("postgresql.conf");
+    let valid = fs::read_to_string(&settings).unwrap();
+    fs::write(&settings, format!("{valid}shared_buffers = 12XB\n")).unwrap();
+    assert_reports(restored.instant("finish", &[]), 1, "12XB");
+    fs::write(&settings, valid).unwrap();
+    assert_changed();
     let _ = restored.instant("finish", &[]).ok();
-    assert!(!is_mounted(&space));
     assert_changed();
     restored.assert_ordinary();
 
+    // A table restore also reads tablespaces on demand.
+    let table = [
+        "--table",
+        "spaced",
+        "--as",
+        "copy",
+        "--at",
+        &at,
+        "--into",
+        &server.connection(),
+    ];
+    assert_reports(
+        cluster.ctl([&["restore", SOURCE], &table[..]].concat()),
+        0,
+        "with 50000 rows",
+    );
+
     // An instant restore may replace that cluster. Once all is fetched, any shutdown ends the mount.
+    fixture.set_paused(true);
     let restored = fixture.restore(&dir, &[&command[..], &["--in-place"]].concat());
+    let (options, log) = (restored.server.options(), dir.join("log"));
+    let _ = tool(
+        "pg_ctl",
+        &["restart", "--options", &options, "--log", log.to_str().unwrap()],
+        &dir,
+    )
+    .ok();
+    fixture.set_paused(false);
+    assert_reports(
+        restored.instant("finish", &[]),
+        11,
+        "something else has started it",
+    );
     assert_eq!(restored.server.number("SELECT count(*) FROM dropped"), 50_000);
     wait::until("the fetch", || {
         (restored.status()["phase"] == "fetched").then_some(())
@@ -259,6 +297,7 @@ fn server_is_usable_before_its_data_is_fetched() {
     let _ = tool("pg_ctl", &["stop", "--mode=fast"], &dir).ok();
     wait::until("the unmount", || (!is_mounted(&dir)).then_some(()));
     let _ = tool("pg_checksums", &["--check"], &dir).ok();
+    assert_reports(restored.instant("resume", &[]), 11, "its server is not running");
 }
 
 #[test]
@@ -277,7 +316,7 @@ fn a_plan_restores_instantly_on_an_agent() {
     let (cluster, server) = (&fixture.archiving.cluster, &fixture.archiving.server);
     // Settings for the restored server. The running server has them on its command line.
     server.configure(&format!(
-        "listen_addresses = ''\nport = 5432\nunix_socket_directories = '{}'",
+        "fsync = off\nlisten_addresses = ''\nport = 5432\nunix_socket_directories = '{}'",
         socket.display()
     ));
     let _ = cluster.backup(SOURCE).ok();
@@ -296,6 +335,8 @@ fn a_plan_restores_instantly_on_an_agent() {
             .contains("holdfast-agent instant finish"),
         "{report}"
     );
+    // The stop below must keep these changes, although the server never syncs them.
+    assert_eq!(restored.server.query("SHOW fsync"), "off");
     pgbench(&restored.server, &["--no-vacuum", "--transactions=20"]);
 
     let agent = |action: &str, options: &[&str]| {

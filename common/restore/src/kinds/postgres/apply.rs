@@ -114,10 +114,7 @@ pub(super) fn run_deferring(
     }
 
     let (owner, renumbered) = owner::of(snapshot, options.owners)?;
-    let deferred = match deferral {
-        Deferral::Nothing => Vec::new(),
-        Deferral::Instant(_) | Deferral::OnDemand => defer::select(opener, snapshot, &plan)?,
-    };
+    let deferred = defer::select(opener, snapshot, &plan, deferral)?;
     let mut restore = ClusterRestore {
         deferral,
         // A dry run checks that the store has all content.

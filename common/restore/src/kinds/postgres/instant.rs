@@ -1,7 +1,7 @@
 //! Instant restores, which start a server before its relation files have been fetched.
 //!
 //! [`restore`] writes everything else, and leaves a sparse file for each large relation file. A background process then
-//! mounts an overlay over the data directory and each tablespace ([`serve`]), which fetches their pages on demand and in
+//! mounts an overlay over the data directory ([`serve`]), which fetches their pages on demand and in
 //! the background. Until all pages are durable, the control file has its real name only in the mount, so no server can
 //! start without it.
 
@@ -10,7 +10,7 @@ pub(super) mod deferred;
 pub(super) mod served;
 pub(super) mod state;
 
-pub use control::{Phase, Status, finish, launch, snapshot_of, status, stop};
+pub use control::{Phase, Status, finish, launch, resume, snapshot_of, status, stop};
 pub use served::serve;
 
 use super::{Backup, PostgresReport, Request, Start, Until, apply};

@@ -4,6 +4,7 @@
 use super::{
     TablespaceTarget,
     files::{self, Owner, failed, make_dir},
+    instant,
     marker::{self, Marker, Phase},
     plan::{Plan, StartMode, inspect},
     wal::directory,
@@ -59,6 +60,11 @@ impl LockedDataDir {
             marker_file,
             system_id,
         };
+        // An instant restore may have started its server since the inspection.
+        if let Err(error) = instant::state::refuse_overwrite(&plan.dir) {
+            files::remove(locked.dir(), marker::NAME.as_bytes())?;
+            return Err(error);
+        }
         let phase = match plan.begin {
             StartMode::Fresh => {
                 let empty = files::is_empty_except(locked.dir(), marker::NAME.as_bytes());

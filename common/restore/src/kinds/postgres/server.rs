@@ -6,11 +6,12 @@
 
 pub(super) mod preload;
 pub(super) mod process;
+pub(super) mod running;
 pub(super) mod scratch;
 pub mod scratch_settings;
 mod start_log;
 
-use super::{DataDir, files, wal::replay_end};
+use super::{DataDir, wal::replay_end};
 use crate::{
     RestoreError, Result,
     error::{
@@ -27,7 +28,7 @@ use std::{
     collections::BTreeSet,
     env,
     io::Read as _,
-    os::{fd::BorrowedFd, unix::process::CommandExt as _},
+    os::unix::process::CommandExt as _,
     path::{Path, PathBuf},
     process::{Child, Stdio},
     thread,
@@ -40,8 +41,6 @@ const CONTROL_FILE: &str = "global/pg_control";
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The timeout for `pg_ctl`. It is very long because replay may take days, and a server that exits is noticed anyway.
 const PG_CTL_TIMEOUT_SECS: &str = "8640000";
-/// How long a fast shutdown may take. Its checkpoint writes all changed buffers.
-const STOP_TIMEOUT_SECS: &str = "3600";
 /// Maximum number of bytes read from `postmaster.pid`.
 const PID_FILE_LEN_MAX: usize = 4096;
 /// Maximum number of attempts to read the control file. Its checksum can be wrong while the server is writing it.
@@ -181,54 +180,6 @@ pub fn start(start: &Start, mut on_progress: impl FnMut(Lsn) -> bool) -> Result<
         }
         thread::park_timeout(POLL_INTERVAL);
     }
-}
-
-/// Shuts down the server in the directory `dir`, whose path is `path`, and waits for it. Sessions are disconnected.
-pub(super) fn stop(dir: BorrowedFd<'_>, path: &Path, major: u32) -> Result<()> {
-    let stat = rustix::fs::fstat(dir).map_err(|errno| io_error("inspect", path)(errno.into()))?;
-    let owner = RunAs {
-        uid: stat.st_uid,
-        gid: stat.st_gid,
-    };
-    let program = programs(major, owner)
-        .ok_or(PostgresError::NoPrograms { major })?
-        .join("pg_ctl");
-    let mut command = owner.command(&program, Network::Shared);
-    command.args([
-        "stop",
-        "--mode=fast",
-        "--wait",
-        "--silent",
-        "--timeout",
-        STOP_TIMEOUT_SECS,
-        "--pgdata",
-    ]);
-    let status = command.arg(path).status().map_err(io_error("run", &program))?;
-    if status.success() {
-        return Ok(());
-    }
-    Err(io_error("stop the server in", path)(std::io::Error::other(
-        status.to_string(),
-    )))
-}
-
-/// Whether the directory has a `postmaster.pid`, which a server removes when it shuts down.
-pub(super) fn has_pid_file(dir: BorrowedFd<'_>) -> bool {
-    !matches!(files::read(dir, PID_FILE.as_bytes(), PID_FILE_LEN_MAX), Ok(None))
-}
-
-/// Whether a server is running in the directory.
-pub(super) fn is_running_in(dir: BorrowedFd<'_>) -> bool {
-    state_in(dir).is_some()
-}
-
-/// Whether the server in the directory has started to accept connections.
-pub(super) fn answers_queries(dir: BorrowedFd<'_>) -> bool {
-    state_in(dir) == Some(PidFileState::Ready)
-}
-
-fn state_in(dir: BorrowedFd<'_>) -> Option<PidFileState> {
-    running_state(&files::read(dir, PID_FILE.as_bytes(), PID_FILE_LEN_MAX).ok()??)
 }
 
 /// Finds the directory with the programs of this major version, in the usual package locations or on `PATH`.

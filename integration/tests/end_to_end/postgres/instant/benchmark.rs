@@ -173,7 +173,7 @@ fn scratch_space_of_table_restore(setup: &Archiving) -> u64 {
     let mut command = setup.cluster.command(&setup.cluster.binaries().ctl());
     command
         .env("TMPDIR", &temporary)
-        .args(["restore", SOURCE, "--table", "small", "--rename", "copy"]);
+        .args(["restore", SOURCE, "--table", "small", "--as", "copy"]);
     command.args(["--into", &setup.server.connection()]);
     rustix::fs::sync();
     // The mount hides the allocated sizes, so the free space of the file system is sampled.

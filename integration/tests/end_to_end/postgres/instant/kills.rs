@@ -161,12 +161,18 @@ fn acknowledged_commits_survive_kills_and_power_cuts() {
             wait::pause_for(Duration::from_millis(rng.below(400)));
         });
         let was_mounted = is_mounted(&dir);
-        let resumed = restored.instant("resume", &[]).ok();
+        let resumed = restored.instant("resume", &[]);
         println!(
             "round {round}: {fault:?}, {commits} commits, mounted: {was_mounted}; {}",
             resumed.text().trim()
         );
-        if resumed.text().starts_with("finished") && resumed.stderr.contains("no server was started") {
+        // If everything had been fetched, the server is started as usual.
+        if resumed.code != 0 {
+            assert!(
+                resumed.stderr.contains("is an ordinary data directory"),
+                "{}",
+                resumed.stderr
+            );
             let (options, log) = (restored.server.options(), dir.join("log"));
             let start = [
                 "start",

@@ -6,7 +6,6 @@ use crate::{
     kinds::postgres::{
         DATA, Plan,
         backup::tablespace_tree,
-        files::failed,
         instant::{
             Deferral,
             deferred::{self, DeferredFiles},
@@ -26,10 +25,21 @@ pub(super) struct DeferredTree {
     files: DeferredFiles,
 }
 
-/// Selects the deferred files, beginning with those of the data directory. A tablespace that is restored in place has
-/// none, because its location may hold other files, which limits the restore to selected paths.
-pub(super) fn select(opener: &mut BlobOpener, snapshot: &Snapshot, plan: &Plan) -> Result<Vec<DeferredTree>> {
-    let tablespaces = plan.tablespaces.iter().filter(|target| !target.in_use);
+/// Selects the deferred files, beginning with those of the data directory.
+///
+/// Only a temporary server has deferred files in other directories. A server holds only its data directory open, so the
+/// mount of a tablespace could be removed while it runs, for example during a reboot. It would then use the sparse files.
+pub(super) fn select(
+    opener: &mut BlobOpener,
+    snapshot: &Snapshot,
+    plan: &Plan,
+    deferral: &Deferral,
+) -> Result<Vec<DeferredTree>> {
+    let tablespaces = match deferral {
+        Deferral::Nothing => return Ok(Vec::new()),
+        Deferral::Instant(_) => [].iter(),
+        Deferral::OnDemand => plan.tablespaces.iter(),
+    };
     let tablespaces = tablespaces.map(|target| (tablespace_tree(target.oid), &target.dir));
     let mut trees = Vec::new();
     for (path, dir) in [(DATA.to_owned(), &plan.dir)].into_iter().chain(tablespaces) {
@@ -68,9 +78,6 @@ impl ClusterRestore<'_> {
             let tree = Tree {
                 path: path.clone(),
                 dir: place_of(&root).map_err(crate::error::io_error("resolve", dir))?,
-                inode: rustix::fs::fstat(&root)
-                    .map_err(failed("inspect", path.as_bytes()))?
-                    .st_ino,
             };
             trees.push((tree, files));
         }

@@ -7,7 +7,7 @@ use crate::{
     fuse::{self, refusal},
     kinds::postgres::{
         Start,
-        server::{self, process::is_running},
+        server::{process::is_running, running},
     },
     scratch_processes, shown,
 };
@@ -66,6 +66,8 @@ pub struct Status {
     pub error: Option<String>,
     /// The ID of the background process.
     pub pid: Option<u32>,
+    /// Whether a server is running in the directory.
+    pub is_server_running: bool,
 }
 
 /// The content of the mount's status file.
@@ -78,23 +80,31 @@ pub(super) struct LiveStatus {
 impl fmt::Display for Status {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (total, missing) = (self.total_bytes.unwrap_or(0), self.missing_bytes.unwrap_or(0));
+        let server = if self.is_server_running {
+            "running"
+        } else {
+            "not running"
+        };
         match self.phase {
             Phase::Fetching => write!(
                 f,
                 "fetching: {} of {} remain",
                 format_size(missing),
                 format_size(total)
-            ),
+            )?,
             Phase::Fetched => write!(
                 f,
-                "fetched: all data is local, and the mount ends when the server stops"
-            ),
-            Phase::Interrupted => write!(
-                f,
-                "interrupted: the server cannot run until the restore is resumed"
-            ),
-            Phase::Finished => write!(f, "finished: this is an ordinary data directory"),
+                "fetched: all data is local, and the mount ends with the next shutdown"
+            )?,
+            Phase::Interrupted => {
+                return write!(
+                    f,
+                    "interrupted: the server cannot run until the restore is resumed"
+                );
+            }
+            Phase::Finished => write!(f, "finished: this is an ordinary data directory")?,
         }
+        write!(f, "; the server is {server}")
     }
 }
 
@@ -118,6 +128,24 @@ impl Status {
             )),
             (None, _) => Ok(()),
         }
+    }
+}
+
+/// Like [`launch`], but fails if that leaves no server to start and none is running.
+///
+/// # Errors
+/// As [`launch`]; `Conflict` if the restore has finished, because its server's options are then no longer known.
+pub fn resume(dir: &Path, command: Command) -> Result<Option<Start>> {
+    match launch(dir, command)? {
+        None if !is_server_running(dir) => Err(refusal(
+            ErrorKind::Conflict,
+            format!(
+                "{} is an ordinary data directory, and its server is not running",
+                dir.display()
+            ),
+            "start the server through its service, or with pg_ctl start",
+        )),
+        server => Ok(server),
     }
 }
 
@@ -155,7 +183,10 @@ fn live_status(dir: &Path) -> Result<Option<LiveStatus>> {
 /// `NotFound` if it is neither an instant restore nor a data directory.
 pub fn status(dir: &Path) -> Result<Status> {
     if let Some(live) = live_status(dir)? {
-        return Ok(live.status);
+        return Ok(Status {
+            is_server_running: is_server_running(dir),
+            ..live.status
+        });
     }
     let phase = if fuse::is_disconnected(dir) || state::is_unfinished(dir) {
         Phase::Interrupted
@@ -178,6 +209,7 @@ pub fn status(dir: &Path) -> Result<Status> {
         missing_bytes: None,
         error: None,
         pid: None,
+        is_server_running: phase == Phase::Finished && is_server_running(dir),
     })
 }
 
@@ -193,19 +225,13 @@ pub fn snapshot_of(dir: &Path) -> Result<SnapshotId> {
     Ok(read_state(dir)?.0.snapshot)
 }
 
-/// Removes what a killed background process has left: the server that used its mounts, and those mounts.
+/// Removes what a killed background process has left: the server that used its mount, that mount, and an obsolete state.
 fn clean_up(dir: &Path) -> Result<()> {
     if fuse::is_disconnected(dir) {
         scratch_processes::stop(dir).map_err(io_error("stop the server in", dir))?;
         fuse::detach(dir)?;
     }
-    let links = dir.join("pg_tblspc").read_dir().into_iter().flatten().flatten();
-    for tablespace in links.filter_map(|link| link.path().read_link().ok()) {
-        if fuse::is_disconnected(&tablespace) {
-            fuse::detach(&fuse::resolve(&tablespace)?)?;
-        }
-    }
-    if dir.join(state::CONTROL_PATH).exists() {
+    if status(dir)?.phase == Phase::Finished {
         state::remove(File::open(dir).map_err(io_error("open", dir))?.as_fd())?;
     }
     Ok(())
@@ -228,6 +254,17 @@ pub fn launch(dir: &Path, mut command: Command) -> Result<Option<Start>> {
     clean_up(dir)?;
     if status(dir)?.phase == Phase::Finished {
         return Ok(None);
+    }
+    if dir.join(state::CONTROL_PATH).exists() {
+        return Err(refusal(
+            ErrorKind::Conflict,
+            format!(
+                "{} was created in the unfinished restore {}",
+                state::CONTROL_PATH,
+                dir.display()
+            ),
+            "remove that file; if a server or pg_resetwal has used it, the data may be corrupt",
+        ));
     }
     let (state, state_dir) = read_state(dir)?;
     let log = state::open(
@@ -256,6 +293,7 @@ pub fn launch(dir: &Path, mut command: Command) -> Result<Option<Start>> {
                 let lines: Vec<_> = quoted[..len]
                     .trim_ascii()
                     .split(|byte| *byte == b'\n')
+                    .filter(|line| !line.starts_with(b"  next:"))
                     .map(shown)
                     .collect();
                 return Err(refusal(
@@ -276,10 +314,10 @@ pub fn launch(dir: &Path, mut command: Command) -> Result<Option<Start>> {
 }
 
 fn is_server_running(dir: &Path) -> bool {
-    File::open(dir).is_ok_and(|handle| server::is_running_in(handle.as_fd()))
+    File::open(dir).is_ok_and(|handle| running::is_running(handle.as_fd()))
 }
 
-/// Stops the server and the background process, and removes the mounts. An ordinary data directory is left alone.
+/// Stops the server and the background process, and removes the mount. An ordinary data directory is left alone.
 ///
 /// # Errors
 /// If the directory is not an instant restore, or its server does not stop.
@@ -297,26 +335,16 @@ pub fn stop(dir: &Path) -> Result<Status> {
         while is_running(pid) {
             thread::park_timeout(POLL_INTERVAL);
         }
-        if is_server_running(dir) {
-            return Err(refusal(
-                ErrorKind::Unavailable,
-                format!(
-                    "the server in {} did not shut down, and has lost its files",
-                    dir.display()
-                ),
-                "kill it; it recovers from its WAL at the next start",
-            ));
-        }
     }
     clean_up(dir)?;
     status(dir)
 }
 
-/// Waits until everything is fetched, and then removes the mounts. Returns how to start the server if it was running.
+/// Waits until everything is fetched, and then removes the mount. Returns how to start the server if it was running.
 /// `on_progress` is called with each status until then, and ends the wait by returning an error.
 ///
 /// # Errors
-/// Those of `on_progress` and [`stop`].
+/// Those of `on_progress` and [`stop`]. A server that could not be started again in the same way keeps running.
 pub fn finish(dir: &Path, mut on_progress: impl FnMut(&Status) -> Result<()>) -> Result<Option<Start>> {
     let dir = &fuse::resolve(dir)?;
     let server = loop {
@@ -327,9 +355,22 @@ pub fn finish(dir: &Path, mut on_progress: impl FnMut(&Status) -> Result<()>) ->
         }
         thread::park_timeout(PROGRESS_INTERVAL);
     };
-    let server = server.filter(|_| is_server_running(dir));
+    let server = server
+        .filter(|_| is_server_running(dir))
+        .map(|server| server.start(dir));
+    if let Some(server) = &server {
+        let handle = File::open(dir).map_err(io_error("open", dir))?;
+        if !running::was_started_by_restore(handle.as_fd()) {
+            return Err(refusal(
+                ErrorKind::Conflict,
+                "all data is fetched, but the server was not restarted, because something else has started it".into(),
+                "stop it in the same way, wait until `instant status` reports finished, and start it again",
+            ));
+        }
+        running::check_configuration(handle.as_fd(), server)?;
+    }
     match stop(dir)?.phase {
-        Phase::Finished => Ok(server.map(|server| server.start(dir))),
+        Phase::Finished => Ok(server),
         _ => Err(RestoreError::Invalid(
             "the directory changed while the restore was being finished",
         )),

@@ -56,11 +56,7 @@ pub(crate) fn select(opener: &mut BlobOpener, snapshot: &Snapshot, tree: &str) -
 /// Durably replaces each deferred file below `root` with a sparse file of its size.
 pub(crate) fn create_placeholders(root: BorrowedFd<'_>, files: &DeferredFiles, owner: Owner) -> Result<()> {
     for (path, stored) in files {
-        let name_start = path
-            .iter()
-            .rposition(|byte| *byte == b'/')
-            .map_or(0, |slash| slash + 1);
-        let (parent, name) = (&path[..name_start.saturating_sub(1)], &path[name_start..]);
+        let (parent, name) = crate::overlay::split(path);
         let create = || {
             let dir = open_dir(root, parent)?;
             match fs::unlinkat(&dir, name, AtFlags::empty()) {

@@ -9,8 +9,8 @@ use crate::{
     RestoreError, Result, Snapshot,
     error::io_error,
     fuse::{self, MARK_INTERVAL, Mount, refusal},
-    kinds::postgres::{files, marker, plan::inspect, server},
-    overlay::{self, DeferredFile, Extras, Overlay, PageMap, Pages},
+    kinds::postgres::{files, marker, server::running},
+    overlay::{DeferredFile, Extras, Overlay, PageMap, Pages},
     read::ranges::{ContentCache, RangeReader},
     target_dir,
 };
@@ -22,7 +22,7 @@ use rustix::{
     process::{Resource, getrlimit, setrlimit},
 };
 use std::{
-    os::fd::{AsFd as _, BorrowedFd},
+    os::fd::{AsFd as _, BorrowedFd, OwnedFd},
     path::Path,
     sync::{
         Arc,
@@ -57,7 +57,7 @@ impl Drop for Served {
 }
 
 impl Served {
-    /// Mounts the data directory `dir` and its tablespaces. Must be called on a blocking thread of a tokio runtime.
+    /// Mounts the data directory `dir` and any tablespaces with deferred files. Must be called on a blocking thread of a tokio runtime.
     pub(crate) fn mount(dir: &Path, snapshot: &Snapshot) -> Result<Self> {
         let dir = &fuse::resolve(dir)?;
         let data_dir = open(dir)?;
@@ -77,25 +77,14 @@ impl Served {
                 "stop the programs that use its earlier mount, and try again",
             ));
         }
-        inspect::refuse_running(data_dir.as_fd(), dir)?;
         // The restore may have been interrupted just before it removed its marker.
         files::remove(data_dir.as_fd(), marker::NAME.as_bytes())?;
-        // A killed process may have left changes of the maps that are not yet durable.
-        maps.sync_all().map_err(io_error("sync the page maps of", dir))?;
-
         let reader = RangeReader::new(snapshot.reader(), &ContentCache::new()?);
         let pages = Arc::new(Pages::new(reader, maps));
         let (mut opener, mut map_offset, mut loaded) = (snapshot.reader().opener()?, 0, Vec::new());
         let mut total_bytes = 0;
         for tree in &state.trees {
             let root = open(&tree.dir)?;
-            if fs::fstat(&root).map(|stat| stat.st_ino) != Ok(tree.inode) {
-                return Err(refusal(
-                    ErrorKind::Conflict,
-                    format!("{} is not the directory that was restored", tree.dir.display()),
-                    "mount its disk; an unfinished instant restore cannot be copied",
-                ));
-            }
             let mut files = Vec::new();
             for (path, stored) in deferred::select(&mut opener, snapshot, &tree.path)? {
                 let size = stored.size;
@@ -112,12 +101,22 @@ impl Served {
             loaded.push((root, files));
         }
 
+        pages
+            .sync_maps()
+            .map_err(io_error("sync the page maps of", dir))?;
+
         let is_complete = Arc::new(AtomicBool::new(false));
         let all_files = loaded
             .iter()
             .flat_map(|(_, files)| files.iter().cloned())
             .collect();
-        let mut extras = Some(extras(&state, total_bytes, all_files, &pages, &is_complete));
+        let mut extras = Some(extras(
+            (&state, state_dir),
+            total_bytes,
+            all_files,
+            &pages,
+            &is_complete,
+        ));
         let overlays = loaded.into_iter();
         let overlays: Vec<_> = overlays
             .map(|(root, files)| Overlay::new(root, files, &pages, extras.take()))
@@ -156,17 +155,17 @@ impl Served {
 
     /// Fetches all missing pages on another thread, which ends when they are durable.
     fn start_filling(&self) -> thread::JoinHandle<()> {
-        let (pages, overlays) = (Arc::clone(&self.pages), self.overlays.clone());
+        let overlay = Arc::clone(&self.overlays[0]);
         thread::spawn(move || {
             let started = Instant::now();
-            while started.elapsed() < START_WAIT && !server::answers_queries(overlays[0].root.as_fd()) {
+            while started.elapsed() < START_WAIT && !running::answers_queries(overlay.root.as_fd()) {
                 thread::park_timeout(POLL_INTERVAL);
             }
             while is_paused_by_test() {
                 thread::park_timeout(POLL_INTERVAL);
             }
             let mut backoff = Backoff::between(RETRY_PAUSE);
-            while !overlay::fill(&pages, &overlays) {
+            while !overlay.fill() {
                 thread::park_timeout(backoff.advance());
             }
         })
@@ -184,10 +183,33 @@ impl Served {
         Ok(())
     }
 
+    /// Fetches in the background until the mount has ended, or the server has been stopped on request.
+    fn run(&self, should_stop: impl Fn() -> bool) -> Result<()> {
+        let (mount, mut filling) = (&self.mounts[0], Some(self.start_filling()));
+        while !mount.has_ended() {
+            if self.pages.has_sync_failed() {
+                return Err(io_error("sync", &self.state.trees[0].dir)(Errno::IO.into()));
+            }
+            if should_stop() {
+                return self.stop_server();
+            }
+            if let Some(filled) = filling.take_if(|filling| filling.is_finished()) {
+                filled.join().map_err(|_| RestoreError::Worker)?;
+                self.complete()?;
+            }
+            // This fails while the directory is in use, so a server that starts now keeps the mount.
+            if self.is_complete.load(SeqCst) && !running::has_pid_file(self.data_dir()) {
+                mount.try_unmount();
+            }
+            thread::park_timeout(POLL_INTERVAL);
+        }
+        Ok(())
+    }
+
     fn stop_server(&self) -> Result<()> {
         match &self.state.server {
-            Some(settings) if server::is_running_in(self.data_dir()) => {
-                server::stop(self.data_dir(), &self.state.trees[0].dir, settings.major)
+            Some(settings) if running::is_running(self.data_dir()) => {
+                running::stop(self.data_dir(), &self.state.trees[0].dir, settings.major)
             }
             _ => Ok(()),
         }
@@ -200,12 +222,12 @@ fn is_paused_by_test() -> bool {
     file.is_some_and(|file| Path::new(&file).exists())
 }
 
-fn open(dir: &Path) -> Result<std::os::fd::OwnedFd> {
+fn open(dir: &Path) -> Result<OwnedFd> {
     target_dir::open_existing(dir, None)?.ok_or_else(|| io_error("open", dir)(Errno::NOENT.into()))
 }
 
 fn extras(
-    state: &State,
+    (state, state_dir): (&State, OwnedFd),
     total_bytes: u64,
     files: Vec<Arc<DeferredFile>>,
     pages: &Arc<Pages>,
@@ -226,13 +248,15 @@ fn extras(
                 missing_bytes: Some(files.iter().map(|file| file.missing_bytes()).sum()),
                 error: pages.last_error().filter(|_| !is_complete),
                 pid: Some(std::process::id()),
+                // The reader determines this.
+                is_server_running: false,
             },
             server: state.server.clone(),
         };
         serde_json::to_vec(&live).unwrap_or_default()
     };
     Extras {
-        hidden: state::DIR.as_bytes(),
+        hidden: (state::DIR.as_bytes(), state_dir),
         alias: (state::CONTROL_PATH.as_bytes(), state::CONTROL_NAME.as_bytes()),
         status_name: state::STATUS_FILE.as_bytes(),
         status: Box::new(status),
@@ -252,24 +276,12 @@ pub fn serve(dir: &Path, snapshot: &Snapshot, should_stop: impl Fn() -> bool) ->
     let _ = setrlimit(Resource::Nofile, limit);
 
     let served = Served::mount(dir, snapshot)?;
-    let mut filling = Some(served.start_filling());
-    // The tablespaces stay mounted as long as a server may use them through the data directory.
-    while !served.mounts[0].has_ended() {
-        if served.pages.has_sync_failed() {
-            return Err(io_error("sync", dir)(Errno::IO.into()));
-        }
-        if should_stop() {
-            return served.stop_server();
-        }
-        if let Some(filled) = filling.take_if(|filling| filling.is_finished()) {
-            filled.join().map_err(|_| RestoreError::Worker)?;
-            served.complete()?;
-        }
-        // An unmount fails while the directory is in use, so a server that starts now sees each one in a single way.
-        if served.is_complete.load(SeqCst) && !server::has_pid_file(served.data_dir()) {
-            let _ = served.mounts.iter().rev().all(Mount::try_unmount);
-        }
-        thread::park_timeout(POLL_INTERVAL);
+    let outcome = served.run(should_stop);
+    // A server with `fsync = off` has not made its pages present by itself.
+    let saved = served.overlays[0].sync().map_err(io_error("sync", dir));
+    if outcome.is_err() {
+        // Leave a disconnected mount, by which `launch` finds the server that may still be running.
+        std::mem::forget(served);
     }
-    Ok(())
+    outcome.and(saved)
 }

@@ -43,7 +43,7 @@ pub(crate) struct State {
     pub(super) snapshot: SnapshotId,
     /// `None` for a temporary server.
     pub(super) server: Option<Server>,
-    /// The data directory, followed by the tablespaces that have deferred files.
+    /// The data directory, followed by the tablespaces of a temporary server.
     pub(super) trees: Vec<Tree>,
 }
 
@@ -62,8 +62,6 @@ pub(crate) struct Tree {
     pub(crate) path: String,
     /// The resolved path of its directory.
     pub(crate) dir: PathBuf,
-    /// The inode of that directory. Without it, a disk that is not mounted would look like removed files.
-    pub(crate) inode: u64,
 }
 
 impl Server {
@@ -184,6 +182,17 @@ pub(super) fn is_unfinished(path: &Path) -> bool {
 
 /// Refuses to restore over an instant restore, which may have commits that exist nowhere else.
 pub(crate) fn refuse_overwrite(path: &Path) -> Result<()> {
+    let names = path.read_dir().into_iter().flatten().flatten();
+    if names.map(|entry| entry.file_name()).eq([DIR]) {
+        return Err(refusal(
+            ErrorKind::Conflict,
+            format!(
+                "{} still contains {DIR}, from a discarded instant restore",
+                path.display()
+            ),
+            "delete that directory",
+        ));
+    }
     if !fuse::is_disconnected(path) && !is_unfinished(path) && !path.join(STATUS_FILE).exists() {
         return Ok(());
     }
