@@ -94,7 +94,8 @@ pub async fn list(cluster: &Cluster, source: &SourceRef, query: Query) -> Result
         }
         if streams.spans().is_empty() {
             findings.omit(
-                "WAL that the server has not archived yet; to include it, run SELECT pg_switch_wal() there"
+                "WAL that the server has not archived yet; if SHOW archive_mode is on there, run SELECT pg_switch_wal() \
+                 to include it"
                     .into(),
             );
         }

@@ -10,6 +10,7 @@ use crate::{
     format::short_time,
     journal::{self, Journal},
     latest::{self, Purpose},
+    notice::Notice,
     rows::SnapshotRow,
 };
 use holdfast_core::{StreamRange, UnixMillis};
@@ -94,11 +95,14 @@ pub(super) async fn journal(
             ));
         } else if !recoverable.remedy.is_empty()
             && deadline.is_none_or(|deadline| deadline > recoverable.until)
+            // A position may be before the problem or on another timeline. The plan checks the WAL up to it.
+            && !matches!(target, Some(RecoveryTarget::Lsn(_)))
         {
-            cluster.notices.warn(format!(
+            // A restore may select the journal more than once.
+            cluster.notices.once(Notice::Warning(format!(
                 "according to its archive, {source} is {}",
                 recoverable.text
-            ));
+            )));
         }
     }
     Ok((journal, generation, tail))

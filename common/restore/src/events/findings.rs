@@ -104,6 +104,17 @@ pub struct Damage {
     pub bytes: Option<u64>,
 }
 
+impl Damage {
+    /// The values of `--database` and `--table`, if this is a table whose name is known and needed no escapes.
+    #[must_use]
+    pub fn table(&self) -> Option<(String, &str)> {
+        use EventKind::{Delete, DropTable, Truncate, Update};
+        let is_table = matches!(self.kind, DropTable | Truncate | Delete | Update);
+        holdfast_dump::table::split_database(&self.name)
+            .filter(|_| is_table && !self.name.contains(['\\', '(']))
+    }
+}
+
 /// A likely accident: one transaction, one command, or the difference between two snapshots.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
@@ -138,6 +149,7 @@ impl Event {
 #[derive(Debug, Clone)]
 pub struct Findings {
     pub(super) query: Query,
+    pub(super) scope: Option<&'static str>,
     events: BTreeMap<(UnixMillis, EventId), Event>,
     has_omitted_events: bool,
     scanned: Option<(UnixMillis, UnixMillis)>,
@@ -150,6 +162,7 @@ impl Findings {
     pub fn new(query: Query) -> Self {
         Self {
             query,
+            scope: None,
             events: BTreeMap::new(),
             has_omitted_events: false,
             scanned: None,
@@ -166,6 +179,12 @@ impl Findings {
     #[must_use]
     pub fn scanned(&self) -> Option<(UnixMillis, UnixMillis)> {
         self.scanned
+    }
+
+    /// Describes the operations that were searched, if common ways to lose data are not among them.
+    #[must_use]
+    pub fn scope(&self) -> Option<&'static str> {
+        self.scope
     }
 
     /// Describes each part of the period whose events may be missing.

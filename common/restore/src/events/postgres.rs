@@ -11,6 +11,7 @@ use crate::{
     BlobOpener, Journal, RestoreError, Result, Snapshot,
     error::postgres::PostgresError,
     postgres::{Backup, DATA, TABLESPACES, WAL},
+    redis::exact_time,
     shown,
 };
 use holdfast_core::{UnixMillis, limits::PG_HISTORY_MAX};
@@ -259,12 +260,25 @@ impl Wal {
                     snapshot.write_file(&mut opener, format!("{WAL}/{segment}").as_bytes(), &mut scan)
                 }),
                 None => {
-                    run.failure = Some(format!("WAL segment {segment} is not in the archive"));
+                    run.failure = Some(format!(
+                        "on timeline {}, WAL segment {segment} is not in the archive",
+                        history.timeline()
+                    ));
                     break;
                 }
             };
             for accident in scan.take_accidents() {
                 findings.add(event(accident, history));
+            }
+            for (xid, at) in scan.take_early_commits() {
+                if (findings.query.since..=findings.query.until).contains(&at) {
+                    findings.omit(format!(
+                        "rows that transaction {xid} changed before snapshot {}, although it committed at {}; if an \
+                         older snapshot exists, use an earlier --since",
+                        snapshot.root().clear.snapshot,
+                        exact_time(at)
+                    ));
+                }
             }
             run.position = scan.position();
             run.time = run.time.max(scan.last_commit_at().unwrap_or(0));

@@ -35,6 +35,7 @@ pub async fn scan_stream(
 ) -> Result<Findings> {
     let (reader, streams) = (streams.journal().reader().clone(), streams.clone());
     let scan = move |opener: &mut BlobOpener| {
+        findings.scope = Some("only FLUSHALL and FLUSHDB are searched, not DEL, UNLINK, SWAPDB or expiry");
         let (earlier, within) = findings.query.split(&snapshots);
         let mut bases = Vec::new();
         for snapshot in earlier.iter().rev() {
@@ -165,7 +166,11 @@ fn scan_span(
 fn event(position: StreamPosition, at: UnixMillis, flush: Flush, keys: Option<u64>) -> Event {
     let (kind, name, count) = match flush.database {
         Some(database) => (EventKind::FlushDatabase, format!("database {database}"), None),
-        None => (EventKind::FlushAll, "all databases".into(), keys),
+        None => (
+            EventKind::FlushAll,
+            "all databases".into(),
+            keys.filter(|keys| *keys > 0),
+        ),
     };
     let damage = Damage {
         kind,

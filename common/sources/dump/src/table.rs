@@ -5,9 +5,11 @@
 
 mod description;
 mod merge;
+mod name;
 
 pub use description::Table;
 pub use merge::Triggers;
+pub use name::{refuse_folded_name, split_database};
 
 use crate::{
     Client, DumpError, Result,
@@ -71,6 +73,7 @@ pub fn copy(source: &Client, target: &Client, request: &Request, dry_run: bool) 
     let target = &target
         .with_setting("lc_monetary", MONETARY_LOCALE)
         .with_setting("lock_timeout", LOCK_WAIT_MAX);
+    refuse_folded_name(source, &request.table)?;
     let table = Table::require(source, &request.table)?;
     let destination = Lookup::find(target, request.rename.as_ref().unwrap_or(&request.table))?;
     // Only the columns that the target computes are left out. A generated column that is missing on the target, or

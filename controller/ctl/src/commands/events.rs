@@ -6,7 +6,7 @@ use crate::{
     error::{Result, invalid},
     output::{self, Format, Row, count_of},
 };
-use holdfast_core::{SourceRef, UnixMillis, message};
+use holdfast_core::{SourceRef, UnixMillis, message, shell};
 use holdfast_restore::events::{Damage, Event, EventId, EventKind, Findings, Query};
 use serde::Serialize;
 use std::path::PathBuf;
@@ -135,13 +135,29 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, args: &EventsArgs) -> Resul
         ),
         None => message!("no backed-up changes were scanned in this period; use --since for an earlier one"),
     }
+    if let Some(scope) = findings.scope() {
+        message!("note: {scope}");
+    }
     for omission in findings.omissions() {
         message!("not scanned: {omission}");
     }
-    if let Some(last) = rows.last().filter(|_| format != Format::Name) {
-        message!("next: holdfastctl restore {source} --before {} --to DIR", last.id);
+    if let Some(row) = suggested(&rows).filter(|_| format != Format::Name) {
+        let restore = format!("holdfastctl restore {source} --before {}", row.id);
+        message!("next: {restore} --to DIR");
+        if let Some((database, table)) = row.first.table() {
+            let (database, table) = (shell::word(&database), shell::word(table));
+            message!("or: {restore} --database {database} --table {table} --into URL");
+        }
     }
     Ok(())
+}
+
+/// The newest event. If that repeats a flush, the data was already lost, so it is the first of those flushes.
+fn suggested(rows: &[EventRow]) -> Option<&EventRow> {
+    let last = rows.last()?;
+    let is_same_flush =
+        |row: &&EventRow| matches!(row.id, EventId::Redis(_)) && row.first.name == last.first.name;
+    rows.iter().rev().take_while(is_same_flush).last().or(Some(last))
 }
 
 fn table(rows: &[EventRow]) -> Vec<Line> {

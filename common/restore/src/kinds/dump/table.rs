@@ -37,6 +37,7 @@ impl PhysicalTableRestorer {
             "--into requires --table for a physical backup",
         ))?;
         let (database, target) = connect_target(restorer, job, None, self.backup.manifest.version)?;
+        let name = local_name(name, &database, &target)?;
         let (scratch, notes) =
             ScratchServer::recover(job, &self.backup, self.recover_to.clone(), self.accept_loss)?;
         let source = self.connect_superuser(job, &scratch, &database)?;
@@ -124,6 +125,7 @@ pub(super) fn from_dump(
         _ => None,
     };
     let (database_name, target) = connect_target(restorer, job, only_database, manifest.major)?;
+    let name = local_name(name, &database_name, &target)?;
     let database = manifest.database(&database_name)?;
     let (_scratch, client) = restorer
         .start_scratch(job, dump, &[(database, SCRATCH_DATABASE)])
@@ -179,6 +181,23 @@ fn connect_target(
     Ok((source, restorer.connect(job, &server, major)?))
 }
 
+/// Returns the table's name without its database, which must be the source database. Refuses an ambiguous name.
+fn local_name<'n>(name: &'n str, database: &str, target: &Client) -> Result<&'n str> {
+    let name = match table::split_database(name) {
+        Some((named, table)) if named == database => table,
+        Some((named, _)) => {
+            return Err(DumpError::invalid(format!(
+                "{name:?} is not a valid table name in database {database:?}; use SCHEMA.TABLE, or select database \
+                 {named:?} with --database"
+            ))
+            .into());
+        }
+        None => name,
+    };
+    table::refuse_folded_name(target, name)?;
+    Ok(name)
+}
+
 /// Copies the selected rows of the table `name` from the scratch server, `source`, to `target`.
 fn copy_table(
     restorer: &DumpRestorer,
@@ -201,8 +220,14 @@ fn copy_table(
         is_created,
         selected,
         written,
-        notes,
+        mut notes,
     } = table::copy(source, target, &request, job.options.dry_run)?;
+    if !(job.options.dry_run || is_created || request.replace) && written < selected {
+        notes.push(
+            "existing rows keep their current values; --replace overwrites them with those of the backup"
+                .into(),
+        );
+    }
     let table = format!("{table} in database {:?}", target.database);
     let rows = count_of(selected, "row");
     let summary = match (job.options.dry_run, is_created) {

@@ -21,8 +21,8 @@ pub struct Accident {
 pub struct Damage {
     /// The operation.
     pub kind: DamageKind,
-    /// `DATABASE` or `DATABASE.SCHEMA.TABLE`, as before the transaction and in the server's encoding. A part whose name
-    /// is unknown is given by its number, such as `(schema 16390)`.
+    /// `DATABASE` or `DATABASE.SCHEMA.TABLE`, as before the transaction and in the server's encoding. Each part is
+    /// quoted as in SQL. A part whose name is unknown is given by its number, such as `(schema 16390)`.
     pub name: Vec<u8>,
     /// The exact number of deleted or updated rows, or the planner's estimate for a dropped or truncated table.
     pub rows: Option<u64>,

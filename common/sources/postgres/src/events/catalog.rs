@@ -180,6 +180,18 @@ impl Database {
             })
     }
 
+    /// The sum of the planner's row estimates for a table or for all of its partitions.
+    pub(super) fn estimated_rows(&self, table: &Row) -> u64 {
+        let estimate = |row: &Row| row.class().map_or(0, |class| class.rows as u64);
+        if table.class().is_none_or(|class| class.kind != b'p') {
+            return estimate(table);
+        }
+        self.leaf_partitions()
+            .filter(|leaf| self.ancestors(leaf).any(|ancestor| ancestor.oid == table.oid))
+            .map(estimate)
+            .fold(0, u64::saturating_add)
+    }
+
     /// The size of a table with its TOAST table.
     pub(super) fn table_bytes(&self, row: &Row) -> u64 {
         let toast = row
@@ -210,6 +222,16 @@ impl Database {
     }
 }
 
+/// Quotes a name like `quote_ident`, except for keywords, which are not ambiguous in a qualified name.
+pub(super) fn quoted(name: &[u8]) -> Vec<u8> {
+    let is_plain = |byte: &u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_');
+    if name.first().is_some_and(|first| !first.is_ascii_digit()) && name.iter().all(is_plain) {
+        return name.to_vec();
+    }
+    let pieces: Vec<_> = name.split(|byte| *byte == b'"').collect();
+    [&b"\""[..], &pieces.join(&b"\"\""[..]), b"\""].concat()
+}
+
 fn bytes<'b>(blocks: impl Iterator<Item = &'b u32>) -> u64 {
     blocks.map(|blocks| u64::from(*blocks) * PAGE_LEN as u64).sum()
 }
@@ -233,7 +255,7 @@ impl Catalog {
     pub(super) fn table_name(&self, database: u32, row: &Row) -> Vec<u8> {
         let namespace = row.class().map_or(0, |class| class.namespace);
         let schema = self.name(database, SystemTable::Namespace, namespace, "schema");
-        [&self.database_name(database)[..], &schema, &row.name].join(&b'.')
+        [&self.database_name(database)[..], &schema, &quoted(&row.name)].join(&b'.')
     }
 
     pub(super) fn database_name(&self, oid: u32) -> Vec<u8> {
@@ -245,7 +267,7 @@ impl Catalog {
             .databases
             .get(&database)
             .and_then(|found| found.row(table, oid));
-        row.map_or_else(|| format!("({noun} {oid})").into_bytes(), |row| row.name.to_vec())
+        row.map_or_else(|| format!("({noun} {oid})").into_bytes(), |row| quoted(&row.name))
     }
 
     /// Prepares for a `CREATE DATABASE` that logs the template's pages but not its identity. Until the new `pg_class`

@@ -2,7 +2,7 @@
 
 use super::{
     accident::{Damage, DamageKind},
-    catalog::{Catalog, Change, Database, SHARED},
+    catalog::{Catalog, Change, Database, SHARED, quoted},
     record::FileId,
     rows::{Row, SystemTable},
 };
@@ -18,12 +18,15 @@ const SMALL_TABLE_ROWS: u64 = 100;
 pub(super) struct RowCounts {
     pub(super) deleted: u64,
     pub(super) updated: u64,
+    /// Whether the file was shortened to no blocks.
+    pub(super) is_emptied: bool,
 }
 
 impl RowCounts {
     pub(super) fn add(&mut self, other: Self) {
         self.deleted += other.deleted;
         self.updated += other.updated;
+        self.is_emptied |= other.is_emptied;
     }
 }
 
@@ -63,7 +66,7 @@ impl Transaction {
         for row in self.dropped_databases() {
             damage.push(Damage {
                 kind: DamageKind::DropDatabase,
-                name: row.name.to_vec(),
+                name: quoted(&row.name),
                 rows: None,
                 bytes: catalog.databases.get(&row.oid).map(Database::bytes),
             });
@@ -99,6 +102,14 @@ impl Transaction {
                 first_owners.entry((database, class.file)).or_insert(row.oid);
             }
         }
+        // `TRUNCATE` empties a file in place if the same subtransaction created it. `VACUUM` also empties files, but
+        // adds no catalog row.
+        let emptied: BTreeSet<(u32, u32)> = self
+            .counts
+            .iter()
+            .filter(|(_, counts)| counts.is_emptied)
+            .map(|(file, _)| (file.database, file.number))
+            .collect();
         let mut histories = Histories::new();
         for (database, change) in self.changes_of(table) {
             let (row, is_added) = match change {
@@ -118,6 +129,7 @@ impl Transaction {
                     && old.tablespace == new.tablespace
                     && old.persistence == b'p'
                     && first_owners.get(&(database, new.file)) == Some(&row.oid);
+                history.is_truncated |= emptied.contains(&(database, new.file));
             }
             history.previous = Some(row);
             history.after = is_added.then_some(row);
@@ -132,23 +144,26 @@ impl Transaction {
         threshold: Option<u64>,
         damage: &mut Vec<Damage>,
     ) {
-        // The table that has each file at the end, for rows that were changed after a rewrite.
-        let new_files: BTreeMap<(u32, u32), Option<&Row>> = tables
-            .iter()
-            .filter_map(|((database, _), history)| {
-                Some(((*database, history.after?.class()?.file), history.before))
-            })
-            .collect();
-        // The counts and the estimated size of each table, with partitions added to their root.
-        let mut by_name = BTreeMap::<Vec<u8>, (RowCounts, u64)>::new();
+        // The table of each file that the transaction assigned, for rows that were changed after a rewrite. The file
+        // also belongs to a transient table for a while, which has no earlier row.
+        let mut new_files = BTreeMap::<(u32, u32), Option<&Row>>::new();
+        for (database, change) in self.changes_of(SystemTable::Class) {
+            let row = change.row();
+            if let (Some(class), Some(history)) = (row.class(), tables.get(&(database, row.oid))) {
+                let owner = new_files.entry((database, class.file)).or_default();
+                *owner = owner.or(history.before);
+            }
+        }
+        // The counts and the row of each table, with partitions added to their root.
+        let mut by_name = BTreeMap::<Vec<u8>, (RowCounts, Option<(&Database, &Row)>)>::new();
         for (file, counts) in &self.counts {
             let database = catalog.databases.get(&file.database);
             let row = database.and_then(|database| database.relation_in(*file));
             let new_owner = new_files.get(&(file.database, file.number)).copied();
-            let (name, estimate) = match (database, row.map(Some).or(new_owner)) {
+            let (name, table) = match (database, row.map(Some).or(new_owner)) {
                 (Some(database), Some(Some(row))) if row.user_table().is_some() => {
                     let root = database.ancestors(row).last().unwrap_or(row);
-                    (catalog.table_name(file.database, root), estimated_rows(row))
+                    (catalog.table_name(file.database, root), Some((database, root)))
                 }
                 // A system catalog, a TOAST table, a materialized view, or a table that the transaction created.
                 (_, Some(_)) => continue,
@@ -162,17 +177,20 @@ impl Transaction {
             };
             let entry = by_name.entry(name).or_default();
             entry.0.add(*counts);
-            entry.1 = entry.1.saturating_add(estimate.unwrap_or(0));
+            entry.1 = table;
         }
-        for (name, (counts, estimate)) in by_name {
+        for (name, (counts, table)) in by_name {
             for (kind, rows) in [
                 (DamageKind::Delete, counts.deleted),
                 (DamageKind::Update, counts.updated),
             ] {
-                let is_most_of_table = rows >= SMALL_TABLE_ROWS && estimate > 0 && rows >= estimate / 2;
+                let is_most_of_table = || {
+                    let estimate = table.map_or(0, |(database, root)| database.estimated_rows(root));
+                    estimate > 0 && rows >= estimate / 2
+                };
                 let is_mass = match threshold {
                     Some(threshold) => rows >= threshold.max(1),
-                    None => rows >= MASS_ROWS || is_most_of_table,
+                    None => rows >= MASS_ROWS || (rows >= SMALL_TABLE_ROWS && is_most_of_table()),
                 };
                 if is_mass {
                     damage.push(Damage {

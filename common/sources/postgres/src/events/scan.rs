@@ -78,6 +78,10 @@ struct State {
     next_sequence: u64,
     /// For each database that is being dropped, the first record that a restore must not replay.
     drop_starts: BTreeMap<u32, Mark>,
+    /// The oldest running and the next transaction ID in the first list of running transactions. Those between them
+    /// may have changed rows before the start of the scan.
+    early_xids: Option<(u32, u32)>,
+    early_commits: Vec<(u32, UnixMillis)>,
     /// The start of the last record.
     position: Option<u64>,
     last_commit_at: Option<UnixMillis>,
@@ -104,6 +108,8 @@ impl AccidentScan {
                 changes: BTreeMap::new(),
                 next_sequence: 0,
                 drop_starts: BTreeMap::new(),
+                early_xids: None,
+                early_commits: Vec::new(),
                 position: None,
                 last_commit_at: None,
                 has_invalid_record: false,
@@ -147,6 +153,12 @@ impl AccidentScan {
     /// Returns the accidents that were found since the last call, in the order of their commits.
     pub fn take_accidents(&mut self) -> Vec<Accident> {
         std::mem::take(&mut self.state.accidents)
+    }
+
+    /// Returns the ID and the commit time of each transaction since the last call that was running at the start of the
+    /// backup and committed after its end. The rows that it changed before the backup were not counted.
+    pub fn take_early_commits(&mut self) -> Vec<(u32, UnixMillis)> {
+        std::mem::take(&mut self.state.early_commits)
     }
 
     /// The start of the last valid record, or else of the backup.
@@ -261,7 +273,7 @@ impl State {
                 }
             }
             (TRANSACTIONS, _) => self.end_transaction(record, info, &body)?,
-            // `VACUUM` has shortened a file.
+            // `VACUUM` or `TRUNCATE` has shortened a file.
             (STORAGE, 0x20) => {
                 let (blocks, file, forks) = (main.u32()?, main.file()?, main.u32()?);
                 if forks & 1 != 0 {
@@ -269,6 +281,11 @@ impl State {
                         .database(file.database)
                         .blocks
                         .insert(file.number, blocks);
+                    if blocks == 0
+                        && let Some(xid) = record.xid().filter(|xid| *xid != 0)
+                    {
+                        self.counts.entry((xid, file)).or_default().is_emptied = true;
+                    }
                 }
             }
             // `CREATE DATABASE` has copied the template's files. A move to another tablespace is logged the same way.
@@ -289,6 +306,8 @@ impl State {
             // The list of running transactions. Older ones have ended, possibly in a crash and without a record.
             (STANDBY, 0x10) => {
                 let oldest = Reader::at(body.main, 16).u32()?;
+                let next = Reader::at(body.main, 12).u32()?;
+                self.early_xids.get_or_insert((oldest, next));
                 let is_running = |xid: u32| xid.wrapping_sub(oldest).cast_signed() >= 0;
                 self.counts.retain(|(xid, _), _| is_running(*xid));
                 self.changes.retain(|(xid, _), _| is_running(*xid));
@@ -353,7 +372,8 @@ impl State {
             _ => return Some(()),
         };
         let counts = self.counts.entry((record.xid()?, file)).or_default();
-        counts.add(RowCounts { deleted, updated });
+        counts.deleted += deleted;
+        counts.updated += updated;
         Some(())
     }
 
@@ -455,6 +475,10 @@ impl State {
 
     fn commit(&mut self, transaction: Transaction, xid: u32, at: UnixMillis, commit: Mark) {
         let damage = transaction.damage(&self.catalog, self.threshold);
+        let is_early = |(oldest, next): (u32, u32)| xid.wrapping_sub(oldest) < next.wrapping_sub(oldest);
+        if commit.lsn >= *self.backup.end() && self.early_xids.is_some_and(is_early) {
+            self.early_commits.push((xid, at));
+        }
         let mut stop = commit;
         for row in transaction.dropped_databases() {
             stop = stop.min(self.drop_starts.remove(&row.oid).unwrap_or(commit));

@@ -14,7 +14,7 @@ use std::{env, path::PathBuf};
 const SETUP: &str = "
     CREATE SCHEMA shop; CREATE TABLE steps (n int);
     DO $$ DECLARE name text; BEGIN
-      FOREACH name IN ARRAY '{a,b,c,d,e,f,g,h,i,j,k,calm}'::text[] LOOP
+      FOREACH name IN ARRAY '{a,b,c,d,e,f,g,h,i,j,k,l,m,users,Users,Order.Items,calm}'::text[] LOOP
         EXECUTE format('CREATE TABLE shop.%I AS SELECT n, 0 AS v FROM generate_series(1, 1500) n', name);
       END LOOP; END $$;
     CREATE INDEX calm_n ON shop.calm (n);
@@ -23,10 +23,14 @@ const SETUP: &str = "
     CREATE TABLE shop.parts (n int, v int) PARTITION BY HASH (n);
     CREATE TABLE shop.part0 PARTITION OF shop.parts FOR VALUES WITH (MODULUS 2, REMAINDER 0);
     CREATE TABLE shop.part1 PARTITION OF shop.parts FOR VALUES WITH (MODULUS 2, REMAINDER 1);
+    CREATE TABLE shop.wide (n int) PARTITION BY RANGE (n);
+    CREATE TABLE shop.wide0 PARTITION OF shop.wide FOR VALUES FROM (0) TO (200);
+    CREATE TABLE shop.wide1 PARTITION OF shop.wide DEFAULT;
+    INSERT INTO shop.wide SELECT generate_series(1, 1500); ANALYZE shop.wide;
     INSERT INTO shop.parts SELECT generate_series(1, 1500), 0; ANALYZE shop.a, shop.small";
 
 /// Commands that must not be listed. One runs before each accident.
-const HARMLESS: [&str; 17] = [
+const HARMLESS: [&str; 19] = [
     "VACUUM FULL shop.calm",
     "REINDEX TABLE shop.calm",
     "CLUSTER shop.calm USING calm_n",
@@ -44,10 +48,12 @@ const HARMLESS: [&str; 17] = [
     "ALTER TABLE shop.calm SET UNLOGGED | ALTER TABLE shop.calm SET LOGGED",
     "ALTER DATABASE moved SET TABLESPACE fast | DROP MATERIALIZED VIEW shop.view | DROP INDEX shop.calm_n",
     "VACUUM FULL shop.parts | VACUUM pg_class",
+    "DELETE FROM shop.wide WHERE n <= 150",
+    "CREATE TABLE emptied AS SELECT 1 | DELETE FROM emptied | VACUUM emptied",
 ];
 
 /// The preparation, the accident, and the event. The accident runs in the database that precedes a colon.
-const ACCIDENTS: [(&str, &str, &str); 17] = [
+const ACCIDENTS: [(&str, &str, &str); 20] = [
     ("", "DROP TABLE shop.a", "drop-table postgres.shop.a"),
     ("", "TRUNCATE shop.b", "truncate postgres.shop.b"),
     (
@@ -80,13 +86,13 @@ const ACCIDENTS: [(&str, &str, &str); 17] = [
     (
         "CREATE SCHEMA late; CREATE TABLE late.first AS SELECT * FROM shop.calm | ALTER TABLE late.first RENAME TO \"Zoë\"",
         "DELETE FROM late.\"Zoë\"",
-        "mass-delete postgres.late.Zoë",
+        "mass-delete postgres.late.\"Zoë\"",
     ),
     ("", "DELETE FROM shop.g", "mass-delete postgres.shop.g"),
     (
         "ALTER SCHEMA late RENAME TO later",
         "DROP SCHEMA later CASCADE",
-        "drop-table postgres.later.Zoë",
+        "drop-table postgres.later.\"Zoë\"",
     ),
     (
         "ALTER TABLE shop.i SET TABLESPACE fast",
@@ -109,6 +115,21 @@ const ACCIDENTS: [(&str, &str, &str); 17] = [
         "mass-update postgres.shop.j",
     ),
     ("", "DROP TABLE shop.parts", "drop-table postgres.shop.parts"),
+    (
+        "",
+        "ALTER TABLE shop.l ALTER v TYPE bigint; TRUNCATE shop.l",
+        "truncate postgres.shop.l",
+    ),
+    (
+        "",
+        "ALTER TABLE shop.m ALTER n TYPE bigint; DELETE FROM shop.m; ALTER TABLE shop.m ALTER v TYPE bigint",
+        "mass-delete postgres.shop.m",
+    ),
+    (
+        "",
+        "DELETE FROM shop.\"Order.Items\"",
+        "mass-delete postgres.shop.\"Order.Items\"",
+    ),
 ];
 
 /// Runs commands that `|` separates in one session, each in its own transaction.
@@ -187,12 +208,13 @@ fn check_version(major: u32, wal_level: &str, compression: &[&str]) {
     );
     let workload = world.workload(1, 50);
     let _ = cluster.backup(SOURCE).ok();
+    let early = server.query("SELECT transaction FROM pg_prepared_xacts");
     run(server, "COMMIT PREPARED 'early'");
 
     let last = (
         "",
-        "DELETE FROM shop.renamed",
-        "mass-delete postgres.shop.renamed",
+        "DELETE FROM shop.\"Users\"; DELETE FROM shop.renamed WHERE n > 1",
+        "mass-delete postgres.shop.\"Users\", mass-delete postgres.shop.renamed",
     );
     let accidents: Vec<_> = ACCIDENTS.into_iter().chain([last]).collect();
     // For each accident, the state before it, and the least and the most transfers that precede it.
@@ -231,6 +253,14 @@ fn check_version(major: u32, wal_level: &str, compression: &[&str]) {
         "{}",
         listing.not_scanned()
     );
+    let omission = format!("rows that transaction {early} changed before snapshot");
+    assert!(
+        listing.not_scanned().contains(&omission),
+        "{}",
+        listing.not_scanned()
+    );
+    let hint = r#"--database postgres --table 'shop."Users"' --into URL"#;
+    assert_reports(cluster.ctl(["events", SOURCE]), 0, hint);
     let counts = [0, 2, 3, 4, 5, 7].map(|index| listing.items()[index]["count"].as_u64().unwrap());
     assert_eq!(counts, [1500, 1200, 1500, 200, 1100, 1500]);
     assert!(listing.items()[1]["bytes"].as_u64() > Some(40_000));
@@ -262,17 +292,22 @@ fn check_version(major: u32, wal_level: &str, compression: &[&str]) {
     }
     if major == 15 {
         let (id, connection) = (listing.id(6), server.connection());
-        let command = [
-            "restore",
-            SOURCE,
-            "--before",
-            id,
-            "--table",
-            "shop.f",
-            "--into",
-            &connection,
-        ];
-        assert_reports(cluster.ctl(command), 0, "with 1500 rows");
+        let restore = |table| {
+            cluster.ctl([
+                "restore",
+                SOURCE,
+                "--before",
+                id,
+                "--table",
+                table,
+                "--into",
+                &connection,
+            ])
+        };
+        // A shell has removed the double quotes.
+        assert_reports(restore("postgres.shop.Users"), 2, "ambiguous without quotes");
+        assert_reports(restore("copy.shop.f"), 2, "with --database");
+        assert_reports(restore("postgres.shop.f"), 0, "with 1500 rows");
     }
 }
 

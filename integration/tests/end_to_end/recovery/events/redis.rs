@@ -114,4 +114,12 @@ fn every_flush_is_listed_and_restored_to_the_preceding_command() {
         &format!("--before {id}"),
         "replay 400 commands",
     ]);
+
+    // The hint skips a repeated flush.
+    server.run("FLUSHALL");
+    let text = wait::until("the repeated flush", || {
+        Some(cluster.ctl(["events", SOURCE]).stderr).filter(|text| text.contains("5 events"))
+    });
+    assert!(text.contains(&format!("--before {} ", listing.id(3))), "{text}");
+    assert!(text.contains("only FLUSHALL and FLUSHDB"), "{text}");
 }
