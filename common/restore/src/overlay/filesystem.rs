@@ -50,6 +50,8 @@ struct OverlayFs {
 impl Overlay {
     /// Mounts the overlay over its directory, whose resolved path is `path`. Must be called within a tokio runtime.
     pub(crate) fn mount(self: &Arc<Self>, path: &Path) -> crate::Result<Mount> {
+        // `is_durable` relies on this.
+        fs::syncfs(&self.root).map_err(|errno| crate::error::io_error("sync", path)(errno.into()))?;
         let filesystem = OverlayFs {
             overlay: Arc::clone(self),
             runtime: Handle::current(),
@@ -221,6 +223,7 @@ impl Filesystem for OverlayFs {
         _: Option<u32>,
         reply: ReplyAttr,
     ) {
+        self.overlay.nodes.lock().mark_changed(ino);
         self.spawn(move |overlay| {
             let change = || {
                 let entry = || overlay.entry(&overlay.path(ino)?);
@@ -406,6 +409,7 @@ impl Filesystem for OverlayFs {
         reply: ReplyWrite,
     ) {
         let offset = offset as u64;
+        self.overlay.nodes.lock().mark_changed(ino);
         match self.overlay.file(ino) {
             Ok((file, None)) => reply_written(file.write_all_at(data, offset), data.len(), reply),
             Ok((file, Some(deferred))) => {
@@ -436,6 +440,7 @@ impl Filesystem for OverlayFs {
         if mode != 0 {
             return reply.error(Errno::OPNOTSUPP.raw_os_error());
         }
+        self.overlay.nodes.lock().mark_changed(ino);
         self.spawn(move |overlay| {
             let allocated = overlay.file(ino).and_then(|(file, _)| {
                 Ok(fs::fallocate(
@@ -450,6 +455,9 @@ impl Filesystem for OverlayFs {
     }
 
     fn fsync(&mut self, _: &Request<'_>, ino: u64, _: u64, is_data_only: bool, reply: ReplyEmpty) {
+        if self.overlay.is_durable(ino) {
+            return reply.ok();
+        }
         self.spawn(move |overlay| {
             let synced = overlay.file(ino).and_then(|(file, deferred)| match deferred {
                 Some(deferred) => deferred.sync(&overlay.pages, &file),

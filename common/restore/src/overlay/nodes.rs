@@ -9,6 +9,8 @@ pub(super) struct Node {
     pub(super) deferred: Option<Arc<DeferredFile>>,
     /// The file below the mount and the number of its users, who share it to save descriptors.
     pub(super) open: Option<(Arc<File>, usize)>,
+    /// Whether the file has been changed through this inode.
+    is_changed: bool,
     /// The number of lookups that the kernel has not yet forgotten.
     lookups: u64,
 }
@@ -19,6 +21,8 @@ pub(super) struct Nodes {
     /// The deferred files that still have their name.
     deferred: HashMap<Vec<u8>, Arc<DeferredFile>>,
     last_number: u64,
+    /// Whether a file may have been changed although its inode does not record that.
+    has_untracked_changes: bool,
 }
 
 impl Nodes {
@@ -32,6 +36,7 @@ impl Nodes {
                 .map(|file| (file.path.clone(), Arc::clone(file)))
                 .collect(),
             last_number: fuser::FUSE_ROOT_ID - 1,
+            has_untracked_changes: false,
         };
         this.remember(Vec::new());
         this
@@ -51,6 +56,7 @@ impl Nodes {
             deferred: self.deferred.get(&path).cloned(),
             path: Some(path),
             open: None,
+            is_changed: false,
             lookups: 0,
         });
         node.lookups += 1;
@@ -63,10 +69,29 @@ impl Nodes {
         };
         node.lookups = node.lookups.saturating_sub(lookups);
         if node.lookups == 0
-            && let Some(path) = self.by_number.remove(&number).and_then(|node| node.path)
+            && let Some(node) = self.by_number.remove(&number)
+            && let Some(path) = node.path
         {
+            self.has_untracked_changes |= node.is_changed;
             self.by_path.remove(&path);
         }
+    }
+
+    /// Records that the file of an inode is about to change.
+    pub(super) fn mark_changed(&mut self, number: u64) {
+        if let Some(node) = self.get(number) {
+            node.is_changed = true;
+        }
+    }
+
+    /// Records that a file has got a second name, through which it can change unnoticed.
+    pub(super) fn mark_linked(&mut self) {
+        self.has_untracked_changes = true;
+    }
+
+    /// Whether the file of an inode is certain to be as it was when it was mounted.
+    pub(super) fn is_unchanged(&mut self, number: u64) -> bool {
+        !self.has_untracked_changes && self.get(number).is_some_and(|node| !node.is_changed)
     }
 
     pub(super) fn deferred(&self, path: &[u8]) -> Option<Arc<DeferredFile>> {
@@ -103,7 +128,7 @@ impl Nodes {
             if let Some(number) = self.by_path.remove(&old)
                 && let Some(node) = self.get(number)
             {
-                node.path = Some(new.clone());
+                (node.path, node.is_changed) = (Some(new.clone()), true);
                 self.by_path.insert(new, number);
             }
         }
@@ -118,6 +143,20 @@ fn below<'p>(path: &'p [u8], dir: &[u8]) -> Option<&'p [u8]> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_change_is_not_lost_when_the_kernel_forgets_its_inode() {
+        let mut nodes = Nodes::new(&[]);
+        let [written, other] = ["a", "b"].map(|path| nodes.remember(path.into()));
+        nodes.mark_changed(written);
+        assert_eq!(
+            [written, other].map(|number| nodes.is_unchanged(number)),
+            [false, true]
+        );
+        nodes.forget(written, 1);
+        let again = nodes.remember("a".into());
+        assert!(!nodes.is_unchanged(again));
+    }
 
     #[test]
     fn inodes_follow_renames_and_are_not_reused() {

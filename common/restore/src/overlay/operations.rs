@@ -219,6 +219,17 @@ impl Overlay {
         Ok((Arc::clone(file), node.deferred.clone()))
     }
 
+    /// Whether the sync before the mount has made this file durable. A recovering server syncs every file, and skipping
+    /// the unchanged ones saves a disk flush for each.
+    pub(super) fn is_durable(&self, ino: u64) -> bool {
+        let is_unchanged = self.nodes.lock().is_unchanged(ino);
+        let is_covered = |(file, _): (Arc<File>, _)| match (fs::fstat(&*file), fs::fstat(&self.root)) {
+            (Ok(file), Ok(root)) => file.st_dev == root.st_dev && file.st_nlink == 1,
+            _ => false,
+        };
+        is_unchanged && self.file(ino).is_ok_and(is_covered)
+    }
+
     pub(super) fn set_len(&self, ino: u64, len: u64) -> Result<()> {
         self.open(ino)?;
         let changed = self.file(ino).and_then(|(file, deferred)| match deferred {
@@ -254,6 +265,7 @@ impl Overlay {
             NewEntry::Link(ino) => {
                 let original = self.path(ino)?;
                 self.refuse_deferred(&original, false)?;
+                self.nodes.lock().mark_linked();
                 let original = self.entry(&original)?;
                 fs::linkat(
                     &original.dir,
@@ -265,7 +277,9 @@ impl Overlay {
             }
         }
         drop(entry);
-        self.lookup(parent, name)
+        let (ino, metadata) = self.lookup(parent, name)?;
+        self.nodes.lock().mark_changed(ino);
+        Ok((ino, metadata))
     }
 
     pub(super) fn remove(&self, parent: u64, name: &[u8], flags: AtFlags) -> Result<()> {

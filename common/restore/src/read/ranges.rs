@@ -21,7 +21,7 @@ const CACHE_ITEMS: usize = 8192;
 /// Maximum number of concurrent fetches. Each needs up to three times the size of a chunk.
 const LOADS_MAX: usize = 6;
 /// Number of segments that are fetched ahead of a sequential reader.
-const READ_AHEAD: usize = 4;
+const READ_AHEAD: usize = 8;
 /// Estimated memory of one entry of a node, without its names, attributes and extents.
 const NODE_ENTRY_BYTES: usize = 256;
 
