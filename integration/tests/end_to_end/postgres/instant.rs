@@ -396,6 +396,8 @@ fn damaged_pages_fail_their_queries_and_prevent_the_finish() {
         &["restore", SOURCE, "--immediate"],
     );
     restored.server.execute("CREATE TABLE kept AS SELECT 1 i");
+    // This also fetches the catalog pages that the query needs, before they are damaged.
+    assert_eq!(restored.server.number("SELECT i FROM kept"), 1);
     let packs = entries(&cluster.store_dir().join("packs"));
     let packs: Vec<_> = packs.iter().flat_map(|dir| entries(dir)).collect();
     let intact: Vec<_> = packs.iter().map(|pack| fs::read(pack).unwrap()).collect();

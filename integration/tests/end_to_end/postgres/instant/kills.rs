@@ -41,6 +41,17 @@ impl Disk {
         disk
     }
 
+    /// Another test's mount namespace may still hold the stopped file system, which a mount of the same file would reuse.
+    fn replace_with_copy(&self) {
+        let copy = self.image.with_extension("copy");
+        stdout_of(
+            Command::new("cp")
+                .arg("--sparse=always")
+                .args([&self.image, &copy]),
+        );
+        rustix::fs::rename(&copy, &self.image).unwrap();
+    }
+
     fn mount(&self) {
         stdout_of(
             Command::new("mount")
@@ -115,6 +126,7 @@ fn run_with_fault(fault: Fault, restored: &Restored<'_>, disk: &Disk, before_fau
             wait::until("the disk to be unused", || {
                 unmount("--", &disk.point).then_some(())
             });
+            disk.replace_with_copy();
             disk.mount();
         }
     }
@@ -182,7 +194,10 @@ fn acknowledged_commits_survive_kills_and_power_cuts() {
                 "--log",
                 log.to_str().unwrap(),
             ];
-            let _ = super::tool("pg_ctl", &start, &dir).ok();
+            // PostgreSQL refuses to start until the previous server has been reaped.
+            wait::until("the start", || {
+                (super::tool("pg_ctl", &start, &dir).code == 0).then_some(())
+            });
         }
         let history = || restored.server.number("SELECT count(*) FROM pgbench_history") - 100;
         // Each client may have one commit whose acknowledgement it did not receive.
