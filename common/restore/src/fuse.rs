@@ -27,7 +27,7 @@ const DEVICE: &str = "/dev/fuse";
 /// The source of the mounts in the output of `mount` and `df`.
 const SOURCE_NAME: &str = "holdfast";
 const FUSE_SUPER_MAGIC: fs::FsWord = 0x6573_5546;
-/// How often the controllers are told that a mounted snapshot is still in use. They retain it for a day.
+/// Interval between reports that a mounted snapshot is still in use. The controllers retain it for a day.
 pub(crate) const MARK_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Who may access a mount, and how.

@@ -281,7 +281,7 @@ pub fn launch(dir: &Path, mut command: Command) -> Result<Option<Start>> {
     }
     let program = PathBuf::from(command.get_program());
     let mut child = command.spawn().map_err(io_error("run", &program))?;
-    // The process gives up by itself if the controllers are unreachable.
+    // The process exits if the controllers are unreachable.
     while live_status(dir)?.is_none() {
         match child.try_wait().map_err(io_error("wait for", &program))? {
             None => thread::park_timeout(POLL_INTERVAL),

@@ -277,7 +277,7 @@ pub fn serve(dir: &Path, snapshot: &Snapshot, should_stop: impl Fn() -> bool) ->
 
     let served = Served::mount(dir, snapshot)?;
     let outcome = served.run(should_stop);
-    // A server with `fsync = off` has not made its pages present by itself.
+    // A server with `fsync = off` has not synced its writes, so their page maps are not saved yet.
     let saved = served.overlays[0].sync().map_err(io_error("sync", dir));
     if outcome.is_err() {
         // Leave a disconnected mount, by which `launch` finds the server that may still be running.
