@@ -80,6 +80,12 @@ impl JobLimits {
         self.changed.notify_one();
     }
 
+    /// Whether reads have a rate limit or the idle I/O class.
+    pub(crate) fn restricts_reads(&self) -> bool {
+        let requested = self.state.lock().requested;
+        requested.read_rate.is_some() || requested.io == Some(IoClass::Idle)
+    }
+
     /// Waits until the limits have been set again.
     pub async fn changed(&self) {
         self.changed.notified().await;

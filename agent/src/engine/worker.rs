@@ -11,6 +11,7 @@ use super::{
     },
     inspect::{
         attributes::{FileAttributes, Handle},
+        prefetch::Prefetch,
         settled_stat::SettledStat,
     },
     queue::Task,
@@ -23,7 +24,10 @@ use crate::{
 };
 use holdfast_core::limits;
 use holdfast_repo::{ChunkRef, Content, Entry, EntryKind};
-use rustix::fs::{FileType, Mode, OFlags, Stat};
+use rustix::{
+    fs::{FileType, Mode, OFlags, Stat},
+    io::Errno,
+};
 use std::{
     ffi::OsStr,
     ops::Range,
@@ -88,13 +92,31 @@ fn read_small(shared: &Shared, sink: &mut Sink, section: &Arc<Section>, indexes:
     match section.directory.open(shared) {
         Ok(dir) => {
             let path = section.directory.path();
-            for index in indexes {
-                files.extend(read_one(shared, section, &dir, &path, *index, &mut arena));
+            let mut prefetch = Prefetch::new(!shared.settings.limits.restricts_reads());
+            for (position, index) in indexes.iter().enumerate() {
+                let Some(listed) = section.entry(*index) else {
+                    continue;
+                };
+                let opened = open_listed(shared, &dir, &listed);
+                if let Ok(file) = &opened {
+                    let following = indexes[position + 1..]
+                        .iter()
+                        .map(|index| open_listed(shared, &dir, &section.entry(*index).ok_or(Errno::NOENT)?));
+                    prefetch.check(file, following);
+                }
+                files.extend(read_one(
+                    shared,
+                    section,
+                    &path,
+                    (*index, &listed),
+                    opened,
+                    &mut arena,
+                ));
             }
         }
         Err(error) => {
             for index in indexes {
-                if error == rustix::io::Errno::NOENT {
+                if error == Errno::NOENT {
                     add(&shared.stats.files_vanished, 1);
                 } else if let Some(listed) = section.entry(*index) {
                     let path = section.directory.path().join(OsStr::from_bytes(&listed.name));
@@ -148,21 +170,32 @@ fn read_small(shared: &Shared, sink: &mut Sink, section: &Arc<Section>, indexes:
     section.part_done(shared, sink)
 }
 
+/// Opens a listed file without following a symlink or waiting for a lease.
+fn open_listed(shared: &Shared, dir: &OwnedFd, listed: &Entry) -> rustix::io::Result<OwnedFd> {
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC | OFlags::NONBLOCK;
+    let open = |flags| rustix::fs::openat(dir, listed.name.as_slice(), flags, Mode::empty());
+    shared.access_times.open(listed.uid, flags, open)
+}
+
 /// Appends one file's content to the arena. Returns `None` if the file was omitted, which is counted, or was queued
 /// again.
 fn read_one(
     shared: &Shared,
     section: &Arc<Section>,
-    dir: &OwnedFd,
     dir_path: &Path,
-    index: u32,
+    (index, listed): (u32, &Entry),
+    opened: rustix::io::Result<OwnedFd>,
     arena: &mut Vec<u8>,
 ) -> Option<SmallFile> {
     let directory = &section.directory;
-    let listed = section.entry(index)?;
     let path = dir_path.join(OsStr::from_bytes(&listed.name));
     let rules = &shared.settings.selection.roots[directory.root].rules;
-    match read_until_stable(shared, dir, &listed, arena, rules, &path) {
+    let read = match opened {
+        Ok(fd) => read_until_stable(shared, fd, listed, arena, rules, &path),
+        Err(Errno::NOENT | Errno::LOOP) => Ok(None),
+        Err(error) => Err(error),
+    };
+    match read {
         Ok(Some(attempt)) => {
             let ReadAttempt {
                 entry,
@@ -189,7 +222,7 @@ fn read_one(
             None
         }
         // The file is leased to a client of a file server.
-        Err(rustix::io::Errno::AGAIN) => {
+        Err(Errno::AGAIN) => {
             section.requeue_file(shared, index);
             None
         }
@@ -202,23 +235,15 @@ fn read_one(
 }
 
 /// Reads a file, and repeats the read a bounded number of times while the file changes. Files that are expected to
-/// change (`Rules::is_live`) are read only once. Returns `None` if the file no longer exists or is no longer a regular
-/// file.
+/// change (`Rules::is_live`) are read only once. Returns `None` if it is no longer a regular file.
 fn read_until_stable(
     shared: &Shared,
-    dir: &OwnedFd,
+    fd: OwnedFd,
     listed: &Entry,
     arena: &mut Vec<u8>,
     rules: &Rules,
     path: &Path,
 ) -> rustix::io::Result<Option<ReadAttempt>> {
-    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC | OFlags::NONBLOCK;
-    let open = |flags| rustix::fs::openat(dir, listed.name.as_slice(), flags, Mode::empty());
-    let fd = match shared.access_times.open(listed.uid, flags, open) {
-        Ok(fd) => fd,
-        Err(rustix::io::Errno::NOENT | rustix::io::Errno::LOOP) => return Ok(None),
-        Err(error) => return Err(error),
-    };
     let (start, is_live) = (arena.len(), rules.is_live());
     for attempt in 0..=REREADS_MAX {
         arena.truncate(start);
