@@ -164,7 +164,10 @@ impl ChunkIndex {
                     continue;
                 }
                 let vault_number = database.vault_number_or_new(pack.vault)?;
-                for (id, offset, len) in &pack.blobs {
+                // Lookups are fastest in the order of the keys.
+                let mut blobs: Vec<_> = pack.blobs.iter().collect();
+                blobs.sort_by_key(|(id, ..)| id);
+                for (id, offset, len) in blobs {
                     let key = rows::key(vault_number, id);
                     let row = Row {
                         pack: next_number,
