@@ -24,6 +24,8 @@ use holdfast_restore::{
 const SNAPSHOTS_MAX: usize = 2000;
 /// Number of snapshots before the period that are opened, in case the newest is damaged or on another timeline.
 const EARLIER_SNAPSHOTS: usize = 16;
+/// A stream that ends this long before the end of the period is reported as stopped.
+const STREAM_LAG_MAX_MS: u64 = 60_000;
 /// Number of root objects that are requested concurrently.
 const ROOTS_IN_FLIGHT: usize = 16;
 
@@ -70,11 +72,19 @@ pub async fn list(cluster: &Cluster, source: &SourceRef, query: Query) -> Result
     if let Some(warning) = streams.tail_warning() {
         findings.omit(warning);
     }
+    // A running stream stores heartbeats even if its source is idle.
+    let streamed_until = streams.spans().iter().map(|span| span.last_time).max();
+    let wanted_until = query.until.min(holdfast_core::unix_millis(holdfast_core::now()));
+    let has_stopped = streamed_until.is_none_or(|end| wanted_until.saturating_sub(end) > STREAM_LAG_MAX_MS);
     let Some(backup) = backup else {
-        if streams.spans().is_empty() {
+        let Some(end) = streamed_until else {
             findings
                 .omit("everything: no replication stream is stored, which needs `continuous: true`".into());
             return Ok(findings);
+        };
+        if has_stopped {
+            let end = short_time(end);
+            findings.omit(format!("after {end}: the stored replication stream ends there"));
         }
         return scan_stream(&streams, snapshots, findings).await.map_err(lift);
     };
@@ -92,7 +102,7 @@ pub async fn list(cluster: &Cluster, source: &SourceRef, query: Query) -> Result
         {
             findings.omit(format!("WAL that may still be in a spool: {spools}"));
         }
-        if streams.spans().is_empty() {
+        if has_stopped {
             findings.omit(
                 "WAL that the server has not archived yet; if SHOW archive_mode is on there, run SELECT pg_switch_wal() \
                  to include it"

@@ -67,6 +67,12 @@ pub async fn scan_wal(
             match &last_run {
                 Some(run) if backup.manifest.stop_lsn <= run.position => continue,
                 Some(run) => run.report(Some(finished_at(snapshot)), &mut findings),
+                // The older snapshots are damaged or on another timeline.
+                None if first.is_none() && !std::ptr::eq(snapshot, &snapshots[0]) => findings.omit_period(
+                    findings.query.since,
+                    Some(finished_at(snapshot)),
+                    &format!("no recent snapshot leads to timeline {timeline}; try an earlier --since"),
+                ),
                 None => {}
             }
             let (wal, snapshot, history) = (Arc::clone(&wal), snapshot.clone(), history.clone());
@@ -267,7 +273,10 @@ impl Wal {
                     break;
                 }
             };
-            for accident in scan.take_accidents() {
+            for mut accident in scan.take_accidents() {
+                if accident.at == 0 {
+                    accident.at = run.time;
+                }
                 findings.add(event(accident, history));
             }
             for (xid, at) in scan.take_early_commits() {
@@ -331,7 +340,10 @@ fn event(accident: Accident, history: &TimelineHistory) -> Event {
     });
     let (lsn, xid) = (accident.stop.lsn, accident.xid);
     let timeline = history.timeline_at(lsn);
-    let detail = format!("transaction {xid} at {lsn} on timeline {timeline}");
+    let detail = match xid {
+        0 => format!("interrupted command at {lsn} on timeline {timeline}"),
+        _ => format!("transaction {xid} at {lsn} on timeline {timeline}"),
+    };
     Event::new(
         EventId::Postgres(timeline, accident.stop),
         accident.at,

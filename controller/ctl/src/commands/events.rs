@@ -11,6 +11,9 @@ use holdfast_restore::events::{Damage, Event, EventId, EventKind, Findings, Quer
 use serde::Serialize;
 use std::path::PathBuf;
 
+/// Flushes within this time count as one accident. An older one may be routine, with the data reloaded since.
+const REPEATED_FLUSH_MS: u64 = 10 * 60_000;
+
 /// An event as the command and the console show it.
 #[derive(Debug, Serialize)]
 pub(crate) struct EventRow {
@@ -152,11 +155,14 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, args: &EventsArgs) -> Resul
     Ok(())
 }
 
-/// The newest event. If that repeats a flush, the data was already lost, so it is the first of those flushes.
+/// The newest event. If that repeats a recent flush, the data was already lost, so it is the first of those flushes.
 fn suggested(rows: &[EventRow]) -> Option<&EventRow> {
     let last = rows.last()?;
-    let is_same_flush =
-        |row: &&EventRow| matches!(row.id, EventId::Redis(_)) && row.first.name == last.first.name;
+    let is_same_flush = |row: &&EventRow| {
+        matches!(row.id, EventId::Redis(_))
+            && row.first.name == last.first.name
+            && last.millis.saturating_sub(row.millis) <= REPEATED_FLUSH_MS
+    };
     rows.iter().rev().take_while(is_same_flush).last().or(Some(last))
 }
 

@@ -27,6 +27,7 @@ pub(super) struct Events {
     omitted: usize,
     scanned: Option<(UnixMillis, UnixMillis)>,
     not_scanned: Vec<String>,
+    scope: Option<&'static str>,
 }
 
 #[derive(Serialize)]
@@ -75,5 +76,6 @@ pub(super) async fn search(cluster: &Cluster, source: &SourceRef, days: u16) -> 
         omitted: rows.len().saturating_sub(SHOWN_MAX),
         scanned: findings.scanned(),
         not_scanned: findings.omissions(),
+        scope: findings.scope(),
     }))
 }

@@ -3,14 +3,14 @@
 use super::mark::Mark;
 use holdfast_core::UnixMillis;
 
-/// A committed transaction that probably destroyed data by mistake.
+/// A committed transaction, or an interrupted `DROP DATABASE`, that probably destroyed data by mistake.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Accident {
     /// The first record that must not be replayed.
     pub stop: Mark,
-    /// The transaction's ID.
+    /// The transaction's ID, or 0 if a crash ended it.
     pub xid: u32,
-    /// The commit time, by the server's clock.
+    /// The time of its end, by the server's clock. After a crash, that of the last commit, or 0 if the scan saw none.
     pub at: UnixMillis,
     /// What the transaction did, the most severe first. Never empty.
     pub damage: Vec<Damage>,

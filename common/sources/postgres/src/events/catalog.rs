@@ -88,8 +88,11 @@ impl Database {
         }
     }
 
-    /// Applies an update of statistics, which takes effect without a commit.
+    /// Applies an update that takes effect without a commit: new statistics, or the invalidation of a database.
     pub(super) fn update_in_place(&mut self, updated: &Row) {
+        if updated.is_invalid_database() {
+            self.apply(Change::Added(updated.clone()));
+        }
         if let Some(row) = self.rows.get_mut(&(SystemTable::Class, updated.oid))
             && let (Details::Class(class), Some(new)) = (&mut row.details, updated.class())
             && class.file == new.file

@@ -51,6 +51,16 @@ struct History<'t> {
 /// The objects of a transaction, by database and OID.
 type Histories<'t> = BTreeMap<(u32, u32), History<'t>>;
 
+/// The damage of dropping a database.
+pub(super) fn dropped_database(catalog: &Catalog, oid: u32, name: Vec<u8>) -> Damage {
+    Damage {
+        kind: DamageKind::DropDatabase,
+        name,
+        rows: None,
+        bytes: catalog.databases.get(&oid).map(Database::bytes),
+    }
+}
+
 impl Transaction {
     /// The damage, the most severe first. `threshold` replaces the default rule for mass changes.
     pub(super) fn damage(&self, catalog: &Catalog, threshold: Option<u64>) -> Vec<Damage> {
@@ -64,12 +74,7 @@ impl Transaction {
         }
         let mut damage = Vec::new();
         for row in self.dropped_databases() {
-            damage.push(Damage {
-                kind: DamageKind::DropDatabase,
-                name: quoted(&row.name),
-                rows: None,
-                bytes: catalog.databases.get(&row.oid).map(Database::bytes),
-            });
+            damage.push(dropped_database(catalog, row.oid, quoted(&row.name)));
         }
         let tables = self.histories(SystemTable::Class);
         lost_tables(catalog, &tables, &mut damage);

@@ -73,6 +73,11 @@ pub(super) struct Class {
 }
 
 impl Row {
+    /// Whether this is a database that `DROP DATABASE` has begun to destroy.
+    pub(super) fn is_invalid_database(&self) -> bool {
+        self.details == Details::Database { is_invalid: true }
+    }
+
     pub(super) fn parse(table: SystemTable, data: &[u8], version: PgVersion) -> Option<Self> {
         let u32_at = |offset| Reader::at(data, offset).u32();
         let details = match table {

@@ -4,7 +4,7 @@ use super::{
     accident::Accident,
     backup::{self, BackupFiles, DatabaseFiles},
     catalog::{Catalog, Change, SHARED},
-    classify::{RowCounts, Transaction},
+    classify::{RowCounts, Transaction, dropped_database},
     heap::{self, Heap},
     mark::Mark,
     record::{self, Body, FileId, OPERATION_MASK, Reader, TransactionEnd},
@@ -272,6 +272,12 @@ impl State {
                     self.lose_names(file.database);
                 }
             }
+            // A shutdown checkpoint, which also ends crash recovery, or the end of recovery at a promotion.
+            (XLOG, 0x00 | 0x90) => {
+                for oid in Vec::from_iter(self.drop_starts.keys().copied()) {
+                    self.abandon_drop(oid, 0, self.last_commit_at.unwrap_or(0));
+                }
+            }
             (TRANSACTIONS, _) => self.end_transaction(record, info, &body)?,
             // `VACUUM` or `TRUNCATE` has shortened a file.
             (STORAGE, 0x20) => {
@@ -395,14 +401,17 @@ impl State {
         // `DROP DATABASE` does irreversible damage before it commits. It starts by marking the row as invalid or, in
         // older minor releases, by deleting it.
         match (&old, &new) {
-            (None, Some(row)) if row.details == (Details::Database { is_invalid: true }) => {
-                self.drop_starts.entry(row.oid).or_insert(Mark::of(record));
+            (None, Some(row)) if row.is_invalid_database() => {
+                let known = self.catalog.database(SHARED).row(SystemTable::Database, row.oid);
+                if known.is_some_and(Row::is_invalid_database) {
+                    // An earlier attempt has destroyed the database.
+                    self.abandon_drop(row.oid, 0, self.last_commit_at.unwrap_or(0));
+                } else {
+                    self.drop_starts.entry(row.oid).or_insert(Mark::of(record));
+                }
             }
             (Some(row), None) if row.details == (Details::Database { is_invalid: false }) => {
                 self.drop_starts.insert(row.oid, Mark::of(record));
-            }
-            (Some(row), None) if row.table() == SystemTable::Database => {
-                self.drop_starts.entry(row.oid).or_insert(Mark::of(record));
             }
             _ => {}
         }
@@ -440,10 +449,14 @@ impl State {
         let end = TransactionEnd::parse(info, body.main, self.version)?;
         let xid = end.prepared_xid.or(record.xid())?;
         let transaction = self.take_transaction(xid, &end.children);
+        let at = UnixMillis::try_from(record.time_at(0)? / 1000).unwrap_or(0);
         if is_commit {
-            let at = UnixMillis::try_from(record.time_at(0)? / 1000).unwrap_or(0);
             self.last_commit_at = Some(at);
             self.commit(transaction, xid, at, Mark::of(record));
+        } else {
+            for row in transaction.dropped_databases() {
+                self.abandon_drop(row.oid, xid, at);
+            }
         }
         for file in end.deleted_files {
             if let Some(database) = self.catalog.databases.get_mut(&file.database) {
@@ -473,15 +486,35 @@ impl State {
         transaction
     }
 
+    /// Reports a `DROP DATABASE` that began but did not commit. It leaves the database unusable.
+    fn abandon_drop(&mut self, oid: u32, xid: u32, at: UnixMillis) {
+        if let Some(stop) = self.drop_starts.remove(&oid)
+            && stop.lsn >= *self.backup.end()
+        {
+            let name = self.catalog.database_name(oid);
+            self.accidents.push(Accident {
+                stop,
+                xid,
+                at,
+                damage: vec![dropped_database(&self.catalog, oid, name)],
+            });
+        }
+    }
+
     fn commit(&mut self, transaction: Transaction, xid: u32, at: UnixMillis, commit: Mark) {
-        let damage = transaction.damage(&self.catalog, self.threshold);
+        let mut damage = transaction.damage(&self.catalog, self.threshold);
         let is_early = |(oldest, next): (u32, u32)| xid.wrapping_sub(oldest) < next.wrapping_sub(oldest);
         if commit.lsn >= *self.backup.end() && self.early_xids.is_some_and(is_early) {
             self.early_commits.push((xid, at));
         }
         let mut stop = commit;
         for row in transaction.dropped_databases() {
-            stop = stop.min(self.drop_starts.remove(&row.oid).unwrap_or(commit));
+            match self.drop_starts.remove(&row.oid) {
+                Some(start) => stop = stop.min(start),
+                // This only cleans up after an interrupted command. A restore to before it would have no usable database.
+                None if row.is_invalid_database() => damage.clear(),
+                None => {}
+            }
             self.catalog.databases.remove(&row.oid);
         }
         // Before the end of the backup, names may be from a later state, and no server can stop.

@@ -5,10 +5,13 @@
 use super::Listing;
 use crate::sources::redis::assert_reports;
 use holdfast_integration::{
-    harness::{Archiving, Cluster, Options, Server, archiving::SOURCE, console::Console, transfers},
+    harness::{
+        Archiving, Cluster, Options, Output, Process, Server, archiving::SOURCE, console::Console, transfers,
+    },
     seed::{self, Rng},
+    wait,
 };
-use std::{env, path::PathBuf};
+use std::{env, path::PathBuf, process::Command};
 
 /// The tables that exist at the backup.
 const SETUP: &str = "
@@ -139,7 +142,7 @@ fn run(server: &Server, commands: &str) {
     psql.env("PGDATABASE", database)
         .args(["-Xq", "-v", "ON_ERROR_STOP=1"]);
     psql.args(commands.split('|').flat_map(|command| ["-c", command]));
-    let _ = holdfast_integration::harness::Output::of(psql).ok();
+    let _ = Output::of(psql).ok();
 }
 
 /// A digest of the databases, and of every table that the workload does not change.
@@ -378,7 +381,7 @@ fn events_are_found_in_streamed_wal_on_every_timeline_and_after_a_gap() {
     assert_reports(restore(&mistyped), 10, "do not contain event");
     let _ = restore(listing.id(0)).ok();
     copy.start();
-    holdfast_integration::wait::until("the end of recovery", || {
+    wait::until("the end of recovery", || {
         (copy.query("SELECT pg_is_in_recovery()") == "f").then_some(())
     });
     assert_eq!(copy.number("SELECT count(*) FROM first, second"), 100);
@@ -394,7 +397,7 @@ fn events_are_found_in_streamed_wal_on_every_timeline_and_after_a_gap() {
 
     // Without its slot, the server recycles WAL that was never streamed. A table is renamed in that gap.
     cluster.apply(&format!("kind: Source\nname: {SOURCE}\npostgres: {{}}\n"));
-    holdfast_integration::wait::until("the end of the stream", || {
+    wait::until("the end of the stream", || {
         (server.number("SELECT count(*) FROM pg_stat_replication") == 0).then_some(())
     });
     run(
@@ -417,4 +420,59 @@ fn events_are_found_in_streamed_wal_on_every_timeline_and_after_a_gap() {
     let listing = Listing::of(cluster, SOURCE, &["--threshold", "2"]);
     assert_eq!(listing.summary()[2..], ["mass-delete postgres.public.third"]);
     assert!(listing.not_scanned().contains("WAL"), "{}", listing.0);
+}
+
+#[test]
+fn an_interrupted_drop_database_is_listed_instead_of_its_repetition() {
+    let world = Archiving::start("");
+    let (cluster, server) = (&world.cluster, &world.server);
+    run(
+        server,
+        "CREATE DATABASE cancelled | CREATE DATABASE crashed | CREATE TABLE log (name text)",
+    );
+    let _ = cluster.backup(SOURCE).ok();
+    let signal = |name: &str, pid: &str| {
+        assert!(Command::new("kill").args([name, pid]).status().unwrap().success());
+    };
+    for (name, interruption) in [("cancelled", "-INT"), ("crashed", "-KILL")] {
+        server.execute(&format!("INSERT INTO log VALUES ('{name}')"));
+        // The command waits for a checkpoint after it has invalidated the database.
+        let checkpointer =
+            server.query("SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'");
+        signal("-STOP", &checkpointer);
+        let mut psql = server.client("psql");
+        psql.args(["-c", &format!("DROP DATABASE {name}")]);
+        let dropping = Process::start("psql", psql, None);
+        let session = wait::until("the wait for the checkpoint", || {
+            let query = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'CheckpointStart'";
+            Some(server.query(query)).filter(|pid| !pid.is_empty())
+        });
+        signal(interruption, &session);
+        assert!(!wait::until("the interruption", || dropping.exited()).success());
+        signal("-CONT", &checkpointer);
+        // After the kill, the server restarts with a new checkpointer.
+        wait::until("the server", || {
+            let mut psql = server.client("psql");
+            let query = format!("SELECT count(*) FROM pg_stat_activity WHERE pid = {checkpointer}");
+            psql.args(["-XAtc", &query]);
+            let expected = if name == "crashed" { "0" } else { "1" };
+            (Output::of(psql).text().trim() == expected).then_some(())
+        });
+    }
+    run(
+        server,
+        "INSERT INTO log VALUES ('later') | DROP DATABASE cancelled | DROP DATABASE crashed",
+    );
+    world.archive_all();
+
+    let listing = Listing::of(cluster, SOURCE, &[]);
+    assert_eq!(
+        listing.summary(),
+        ["drop-database cancelled", "drop-database crashed"]
+    );
+    for (index, name) in ["cancelled", "crashed"].into_iter().enumerate() {
+        let (copy, _) = world.restore_and_start(name, &["restore", SOURCE, "--before", listing.id(index)]);
+        assert_eq!(copy.query_in(name, "SELECT current_database()"), name);
+        assert_eq!(copy.query("SELECT max(name) FROM log"), name);
+    }
 }
