@@ -384,3 +384,67 @@ fn snapshots_are_chosen_around_the_target_and_missing_wal_is_refused() {
         .expect_code(2);
     assert!(refused.stderr.contains("cannot be used with"), "{refused:?}");
 }
+
+#[test]
+fn an_agent_replays_its_members_to_one_time() {
+    let mut world = Archiving::start("");
+    let cache = redis::Server::start(&world.path("redis"), "");
+    let targets = world.path("restores");
+    Server::make_dir(&targets);
+    world.reconfigure(|text| {
+        let mut config: toml::Table = text.parse().unwrap();
+        config.insert("restore_targets".into(), vec![targets.to_str().unwrap()].into());
+        format!("{config}\n[redis.cache]\nurl = '{}'\n", cache.url)
+    });
+    let (cluster, server) = (&world.cluster, &world.server);
+    let order = |n: u32| {
+        server.execute(&format!("INSERT INTO orders VALUES ({n})"));
+        cache.run(&format!("RPUSH orders {n}"));
+    };
+    server.execute("CREATE TABLE orders (n int)");
+    cluster.apply(&format!(
+        "kind: Source\nname: {SOURCE}\npostgres: {{fast_checkpoint: true}}\npolicy: none\n---\n\
+         kind: Source\nname: db1/cache\nredis: {{continuous: true}}\npolicy: none\n---\n\
+         kind: Group\nname: shop\nmembers: [{SOURCE}, db1/cache]\npolicy: none\n"
+    ));
+    let dry_run = |options: &str| {
+        ctl(
+            cluster,
+            &format!("restore db1/cache --to unused --dry-run{options}"),
+        )
+    };
+    wait::until("the first base", || {
+        dry_run("").text().contains("would replay").then_some(())
+    });
+    let _ = ctl(cluster, "backup run --group shop --wait").ok();
+    order(1);
+    wait::pause_for(Duration::from_millis(2 * CLOCK_ERROR_MS));
+    // A busy machine can make some times uncertain for Redis.
+    let at = wait::until("a recoverable time", || {
+        let at = time(now());
+        let output = wait::until("the stream to pass the target", || {
+            let output = dry_run(&format!(" --at {at}"));
+            (output.code == 0 || output.stderr.contains("uncertain")).then_some(output)
+        });
+        (output.code == 0).then_some(at)
+    });
+    wait::pause_for(Duration::from_millis(2 * CLOCK_ERROR_MS));
+    order(2);
+    world.archive_all();
+
+    let to = targets.join("shop");
+    let line = format!(
+        "restore --group shop --agent db1 --at {at} --to {} -o json",
+        to.display()
+    );
+    let report = ctl(cluster, &line).ok().json();
+    assert_eq!(fields(&report, "method"), ["replay", "replay"]);
+    let mut copy = Server::at(&to.join(SOURCE), &world.path("copy.socket"));
+    copy.start();
+    wait::until("the end of recovery", || {
+        (copy.query("SELECT pg_is_in_recovery()") == "f").then_some(())
+    });
+    assert_eq!(copy.query("SELECT array_agg(n) FROM orders"), "{1}");
+    let restored_cache = redis::Server::start(&to.join("db1/cache"), "--appendonly yes");
+    assert_eq!(restored_cache.query::<Vec<u32>>("LRANGE orders 0 -1"), [1]);
+}

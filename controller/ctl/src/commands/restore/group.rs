@@ -74,7 +74,7 @@ pub(crate) async fn run(cluster: &Cluster, mut args: RestoreArgs) -> Result<()> 
     let (run, skipped) = select_run(&name, &runs, args.run, at.filter(|_| args.run.is_none()))?;
     let snapshots = check_snapshots(cluster, run, args.agent.is_some()).await?;
     let (base_dir, format) = (args.dir().to_path_buf(), args.output.output);
-    let mut replayed = None;
+    let (mut replayed, accept_loss) = (None, args.target.accept_loss);
     if let (Some(at), None) = (at, &args.server.into) {
         let planning = point_in_time::plan_members(cluster, run, &snapshots, at, &mut args, &base_dir);
         replayed = Box::pin(planning).await?.map(|members| (members, at));
@@ -117,7 +117,7 @@ pub(crate) async fn run(cluster: &Cluster, mut args: RestoreArgs) -> Result<()> 
         members: restore_members(cluster, &members, at, &mut args, &base_dir).await?,
     };
     output::report_as(&restored, format, String::new)?;
-    outcome(&subject, &members, &restored.members)
+    outcome(&subject, &members, &restored.members, accept_loss)
 }
 
 /// Restores the members in order. It continues after a failure, unless the user interrupted the restore.
@@ -167,13 +167,14 @@ async fn restore_members(
 }
 
 /// The result of the command. The first failure determines the exit code.
-fn outcome(subject: &str, members: &[Member], restored: &[RestoredMember]) -> Result<()> {
+fn outcome(subject: &str, members: &[Member], restored: &[RestoredMember], accept_loss: bool) -> Result<()> {
+    let flag = if accept_loss { " --accept-loss" } else { "" };
     let Some(kind) = restored.iter().find_map(|restored| restored.error_kind) else {
         return Ok(());
     };
     let (sources, selectors): (Vec<String>, Vec<String>) = (members.iter().zip(restored))
         .filter(|(_, restored)| restored.error.is_some())
-        .map(|(member, _)| (member.source.to_string(), member.selector()))
+        .map(|(member, _)| (member.source.to_string(), member.selector() + flag))
         .unzip();
     let text = format!(
         "{subject} was not restored completely; failed members: {}",

@@ -36,6 +36,7 @@ pub(super) async fn check(
     args.files.dry_run = content != Content::Postgres || args.agent.is_none();
     let request = request::from_args(address.clone(), args);
     if let Some((_, restore)) = prepare_without_keys(cluster, &request).await? {
+        require_dry_run(args)?;
         wait_for(cluster, restore.submit(cluster).await?).await?;
         return Ok(member.period.earliest);
     }
@@ -51,6 +52,7 @@ pub(super) async fn check(
             complete_until = *report.counts.get(RECOVERED_UNTIL).unwrap_or(&complete_until);
         }
         (Method::Kind(restore), Some(agent)) => {
+            require_dry_run(args)?;
             let job = by_kind::submit(cluster, agent, restore.agent_spec()?).await?;
             wait_for(cluster, job).await?;
         }
@@ -85,6 +87,15 @@ pub(super) async fn check(
         }
     }
     Ok(complete_until)
+}
+
+/// Prevents a job that would write. That is possible only if the source's kind has changed since the group's run.
+fn require_dry_run(args: &RestoreArgs) -> Result<()> {
+    if args.files.dry_run {
+        return Ok(());
+    }
+    let text = "the chosen snapshot is not a PostgreSQL backup, unlike the one in the group's run";
+    Err(fault(ErrorKind::Conflict, text))
 }
 
 /// Fails unless the agent is in the vault, whose keys it needs.

@@ -67,7 +67,8 @@ impl Planner<'_> {
         for snapshot in snapshots {
             found.push(self.find_replay(snapshot).await);
         }
-        if found.iter().all(|found| matches!(found, Ok((_, None)))) {
+        if found.iter().all(|found| matches!(found, Ok((_, None)))) && !self.has_lost_replay(snapshots).await
+        {
             return Ok(None);
         }
         self.warn_about_new_members().await?;
@@ -91,6 +92,19 @@ impl Planner<'_> {
             }
         }
         self.refusal(&failures).map_or(Ok(Some(members)), Err)
+    }
+
+    /// Whether a member is continuous, but `--accept-loss` has replaced its replay with a snapshot.
+    async fn has_lost_replay(&mut self, snapshots: &[RunSnapshot]) -> bool {
+        if !std::mem::take(&mut self.accept_loss) {
+            return false;
+        }
+        let mut is_lost = false;
+        for snapshot in snapshots {
+            is_lost |= self.find_replay(snapshot).await.is_err();
+        }
+        self.accept_loss = true;
+        is_lost
     }
 
     /// Determines what a member contains, and its replay if it is continuous.
