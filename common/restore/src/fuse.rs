@@ -26,7 +26,7 @@ use std::{
 const DEVICE: &str = "/dev/fuse";
 /// The source of the mounts in the output of `mount` and `df`.
 const SOURCE_NAME: &str = "holdfast";
-const FUSE_SUPER_MAGIC: fs::FsWord = 0x6573_5546;
+pub(crate) const FUSE_SUPER_MAGIC: fs::FsWord = 0x6573_5546;
 /// Interval between reports that a mounted snapshot is still in use. The controllers retain it for a day.
 pub(crate) const MARK_INTERVAL: Duration = Duration::from_secs(3600);
 

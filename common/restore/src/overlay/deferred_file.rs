@@ -57,9 +57,9 @@ impl Pages {
         self.has_sync_failed.load(SeqCst)
     }
 
-    /// Why the last fetch failed.
+    /// Why the last fetch failed, or why fetches are waiting.
     pub(crate) fn last_error(&self) -> Option<String> {
-        self.last_error.lock().clone()
+        self.reader.outage().or_else(|| self.last_error.lock().clone())
     }
 
     pub(super) fn record_error(&self, error: &RestoreError) {

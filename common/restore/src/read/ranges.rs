@@ -1,6 +1,6 @@
 //! Random access to the files and directories of snapshots, through a cache of verified content.
 
-use super::content::{PartsCache, SegmentReader};
+use super::content::{PartsCache, SegmentReader, chunks_of};
 use crate::{ChunkReader, RestoreError, Result};
 use bytes::Bytes;
 use holdfast_core::{ChunkId, limits::NODE_DEPTH_MAX};
@@ -10,18 +10,28 @@ use quick_cache::{DefaultHashBuilder, OptionsBuilder, Weighter, sync::Cache};
 use std::{
     collections::{HashMap, HashSet},
     ops::Range,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 use tokio::runtime::Handle;
 
 /// Size of the cache.
 const CACHE_BYTES: u64 = 96 << 20;
+/// The share of the cache that is reserved for content that was read repeatedly. The rest must hold the segments that
+/// are read ahead, or they would be evicted before their first use.
+const CACHE_HOT_SHARE: f64 = 0.5;
 /// Expected number of cached items, which only sizes the cache's tables.
 const CACHE_ITEMS: usize = 8192;
 /// Maximum number of concurrent fetches. Each needs up to three times the size of a chunk.
 const LOADS_MAX: usize = 6;
 /// Number of segments that are fetched ahead of a sequential reader.
 const READ_AHEAD: usize = 8;
+/// The chunks of a node are announced to the source at this use of the node, so that sparse reads do not pay for it.
+const ANNOUNCE_AT_USE: u64 = 8;
+/// Maximum number of chunks that are announced for one node.
+const ANNOUNCED_MAX: usize = 4096;
 /// Estimated memory of one entry of a node, without its names, attributes and extents.
 const NODE_ENTRY_BYTES: usize = 256;
 
@@ -49,6 +59,8 @@ impl StoredFile {
 struct IndexedNode {
     node: FileNode,
     ends: Vec<u64>,
+    /// The number of lookups that were prepared to fetch content.
+    uses: AtomicU64,
 }
 
 #[derive(Clone)]
@@ -118,6 +130,7 @@ impl ContentCache {
             .shards(1)
             .estimated_items_capacity(CACHE_ITEMS)
             .weight_capacity(CACHE_BYTES)
+            .hot_allocation(CACHE_HOT_SHARE)
             .build()
             .map_err(|_| RestoreError::Invalid("the cache's options are invalid"))?;
         Ok(Arc::new(Self {
@@ -228,6 +241,11 @@ impl RangeReader {
         Ok(())
     }
 
+    /// Why fetches are waiting, if they are.
+    pub(crate) fn outage(&self) -> Option<String> {
+        self.reader.source().outage()
+    }
+
     /// Creates a loader for [`Self::read_uncached`].
     pub(crate) fn loader(&self) -> Result<SegmentReader> {
         SegmentReader::new(&self.reader, Arc::clone(&self.cache.parts))
@@ -262,11 +280,29 @@ impl RangeReader {
             let index = found.ends.partition_point(|end| *end <= offset - start);
             start += index.checked_sub(1).map_or(0, |before| found.ends[before]);
             match &found.node {
-                FileNode::Leaf(segments) => return Ok((start, segments[index].clone())),
+                FileNode::Leaf(segments) => {
+                    if access == Access::Fetch
+                        && found.uses.fetch_add(1, Ordering::Relaxed) + 1 == ANNOUNCE_AT_USE
+                    {
+                        self.announce(segments);
+                    }
+                    return Ok((start, segments[index].clone()));
+                }
                 FileNode::Index(children) => (id, len) = children[index],
             }
         }
         Err(RestoreError::BadTree("a file's nodes are nested too deeply"))
+    }
+
+    /// Tells the source in the background that more of these segments are likely to be read.
+    fn announce(&self, segments: &[Segment]) {
+        let mut seen = HashSet::new();
+        let distinct = segments.iter().flat_map(chunks_of).filter(|id| seen.insert(*id));
+        let ids: Vec<ChunkId> = distinct.take(ANNOUNCED_MAX).collect();
+        let source = Arc::clone(self.reader.source());
+        self.cache
+            .runtime
+            .spawn(async move { source.announce(&ids).await });
     }
 
     /// Reads a node of a directory.
@@ -292,7 +328,11 @@ impl RangeReader {
                 total = total.checked_add(*end).ok_or(WRONG_LENGTH)?;
                 *end = total;
             }
-            Ok(Item::File(Arc::new(IndexedNode { node, ends })))
+            Ok(Item::File(Arc::new(IndexedNode {
+                node,
+                ends,
+                uses: AtomicU64::new(0),
+            })))
         })
     }
 

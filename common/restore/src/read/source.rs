@@ -31,6 +31,14 @@ pub trait BlobSource: Send + Sync {
     /// Fetches a blob from a pack other than the `bad` ones. Returns `None` if there is no other copy.
     async fn fetch_avoiding(&self, id: ChunkId, bad: &[PackId]) -> Result<Option<Fetched>>;
 
+    /// Announces blobs that are likely to be fetched a few at a time, so that a source can locate them together.
+    async fn announce(&self, _ids: &[ChunkId]) {}
+
+    /// Why fetches are waiting, if they have been retried for longer than a change of leader takes.
+    fn outage(&self) -> Option<String> {
+        None
+    }
+
     /// Asks the controllers to retain a snapshot for another day. A source without controllers does nothing.
     async fn mark_in_use(&self, _snapshot: SnapshotId) -> Result<()> {
         Ok(())

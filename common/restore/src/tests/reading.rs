@@ -1,9 +1,17 @@
 //! Tests of looking up, listing, reading and walking the entries of a snapshot.
 
-use crate::{Snapshot, testing::*};
+use crate::{
+    Snapshot,
+    read::ranges::{ContentCache, RangeReader, StoredFile},
+    testing::*,
+};
 use holdfast_core::{ErrorKind, HasKind};
 use parking_lot::Mutex;
-use std::{io::Write, ops::ControlFlow, sync::Arc};
+use std::{
+    io::Write,
+    ops::ControlFlow,
+    sync::{Arc, atomic::Ordering},
+};
 
 #[derive(Clone, Default)]
 struct Sink(Arc<Mutex<Vec<u8>>>);
@@ -147,4 +155,28 @@ async fn everything_is_walked_in_order() {
     assert_eq!(&all[all.len() - 3..], ["/srv/u", "/srv/u/a", "/f"]);
     assert_eq!(walk("/srv/u", usize::MAX).await, ["/srv/u", "/srv/u/a"]);
     assert_eq!(walk("/", 3).await.len(), 3);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn content_that_is_read_ahead_is_not_fetched_twice() {
+    // The file is more than twice as large as the cache.
+    const CHUNKS: u8 = 240;
+    const CHUNK_LEN: usize = 1 << 20;
+    let mut repo = Repo::new();
+    repo.chunk_len = CHUNK_LEN;
+    let chunks: Vec<_> = (0..CHUNKS).map(|n| vec![n; CHUNK_LEN]).collect();
+    let (snapshot, counts) = counted(&mut repo, &[("/f", Item::File(0o644, chunks.concat()))]).await;
+    let ranges = RangeReader::new(snapshot.reader(), &ContentCache::new().unwrap());
+    let reader = snapshot.reader().clone();
+    let reading = reader.blocking(move |opener| {
+        let stored = StoredFile::of(&snapshot.lookup_blocking(opener, b"/f")?.entry).unwrap();
+        for (start, chunk) in (0..).step_by(CHUNK_LEN).zip(chunks) {
+            assert!(ranges.read(&stored, start..start + CHUNK_LEN as u64)? == chunk);
+        }
+        Ok(())
+    });
+    reading.await.unwrap();
+    // On a busy machine, a few read-ahead tasks may run long after the reader has passed.
+    let fetched = counts.data.load(Ordering::Relaxed);
+    assert!(fetched < usize::from(CHUNKS) * 11 / 10, "{fetched}");
 }

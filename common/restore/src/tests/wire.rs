@@ -53,7 +53,7 @@ impl server::DataService for MockController {
             .map(|id| {
                 let id = &ChunkId::try_from(id).unwrap();
                 let store_id = self.store.as_ref().map(|store| store.id().as_bytes().to_vec());
-                if store_id.is_some_and(|store_id| store_id == request.read_here)
+                if store_id.is_some_and(|store_id| store_id == request.read_here || request.only_stored)
                     && let Some(location) = self.locations.get(id)
                 {
                     return location.clone();
@@ -404,6 +404,31 @@ async fn local_store_is_read_directly_and_damaged_blobs_are_fetched() {
         assert_same(&to.path().join("t"), &tree());
         assert_eq!(controller.blobs_sent.load(Ordering::SeqCst) > 0, damaged);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn announced_blobs_need_no_call_unless_they_have_moved() {
+    let mut repo = Repo::new();
+    repo.root(SnapshotId([3; 16]), &[("/t", tree())]);
+    let dir = tempfile::tempdir().unwrap();
+    let (controller, local_store) = with_store(&repo, &dir.path().join("store")).await;
+    let ids: Vec<ChunkId> = controller.locations.keys().copied().collect();
+    let (controller, source) = controller.serve().await;
+    let source = source.reading(Some(&local_store));
+    let expected = source.fetch(&ids).await.unwrap();
+    source.announce(&ids).await;
+    let calls = controller.calls.load(Ordering::SeqCst);
+    assert_eq!(source.fetch(&ids).await.unwrap(), expected);
+    assert_eq!(controller.calls.load(Ordering::SeqCst), calls);
+    assert_eq!(source.fetch_within(&ids[..1], 1).await.unwrap(), [None]);
+
+    for pack in files_below(&dir.path().join("store/packs")) {
+        std::fs::write(pack, "").unwrap();
+    }
+    let blobs = |fetched: Vec<Option<crate::Fetched>>| -> Vec<Bytes> {
+        fetched.into_iter().map(|found| found.unwrap().0).collect()
+    };
+    assert_eq!(blobs(source.fetch(&ids).await.unwrap()), blobs(expected));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -58,6 +58,25 @@ async fn snapshot_deleted_within_a_day_is_always_retained() {
     assert_eq!((report.snapshots_forgotten, report.snapshots_too_new), (1, 0));
 }
 
+#[tokio::test]
+async fn deleted_snapshot_is_retained_until_a_day_after_its_last_use() {
+    let world = World::new().await;
+    let mut packer = Packer::new(VAULT);
+    let file = packer.data("file", 5_000);
+    let top = packer.node(&[file]);
+    let snapshot = world.back_up(&[packer.finish()], &[top.id]).await;
+    world.delete(snapshot, 1_000_000).await;
+    world.clock.advance(DAY / 2);
+    world.propose(Command::MarkSnapshotInUse { snapshot }).await;
+    world.clock.advance(DAY / 2);
+    let report = gc(&world, GcOptions::default()).await.unwrap();
+    assert_eq!((report.snapshots_forgotten, report.packs_deleted), (0, 0));
+    assert_intact(&world, &[file, top]).await;
+    world.clock.advance(DAY / 2);
+    let report = gc(&world, GcOptions::default()).await.unwrap();
+    assert_eq!((report.snapshots_forgotten, report.packs_deleted), (1, 1));
+}
+
 async fn count_objects(world: &World, area: Area) -> usize {
     world.store.list(area, None, 1000).await.unwrap().len()
 }

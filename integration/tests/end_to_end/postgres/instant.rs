@@ -60,7 +60,7 @@ impl Fixture {
     }
 
     /// Restores into `dir` with `command`, and starts the server.
-    fn restore(&self, dir: &Path, command: &[&str]) -> Restored<'_> {
+    fn restore(&self, dir: &Path, command: &[&str]) -> Restored {
         let restored = self.restored(dir);
         let options = format!("{} -c fsync=on", restored.server.options());
         let to = [
@@ -75,30 +75,46 @@ impl Fixture {
         restored
     }
 
-    fn restored(&self, dir: &Path) -> Restored<'_> {
-        Restored {
-            cluster: &self.archiving.cluster,
-            server: Server::at(dir, &self.archiving.path("restored.socket")).adopt(),
-        }
+    fn restored(&self, dir: &Path) -> Restored {
+        Restored::at(&self.archiving, dir)
     }
 }
 
 /// The server of an instant restore. Its mount is removed on drop.
-struct Restored<'c> {
-    cluster: &'c Cluster,
+struct Restored {
+    /// A template for `holdfastctl` commands, so that a test can restart the cluster meanwhile.
+    ctl: Command,
     server: Server,
 }
 
-impl Drop for Restored<'_> {
+impl Drop for Restored {
     fn drop(&mut self) {
         let _ = self.instant("stop", &[]);
     }
 }
 
-impl Restored<'_> {
+impl Restored {
+    fn at(archiving: &Archiving, dir: &Path) -> Self {
+        Self {
+            ctl: archiving.cluster.command(&archiving.cluster.binaries().ctl()),
+            server: Server::at(dir, &archiving.path("restored.socket")).adopt(),
+        }
+    }
+
     fn instant(&self, action: &str, options: &[&str]) -> Output {
-        let dir = self.server.data().to_str().unwrap();
-        self.cluster.ctl([&["instant", action, dir], options].concat())
+        let mut command = Command::new(self.ctl.get_program());
+        command.args(self.ctl.get_args());
+        for (name, value) in self.ctl.get_envs() {
+            match value {
+                Some(value) => command.env(name, value),
+                None => command.env_remove(name),
+            };
+        }
+        command
+            .args(["instant", action])
+            .arg(self.server.data())
+            .args(options);
+        Output::of(command)
     }
 
     fn status(&self) -> Value {
@@ -185,6 +201,7 @@ fn server_is_usable_before_its_data_is_fetched() {
     let restored = fixture.restore(&dir, &command);
     let (copy, status) = (&restored.server, restored.status());
     assert_eq!(status["phase"], "fetching");
+    assert_eq!(copy.query("SHOW recovery_prefetch"), "off");
     assert!(status["missing_bytes"].as_u64().unwrap() > 15_000_000, "{status}");
     assert_eq!(copy.number("SELECT count(*) FROM pgbench_history"), 50);
     assert_eq!(copy.query(IS_BALANCED), "t");
@@ -255,6 +272,7 @@ fn server_is_usable_before_its_data_is_fetched() {
     assert_changed();
     let _ = restored.instant("finish", &[]).ok();
     assert_changed();
+    assert_eq!(copy.query("SHOW recovery_prefetch"), "try");
     restored.assert_ordinary();
 
     // A table restore also reads tablespaces on demand.
@@ -422,4 +440,46 @@ fn damaged_pages_fail_their_queries_and_prevent_the_finish() {
     assert_reports(restored.instant("finish", &[]), 1, "data cannot be fetched");
     assert_eq!(restored.status()["phase"], "fetching");
     assert_eq!(restored.server.number("SELECT i FROM kept"), 1);
+}
+
+#[test]
+fn an_accident_is_undone_across_an_outage_of_the_controller() {
+    let mut fixture = Fixture::start(false);
+    let (cluster, server) = (&fixture.archiving.cluster, &fixture.archiving.server);
+    server.execute("CREATE TABLE unread AS SELECT generate_series(1, 200000) i");
+    let _ = cluster.backup(SOURCE).ok();
+    pgbench(server, &["--no-vacuum", "--transactions=20"]);
+    server.execute("TRUNCATE pgbench_history");
+    fixture.archiving.archive_all();
+    let events = cluster.ctl(["events", SOURCE, "-o", "json"]).ok().json();
+    let accident = events["items"].as_array().unwrap().last().unwrap();
+    let dir = fixture.archiving.path("restored");
+    let command = ["restore", SOURCE, "--before", accident["id"].as_str().unwrap()];
+    let restored = fixture.restore(&dir, &command);
+
+    // A commit needs no controller. A query on missing pages and the background fetch wait for it.
+    let (copy, insert) = (&restored.server, "INSERT INTO pgbench_history (delta) VALUES (0)");
+    copy.execute(insert);
+    fixture.archiving.cluster.kill_controller();
+    copy.execute(insert);
+    fixture.set_paused(false);
+    let rows = std::thread::scope(|scope| {
+        let query = scope.spawn(|| copy.number("SELECT count(*) FROM unread"));
+        // The query ends only after the restart, so a failure must not skip that.
+        let status = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+            wait::until("the outage to be reported", || {
+                Some(restored.instant("status", &[])).filter(|status| status.code != 0)
+            })
+        }));
+        fixture.archiving.cluster.start_controller(None);
+        assert_reports(status.unwrap(), 1, "no controller could be reached");
+        query.join().unwrap()
+    });
+    assert_eq!(rows, 200_000);
+    wait::until("the end of the outage", || {
+        (restored.instant("status", &[]).code == 0).then_some(())
+    });
+    let _ = restored.instant("finish", &[]).ok();
+    assert_eq!(restored.server.number("SELECT count(*) FROM pgbench_history"), 22);
+    restored.assert_ordinary();
 }

@@ -86,6 +86,11 @@ impl DataDir {
         self.owner
     }
 
+    /// Whether it is on a FUSE mount, like that of an instant restore.
+    pub(super) fn is_mounted(&self) -> bool {
+        rustix::fs::fstatfs(&self.dir).is_ok_and(|stats| stats.f_type == crate::fuse::FUSE_SUPER_MAGIC)
+    }
+
     /// Lists the names in a subdirectory.
     pub(super) fn names(&self, dir: &str) -> Result<Vec<String>> {
         let listed = open_dir(&self.dir, dir.as_bytes()).and_then(|dir| files::list(dir.as_fd()));

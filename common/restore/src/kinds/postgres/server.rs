@@ -45,6 +45,8 @@ const PG_CTL_TIMEOUT_SECS: &str = "8640000";
 const PID_FILE_LEN_MAX: usize = 4096;
 /// Maximum number of attempts to read the control file. Its checksum can be wrong while the server is writing it.
 const CONTROL_READ_ATTEMPTS: usize = 20;
+/// The first major version with the setting `recovery_prefetch`.
+const RECOVERY_PREFETCH_SINCE: u32 = 15;
 
 /// A request to start a server.
 #[derive(Debug, Clone)]
@@ -129,7 +131,7 @@ pub fn start(start: &Start, mut on_progress: impl FnMut(Lsn) -> bool) -> Result<
         process::wait_until_reaped(pid);
     }
     let mut logs = StartLog::before_start(dir);
-    let mut pg_ctl = launch(start, &bin, owner, &log)?;
+    let mut pg_ctl = launch(start, dir, &bin, &log)?;
     let mut has_pg_ctl_failed = false;
     loop {
         let control = control_file(dir)?;
@@ -213,9 +215,9 @@ fn parse_major_version(text: &str) -> Option<u32> {
     number[..digits].parse().ok()
 }
 
-fn launch(start: &Start, bin: &Path, owner: RunAs, log: &Path) -> Result<Child> {
+fn launch(start: &Start, data_dir: &DataDir, bin: &Path, log: &Path) -> Result<Child> {
     let program = bin.join("pg_ctl");
-    let mut command = owner.command(&program, start.network);
+    let mut command = data_dir.owner().command(&program, start.network);
     command.args([
         "start",
         "--wait",
@@ -238,9 +240,16 @@ fn launch(start: &Start, bin: &Path, owner: RunAs, log: &Path) -> Result<Child> 
         }
         Until::Reading | Until::Stopped => "",
     };
-    command
-        .arg("--options")
-        .arg(format!("{options} -c data_directory={dir}{mode_options}"));
+    // Replay prefetches even pages that it then replaces with an image from the WAL. In a mounted directory, each of
+    // them would fetch a chunk from the backup.
+    let defaults = if start.major >= RECOVERY_PREFETCH_SINCE && data_dir.is_mounted() {
+        "-c recovery_prefetch=off "
+    } else {
+        ""
+    };
+    command.arg("--options").arg(format!(
+        "{defaults}{options} -c data_directory={dir}{mode_options}"
+    ));
     // Use a separate process group, so that Ctrl-C does not reach `pg_ctl`, which would stop the server.
     command.process_group(0);
     // The owner may have no access to this process's working directory.

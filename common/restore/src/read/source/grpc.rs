@@ -23,14 +23,23 @@ use holdfast_repo::{BlobHeader, blob::BLOB_MAX};
 use holdfast_store::{
     DirStore, DirectClient, Location, ObjectName, SignedReads, Store, StoreError, read_places,
 };
+use parking_lot::Mutex;
+use quick_cache::sync::Cache;
 use std::{
     path::Path,
-    sync::atomic::{AtomicBool, AtomicUsize, Ordering},
-    time::Duration,
+    sync::{
+        OnceLock,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
+    },
+    time::{Duration, Instant},
 };
 
 /// Maximum delay between retries of a fetch. It is short because an operator is waiting for the restore.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
+/// Failures are reported as an outage once they have lasted this long.
+const OUTAGE_AFTER: Duration = Duration::from_secs(20);
+/// Maximum number of announced locations that are remembered. They take about 2 MiB, and cover 16 GiB of content.
+const ANNOUNCED_MAX: usize = 16 * 1024;
 
 /// Fetches the blobs of one vault from controllers, using several connections in rotation.
 pub struct GrpcSource {
@@ -39,11 +48,15 @@ pub struct GrpcSource {
     vault: VaultId,
     /// How long the controllers may be unreachable before a fetch fails.
     outage_max: Duration,
+    /// The start and the latest message of the failures since the last call that succeeded.
+    failures: Mutex<Option<(Instant, String)>>,
     local_store: Option<DirStore>,
     /// Set once the local store has failed. From then on, all blobs come from the controllers.
     local_store_failed: AtomicBool,
     /// Set once a read from the local store has succeeded.
     local_store_readable: AtomicBool,
+    /// The locations of announced blobs in the local store. They may be outdated.
+    announced: OnceLock<Cache<ChunkId, Location>>,
     /// The only secondary store that controllers may read; empty: any store.
     only_store: String,
 }
@@ -74,9 +87,11 @@ impl GrpcSource {
             next_client: AtomicUsize::new(0),
             vault,
             outage_max: INTERRUPTION_MAX,
+            failures: Mutex::default(),
             local_store: None,
             local_store_failed: AtomicBool::new(false),
             local_store_readable: AtomicBool::new(false),
+            announced: OnceLock::new(),
             only_store: String::new(),
         })
     }
@@ -162,14 +177,24 @@ impl GrpcSource {
         loop {
             match call().await {
                 Err(RestoreError::Fetch(fault)) => {
+                    self.record_failure(&fault);
                     if !backoff.retry_after(&fault).await {
                         return Err(RestoreError::Fetch(fault));
                     }
                     tracing::warn!(error = %fault, "a fetch failed; retrying");
                 }
-                outcome => return outcome,
+                outcome => {
+                    *self.failures.lock() = None;
+                    return outcome;
+                }
             }
         }
+    }
+
+    fn record_failure(&self, fault: &Fault) {
+        let mut failures = self.failures.lock();
+        let since = failures.take().map_or_else(Instant::now, |(since, _)| since);
+        *failures = Some((since, fault.to_string()));
     }
 
     async fn fetch_batch_once(
@@ -178,8 +203,12 @@ impl GrpcSource {
         avoid: &Bytes,
         bytes_max: usize,
     ) -> Result<Vec<Option<Fetched>>> {
-        let may_read_locally = avoid.is_empty() && !self.local_store_failed.load(Ordering::Relaxed);
-        let local = self.local_store.as_ref().filter(|_| may_read_locally);
+        let local = self.usable_local_store().filter(|_| avoid.is_empty());
+        if let Some(store) = local
+            && let Some(blobs) = self.read_announced(store, ids, bytes_max).await
+        {
+            return Ok(blobs);
+        }
         let request = v1::FetchRequest {
             avoid: avoid.clone(),
             read_here: local.map_or_else(Bytes::new, |store| Bytes::copy_from_slice(store.id().as_bytes())),
@@ -196,6 +225,43 @@ impl GrpcSource {
         self.resolve(ids, answers, read.unwrap_or_default()).await
     }
 
+    fn usable_local_store(&self) -> Option<&DirStore> {
+        let has_failed = self.local_store_failed.load(Ordering::Relaxed);
+        self.local_store.as_ref().filter(|_| !has_failed)
+    }
+
+    /// Reads blobs without asking the controllers. Returns `None` unless all are at their announced locations; garbage
+    /// collection may have moved them.
+    async fn read_announced(
+        &self,
+        store: &DirStore,
+        ids: &[ChunkId],
+        bytes_max: usize,
+    ) -> Option<Vec<Option<Fetched>>> {
+        let announced = self.announced.get()?;
+        let locations: Vec<Location> = ids.iter().map(|id| announced.get(id)).collect::<Option<_>>()?;
+        if locations
+            .iter()
+            .map(|location| location.len as usize)
+            .sum::<usize>()
+            > bytes_max
+        {
+            return None;
+        }
+        let mut blobs = Vec::with_capacity(ids.len());
+        for (id, Location { pack, offset, len }) in ids.iter().zip(locations) {
+            let name = ObjectName::pack(&pack);
+            match store.get_range(&name, offset.into(), len as usize).await {
+                Ok(blob) if header_matches(*id, &blob) => blobs.push(Some((blob, Some(pack)))),
+                _ => {
+                    announced.remove(id);
+                    return None;
+                }
+            }
+        }
+        Some(blobs)
+    }
+
     /// A request for the blobs themselves.
     fn request(&self, ids: &[ChunkId]) -> v1::FetchRequest {
         v1::FetchRequest {
@@ -203,6 +269,16 @@ impl GrpcSource {
             ids: concat(ids),
             only_store: self.only_store.clone(),
             ..v1::FetchRequest::default()
+        }
+    }
+
+    /// A request for the locations of those blobs that are stored.
+    fn location_request(&self, ids: &[ChunkId]) -> v1::FetchRequest {
+        v1::FetchRequest {
+            only_stored: true,
+            // A fallback for controllers that do not support `only_stored`.
+            nodes_only_header: true,
+            ..self.request(ids)
         }
     }
 
@@ -379,6 +455,33 @@ fn header_matches(id: ChunkId, blob: &Bytes) -> bool {
 
 #[async_trait]
 impl BlobSource for GrpcSource {
+    fn outage(&self) -> Option<String> {
+        let (since, message) = self.failures.lock().clone()?;
+        (since.elapsed() >= OUTAGE_AFTER).then_some(message)
+    }
+
+    async fn announce(&self, ids: &[ChunkId]) {
+        // Without a local store, each fetch needs a call anyway.
+        let is_readable = self.local_store_readable.load(Ordering::Relaxed);
+        if !is_readable || self.usable_local_store().is_none() {
+            return;
+        }
+        let announced = self.announced.get_or_init(|| Cache::new(ANNOUNCED_MAX));
+        for batch in ids.chunks(IDS_PER_QUERY) {
+            let Ok((answers, _)) = self
+                .receive_answers(self.location_request(batch), usize::MAX)
+                .await
+            else {
+                return;
+            };
+            for (id, answer) in batch.iter().zip(answers) {
+                if let Some(location) = answer.location() {
+                    announced.insert(*id, location);
+                }
+            }
+        }
+    }
+
     async fn mark_in_use(&self, snapshot: SnapshotId) -> Result<()> {
         let request = v1::GetRootRequest {
             snapshot: Bytes::copy_from_slice(snapshot.as_bytes()),
@@ -398,12 +501,7 @@ impl BlobSource for GrpcSource {
     async fn missing(&self, ids: &[ChunkId]) -> Result<Vec<ChunkId>> {
         let mut missing = Vec::new();
         for batch in ids.chunks(IDS_PER_QUERY) {
-            let request = v1::FetchRequest {
-                only_stored: true,
-                // A fallback for controllers that do not support `only_stored`.
-                nodes_only_header: true,
-                ..self.request(batch)
-            };
+            let request = self.location_request(batch);
             let (answers, _) = self
                 .retry(|| self.receive_answers(request.clone(), usize::MAX))
                 .await?;

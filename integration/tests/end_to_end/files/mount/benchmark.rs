@@ -15,6 +15,8 @@ use std::{
 };
 
 const FILE_LEN: u64 = 1 << 30;
+/// The length after which the text repeats. It spans many chunks, so that they have each tool's usual sizes.
+const TEXT_LEN: usize = 64 << 20;
 const RANDOM_READS: usize = 1000;
 const RUNS: usize = 5;
 
@@ -23,12 +25,12 @@ fn write_text(path: &Path) {
     let (mut rng, mut out) = (Rng::new(1), BufWriter::new(File::create(path).unwrap()));
     let words: Vec<String> = (0..2000).map(|_| format!("{:x} ", rng.below(1 << 40))).collect();
     let mut block = Vec::new();
-    while block.len() < 1 << 20 {
+    while block.len() < TEXT_LEN {
         let word = words[rng.index(words.len())].as_bytes();
         block.extend_from_slice(if rng.chance(0.1) { b"\n" } else { word });
     }
     // Chunks are compressed separately, so a unique prefix in each part is enough to prevent deduplication.
-    for part in block[..1 << 20]
+    for part in block[..TEXT_LEN]
         .chunks(4096)
         .cycle()
         .take((FILE_LEN / 4096) as usize)

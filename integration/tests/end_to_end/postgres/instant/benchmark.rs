@@ -78,10 +78,7 @@ fn measure(gigabytes: u64) {
     let dir = setup.path("restored");
     let (mut own, mut other, mut memory) = (Vec::new(), Vec::new(), 0);
     for run in 0..RUNS {
-        let restored = Restored {
-            cluster: &setup.cluster,
-            server: Server::at(&dir, &setup.path("restored.socket")).adopt(),
-        };
+        let restored = Restored::at(&setup, &dir);
         let (to, options) = (
             dir.to_str().unwrap(),
             format!("{} -c fsync=on", restored.server.options()),

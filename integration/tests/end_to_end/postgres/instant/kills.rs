@@ -78,7 +78,7 @@ fn is_alive(pid: &serde_json::Value) -> bool {
 }
 
 /// Runs pgbench during a fault, and recovers. Returns the number of commits that pgbench saw.
-fn run_with_fault(fault: Fault, restored: &Restored<'_>, disk: &Disk, before_fault: impl FnOnce()) -> i64 {
+fn run_with_fault(fault: Fault, restored: &Restored, disk: &Disk, before_fault: impl FnOnce()) -> i64 {
     let (server, dir) = (&restored.server, restored.server.data());
     let pid_file = fs::read_to_string(dir.join("postmaster.pid")).unwrap();
     let (postmaster, mount) = (
