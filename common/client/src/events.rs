@@ -11,7 +11,7 @@ use crate::{
     streams::open_journal,
 };
 use futures::{StreamExt as _, stream};
-use holdfast_core::{ErrorKind, SourceRef};
+use holdfast_core::{ErrorKind, SourceRef, UnixMillis};
 use holdfast_net::Fault;
 use holdfast_restore::{
     Journal, Snapshot, bucket,
@@ -127,6 +127,28 @@ pub async fn wal_stop(cluster: &Cluster, source: &SourceRef, event: EventId) -> 
         .await
         .map_err(lift)?;
     stop.ok_or_else(|| not_found(source, event))
+}
+
+/// The database of a PostgreSQL event that committed at `at`, if the search can name it.
+pub async fn database_of(
+    cluster: &Cluster,
+    source: &SourceRef,
+    event: EventId,
+    at: UnixMillis,
+) -> Result<Option<String>> {
+    let query = Query {
+        since: at,
+        until: at,
+        // The event may have been listed with any threshold.
+        threshold: Some(1),
+        deadline: None,
+    };
+    let findings = list(cluster, source, query).await?;
+    let matching = findings.events().filter(|found| found.id == event);
+    let table = matching
+        .flat_map(|found| &found.damage)
+        .find_map(|damage| damage.table());
+    Ok(table.map(|(database, _)| database))
 }
 
 /// The error for an event that belongs to another source, was mistyped, or has expired.

@@ -32,6 +32,8 @@ pub struct WalStop {
     pub timeline: TimelineId,
     /// Whether the event's transaction is still prepared, and holds its locks, when replay stops.
     pub is_prepared: bool,
+    /// The time of the event; `None` for a dropped database.
+    pub committed_at: Option<UnixMillis>,
 }
 
 /// Searches the WAL after `snapshots`, which are sorted oldest first. `newest` is the backup in the last of them.
@@ -133,6 +135,7 @@ pub async fn locate_in_wal(
                 return Ok(Some(WalStop {
                     timeline: followed,
                     is_prepared: scan.commits_prepared(),
+                    committed_at: scan.committed_at(),
                 }));
             }
         }

@@ -146,6 +146,11 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, args: &EventsArgs) -> Resul
     }
     if let Some(row) = suggested(&rows).filter(|_| format != Format::Name) {
         let restore = format!("holdfastctl restore {source} --before {}", row.id);
+        if rows.last().is_some_and(|last| last.id != row.id) {
+            message!(
+                "note: the flush was repeated within minutes, so the next command goes back to the first one"
+            );
+        }
         message!("next: {restore} --to DIR");
         if let Some((database, table)) = row.first.table() {
             let (database, table) = (shell::word(&database), shell::word(table));
@@ -159,7 +164,8 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, args: &EventsArgs) -> Resul
 fn suggested(rows: &[EventRow]) -> Option<&EventRow> {
     let last = rows.last()?;
     let is_same_flush = |row: &&EventRow| {
-        matches!(row.id, EventId::Redis(_))
+        // A restored server starts a new stream.
+        matches!((row.id, last.id), (EventId::Redis(one), EventId::Redis(other)) if one.stream == other.stream)
             && row.first.name == last.first.name
             && last.millis.saturating_sub(row.millis) <= REPEATED_FLUSH_MS
     };

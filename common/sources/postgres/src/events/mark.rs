@@ -1,6 +1,6 @@
 //! Identifies one WAL record, and finds it again.
 
-use super::record::{COMMIT_PREPARED, OPERATION_MASK};
+use super::record::{COMMIT, COMMIT_PREPARED, OPERATION_MASK};
 use crate::{
     lsn::Lsn,
     segment::Segment,
@@ -9,7 +9,11 @@ use crate::{
         records::{Record, Records, TRANSACTIONS, u32_at},
     },
 };
+use holdfast_core::UnixMillis;
 use std::io::{self, Write};
+
+/// Number of bytes that are kept of each record. They include the time of a commit.
+const CAPTURED_LEN: usize = 64;
 
 /// The position of a record, and a part of its checksum. The checksum distinguishes it from the record at the same
 /// position in another cluster, and reveals a mistyped position.
@@ -38,6 +42,7 @@ pub struct MarkScan {
     records: Records,
     is_found: Option<bool>,
     commits_prepared: bool,
+    committed_at: Option<UnixMillis>,
 }
 
 impl MarkScan {
@@ -50,6 +55,7 @@ impl MarkScan {
             records: Records::with_checksums(),
             is_found: None,
             commits_prepared: false,
+            committed_at: None,
         }
     }
 
@@ -69,6 +75,12 @@ impl MarkScan {
     pub fn commits_prepared(&self) -> bool {
         self.commits_prepared
     }
+
+    /// The time in the record, if it is a commit.
+    #[must_use]
+    pub fn committed_at(&self) -> Option<UnixMillis> {
+        self.committed_at
+    }
 }
 
 /// Writes never fail.
@@ -78,12 +90,17 @@ impl Write for MarkScan {
             let compare = |record: &Record| {
                 if self.is_found.is_none() && record.at >= self.mark.lsn.0 {
                     self.is_found = Some(record.is_intact() && Mark::of(record) == self.mark);
-                    self.commits_prepared = record.kind().is_some_and(|kind| {
-                        kind.manager == TRANSACTIONS && kind.info & OPERATION_MASK == COMMIT_PREPARED
-                    });
+                    let kind = record.kind().filter(|kind| kind.manager == TRANSACTIONS);
+                    let operation = kind.map(|kind| kind.info & OPERATION_MASK);
+                    self.commits_prepared = operation == Some(COMMIT_PREPARED);
+                    if let Some(COMMIT | COMMIT_PREPARED) = operation {
+                        self.committed_at = record
+                            .time_at(0)
+                            .and_then(|micros| (micros / 1000).try_into().ok());
+                    }
                 }
             };
-            self.records.parse_page(page, position, |_| 0, compare) && self.is_found.is_none()
+            self.records.parse_page(page, position, |_| CAPTURED_LEN, compare) && self.is_found.is_none()
         });
         Ok(bytes.len())
     }

@@ -6,6 +6,8 @@ use crate::{
     cluster::Cluster,
     error::{Result, invalid},
 };
+use holdfast_client::events::{database_of, wal_stop};
+use holdfast_core::{SourceRef, UnixMillis, shell};
 use holdfast_restore::events::EventId;
 
 /// Replaces `--before` with the equivalent options. A Redis event has none, so it stays for the selection of the replay.
@@ -28,7 +30,10 @@ pub(super) async fn resolve(cluster: &Cluster, address: &mut Address, args: &mut
         }
         EventId::Redis(_) => return Ok(()),
         EventId::Postgres(_, mark) => {
-            let stop = holdfast_client::events::wal_stop(cluster, &address.source, event).await?;
+            let stop = wal_stop(cluster, &address.source, event).await?;
+            if let Some(at) = stop.committed_at {
+                Box::pin(refuse_other_database(cluster, &address.source, (event, at), args)).await?;
+            }
             args.target.lsn = Some(mark.lsn.to_string());
             args.target.exclusive = true;
             args.target.timeline = Some(Timeline::Id(stop.timeline));
@@ -43,4 +48,31 @@ pub(super) async fn resolve(cluster: &Cluster, address: &mut Address, args: &mut
     }
     args.before = None;
     Ok(())
+}
+
+/// Refuses a table restore whose database comes only from `--into` and is not that of the event. It would roll back an
+/// intact table of the same name.
+async fn refuse_other_database(
+    cluster: &Cluster,
+    source: &SourceRef,
+    (event, at): (EventId, UnixMillis),
+    args: &RestoreArgs,
+) -> Result<()> {
+    if args.dump.table.is_none() || args.server.into.is_none() || args.server.database.is_some() {
+        return Ok(());
+    }
+    let restorer = super::dump::restorer(&args.dump, &args.server, &args.target, args.agent.is_some())?;
+    let Some(selected) = restorer.into.and_then(|server| server.database) else {
+        return Ok(());
+    };
+    match database_of(cluster, source, event, at).await? {
+        Some(database) if database != selected => Err(invalid(format!(
+            "event {event} is in database {database:?}, but --into selects database {selected:?}"
+        ))
+        .with_hint(format!(
+            "name database {} in --into; to restore a table of another database, specify --database",
+            shell::word(&database)
+        ))),
+        _ => Ok(()),
+    }
 }

@@ -96,6 +96,11 @@ pub(crate) async fn run(cluster: &Cluster, mut args: RestoreArgs) -> Result<()> 
         }
         None => {
             let members = members_of_run(&name, run, snapshots, &args)?;
+            if at.is_some() && args.server.into.is_none() {
+                message!(
+                    "note: no member has WAL or a stream for that time, so the changes since the last run are not restored"
+                );
+            }
             let subject = format!("run {} of group {name}", run.number);
             message!(
                 "restoring {subject}, with recovery point {}",

@@ -310,6 +310,10 @@ fn check_version(major: u32, wal_level: &str, compression: &[&str]) {
         // A shell has removed the double quotes.
         assert_reports(restore("postgres.shop.Users"), 2, "ambiguous without quotes");
         assert_reports(restore("copy.shop.f"), 2, "with --database");
+        let elsewhere = format!("{connection} dbname=template1");
+        let options = ["--before", id, "--table", "shop.f", "--into", &elsewhere];
+        let refused = cluster.ctl([&["restore", SOURCE], &options[..]].concat());
+        assert_reports(refused, 2, "is in database \"postgres\"");
         assert_reports(restore("postgres.shop.f"), 0, "with 1500 rows");
     }
 }
@@ -431,11 +435,9 @@ fn an_interrupted_drop_database_is_listed_instead_of_its_repetition() {
         "CREATE DATABASE cancelled | CREATE DATABASE crashed | CREATE TABLE log (name text)",
     );
     let _ = cluster.backup(SOURCE).ok();
-    let signal = |name: &str, pid: &str| {
-        assert!(Command::new("kill").args([name, pid]).status().unwrap().success());
-    };
+    let signal = |name: &str, pid: &str| Command::new("kill").args([name, pid]).status().unwrap();
     for (name, interruption) in [("cancelled", "-INT"), ("crashed", "-KILL")] {
-        server.execute(&format!("INSERT INTO log VALUES ('{name}')"));
+        run(server, &format!("INSERT INTO log VALUES ('{name}') | CHECKPOINT"));
         // The command waits for a checkpoint after it has invalidated the database.
         let checkpointer =
             server.query("SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'");
@@ -463,6 +465,11 @@ fn an_interrupted_drop_database_is_listed_instead_of_its_repetition() {
         server,
         "INSERT INTO log VALUES ('later') | DROP DATABASE cancelled | DROP DATABASE crashed",
     );
+    // The server restarts its archiver after ten seconds, but only when a connection wakes it.
+    wait::until("the archiver", || {
+        let query = "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'archiver'";
+        (server.number(query) == 1).then_some(())
+    });
     world.archive_all();
 
     let listing = Listing::of(cluster, SOURCE, &[]);
