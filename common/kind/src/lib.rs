@@ -1,0 +1,20 @@
+//! Describes a source kind with data and pure functions. Shared code asks a kind's [`Descriptor`] instead of comparing
+//! its name. See `docs/design/adding-a-source.md`.
+
+#![forbid(unsafe_code)]
+
+pub mod document;
+pub mod restore;
+pub mod snapshots;
+
+/// What all programs know about a source kind.
+pub struct Descriptor {
+    /// The key of its settings in a document, and the name that its snapshots record.
+    pub name: &'static str,
+    /// Its settings.
+    pub document: document::Document,
+    /// What its snapshots contain.
+    pub snapshots: snapshots::Snapshots,
+    /// Its restore targets, and their options.
+    pub restore: restore::Restore,
+}

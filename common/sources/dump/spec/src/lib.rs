@@ -1,0 +1,16 @@
+//! The settings and the descriptor of the source kind `postgres_dump`.
+
+mod restore;
+mod settings;
+mod snapshots;
+
+/// The name of the kind.
+pub const KIND: &str = "postgres_dump";
+
+/// The descriptor of the kind.
+pub static DESCRIPTOR: holdfast_kind::Descriptor = holdfast_kind::Descriptor {
+    name: KIND,
+    document: settings::DOCUMENT,
+    snapshots: snapshots::SNAPSHOTS,
+    restore: restore::RESTORE,
+};

@@ -1,0 +1,5 @@
+//! What the snapshots contain.
+
+use holdfast_kind::snapshots::Snapshots;
+
+pub(crate) const SNAPSHOTS: Snapshots = Snapshots {};
