@@ -9,9 +9,10 @@ mod restore;
 mod settings;
 mod upload;
 
+pub use holdfast_bucket_spec::{KIND, Settings};
 pub use record::Record;
 pub use restore::{BucketRestorer, Existing, Options};
-pub use settings::{BucketConfig, Settings};
+pub use settings::BucketConfig;
 
 use holdfast_core::ErrorKind;
 use holdfast_store::objects::ObjectError;
@@ -21,8 +22,6 @@ use std::{
 };
 use tokio::runtime::Handle;
 
-/// The kind's name in documents and snapshots.
-pub const KIND: &str = "bucket";
 /// The path of a snapshot's tree.
 pub const ROOT: &str = "/bucket";
 

@@ -4,6 +4,7 @@ mod invocation;
 mod process;
 
 pub use crate::error::command::CommandError;
+pub use holdfast_command_spec::{KIND, Settings};
 pub use invocation::{CommandLine, Environment, Invocation, Isolation};
 pub use process::Process;
 
@@ -15,7 +16,6 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, format_size};
 use rustix::fs::{AtFlags, Mode, OFlags};
-use serde::{Deserialize, Serialize};
 use std::{
     fs::File,
     io::{self, Seek as _, Write},
@@ -26,17 +26,9 @@ use std::{
     sync::atomic::Ordering,
 };
 
-/// The name of this source kind in documents, the catalog and snapshots.
-pub const KIND: &str = "command";
-
 /// Entries of the job's temporary directory.
 const INPUT_FILE: &str = "input";
 const WORKING_DIR: &str = "work";
-
-/// The `command` section of a Source document. It is empty: the source's name selects a section of `agent.toml`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Settings {}
 
 /// The [`Restorer`] for command snapshots.
 ///

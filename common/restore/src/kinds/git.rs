@@ -4,12 +4,11 @@ mod export;
 mod files;
 pub mod manifest;
 mod program;
-mod settings;
 mod unfinished;
 mod work_copy;
 
+pub use holdfast_git_spec::{KIND, Settings};
 pub use program::Git;
-pub use settings::{KIND, Settings};
 
 use crate::{
     RestoreError, Result,

@@ -3,44 +3,18 @@
 //! A snapshot has one tree `/volumes/NAME` for each volume, and the file `/volumes.json`. It is restored as plain files,
 //! or by an agent into volumes.
 
-use crate::{ExcludeRules, RestoreError, Result, Snapshot};
-use holdfast_core::Name;
+pub use holdfast_volumes_spec::{KIND, Settings};
+
+use crate::{RestoreError, Result, Snapshot};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The name of the source kind.
-pub const KIND: &str = "volumes";
 /// The path of the [`Manifest`] in a snapshot.
 pub const MANIFEST_PATH: &str = "/volumes.json";
 /// Maximum size of the manifest.
 pub const MANIFEST_LEN_MAX: usize = 4 << 20;
 /// `NAME_MAX` of Linux file systems; the engines name a directory after each volume.
 const NAME_LEN_MAX: usize = 255;
-
-/// The settings of a source. Its section of `agent.toml` selects the volumes.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Settings {
-    /// The section `[volumes.NAME]`. Defaults to the source's name.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub instance: Option<Name>,
-    /// Patterns of files to skip in each volume, as in a file source.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub exclude: Vec<String>,
-    /// Back up when files have changed and then stayed unchanged for this duration.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub on_change: Option<String>,
-}
-
-impl Settings {
-    /// Validates the settings.
-    ///
-    /// # Errors
-    /// The reason why a pattern is invalid.
-    pub fn check(&self) -> Result<(), String> {
-        ExcludeRules::new(self.exclude.iter().map(String::as_str)).map(drop)
-    }
-}
 
 /// The options of a restore into volumes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

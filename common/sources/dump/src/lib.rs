@@ -24,7 +24,6 @@ mod process;
 pub mod roles;
 mod selection;
 mod server;
-mod settings;
 pub mod side_effects;
 mod sql;
 pub mod table;
@@ -33,5 +32,5 @@ mod watch;
 
 pub use client::Client;
 pub use error::{DumpError, Result};
+pub use holdfast_dump_spec::{Content, KIND, Settings};
 pub use server::{Server, ServerConfig};
-pub use settings::{Content, KIND, Settings};

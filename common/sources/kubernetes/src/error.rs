@@ -24,6 +24,12 @@ pub struct KubeError {
     message: String,
 }
 
+impl From<holdfast_kind::document::InvalidSettings> for KubeError {
+    fn from(error: holdfast_kind::document::InvalidSettings) -> Self {
+        Self::invalid(error.0)
+    }
+}
+
 impl KubeError {
     /// An error of the given kind.
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {

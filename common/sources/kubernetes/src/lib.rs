@@ -21,10 +21,11 @@ pub mod layout;
 mod object;
 mod references;
 pub mod restore;
-mod settings;
 mod yaml;
 
 pub use client::Client;
 pub use config::ClusterConfig;
+use holdfast_kubernetes_spec as settings;
+
 pub use error::{KubeError, Result};
-pub use settings::{ClusterResources, KIND, Settings};
+pub use holdfast_kubernetes_spec::{ClusterResources, KIND, Settings};

@@ -8,7 +8,7 @@ use std::fmt;
 pub(crate) const NAMESPACES: &str = "namespaces";
 pub(crate) const DEFINITIONS: &str = "customresourcedefinitions.apiextensions.k8s.io";
 pub(crate) const VOLUMES: &str = "persistentvolumes";
-pub(crate) const CLAIMS: &str = "persistentvolumeclaims";
+pub(crate) use holdfast_kubernetes_spec::CLAIMS;
 pub(crate) const PODS: &str = "pods";
 
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');

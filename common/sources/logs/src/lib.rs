@@ -23,12 +23,11 @@ pub mod names;
 mod padding;
 mod position;
 mod sequences;
-mod settings;
 mod tracker;
 
 pub use event::{Event, FormatError, GapReason, events};
 pub use file::{Encoding, File, FileKey, Files, Listing, ReadError, Role, SETTLE_TIME, Stamp};
+pub use holdfast_logs_spec::{JournaldSettings, KIND, Settings};
 pub use lines::{Line, Lines};
 pub use sequences::{Continuity, JournalHeader};
-pub use settings::{JournaldSettings, KIND, Settings};
 pub use tracker::{FILES_MAX, Gap, PAUSE_MIN_MS, Round, Tracker};

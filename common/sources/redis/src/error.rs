@@ -26,6 +26,12 @@ pub enum RedisError {
     Other(ErrorKind, String),
 }
 
+impl From<holdfast_kind::document::InvalidSettings> for RedisError {
+    fn from(error: holdfast_kind::document::InvalidSettings) -> Self {
+        Self::invalid(error.0)
+    }
+}
+
 impl RedisError {
     /// An error of the given kind.
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {

@@ -4,7 +4,6 @@
 use super::{
     BucketConfig,
     objects::{StoredObject, for_each_batch},
-    settings::check_prefixes,
     upload::{REQUESTS_IN_FLIGHT, Target, Verdict, verdict},
     wait,
 };
@@ -13,6 +12,7 @@ use crate::{
     restorer::{Report, RestoreJob, Restorer},
 };
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use holdfast_bucket_spec::check_prefixes;
 use holdfast_core::{ErrorKind, count_of, format_size};
 use holdfast_store::objects::{ObjectBucket, ObjectError, Written};
 use serde::{Deserialize, Serialize};

@@ -9,8 +9,8 @@ use holdfast_core::{ErrorKind, escape};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 
-/// The directory of the snapshot for content that has no path on the host.
-pub const RESERVED_DIR: &str = "/holdfast-git";
+pub use holdfast_git_spec::RESERVED_DIR;
+
 /// The [`Manifest`], as JSON.
 pub const PATH: &str = "/holdfast-git/repositories.json";
 /// The mirrors of remote repositories.

@@ -4,6 +4,8 @@ mod restore;
 mod settings;
 mod snapshots;
 
+pub use settings::{RESERVED_DIR, Settings};
+
 /// The name of the kind.
 pub const KIND: &str = "git";
 

@@ -4,6 +4,10 @@ mod restore;
 mod settings;
 mod snapshots;
 
+pub use settings::{
+    CLAIMS, ClaimSettings, ClusterResources, Settings, check_namespace, check_pattern, matches, matches_any,
+};
+
 /// The name of the kind.
 pub const KIND: &str = "kubernetes";
 

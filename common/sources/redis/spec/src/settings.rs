@@ -1,5 +1,67 @@
-//! The settings in a source document.
+//! The `redis` section of a Source document. `holdfastctl` and the agent validate it with this type.
 
-use holdfast_kind::document::Document;
+use holdfast_core::Name;
+use holdfast_kind::document::{Document, InvalidSettings};
+use serde::{Deserialize, Serialize};
 
 pub(crate) const DOCUMENT: Document = Document {};
+
+/// Settings of a Redis source. Addresses and credentials are set in `agent.toml`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Settings {
+    /// The `[redis.NAME]` section of `agent.toml`. Defaults to the source's name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub instance: Option<Name>,
+    /// How the data is read.
+    pub method: Method,
+    /// Which server of a Sentinel group or cluster shard is read.
+    pub read_from: ReadFrom,
+    /// Whether the replication stream is stored for point-in-time recovery.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub continuous: bool,
+}
+
+impl Settings {
+    /// Rejects contradictory settings.
+    ///
+    /// # Errors
+    /// A message that names the settings.
+    pub fn check(&self) -> Result<(), InvalidSettings> {
+        if self.continuous && self.method != Method::Replication {
+            return Err(InvalidSettings(
+                "`continuous` requires `method: replication`, because other snapshots have no position in the replication stream".into(),
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// How the data is read.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Method {
+    /// Receive an RDB over a replication link.
+    #[default]
+    #[serde(alias = "rdb")]
+    Replication,
+    /// Run `BGSAVE` and read the resulting file.
+    Bgsave,
+    /// Copy the multi-part append-only file.
+    Aof,
+    /// Read each key with `SCAN` and `DUMP`. Not atomic.
+    Scan,
+}
+
+/// Which server of a Sentinel group or cluster shard is read.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ReadFrom {
+    /// An up-to-date replica if there is one, otherwise the primary.
+    #[default]
+    PreferReplica,
+    /// An up-to-date replica. The backup fails if there is none.
+    Replica,
+    /// The primary.
+    Primary,
+}
