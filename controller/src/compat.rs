@@ -182,7 +182,7 @@ pub(crate) mod in_api_authorise {
         let agent = view.agent(agent)?;
         agent
             .map(|agent| agent.vault)
-            .ok_or_else(|| Error::refused(ErrorKind::NotFound, "unknown agent"))
+            .ok_or_else(|| Error::not_found("unknown agent"))
     }
 }
 

@@ -45,7 +45,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::{Stream, future::BoxFuture};
-use holdfast_core::{ErrorKind, SessionId, SnapshotId, VaultId, limits};
+use holdfast_core::{SessionId, SnapshotId, VaultId, limits};
 use holdfast_net::{status::to_status, trace::current_traceparent};
 use holdfast_proto::v1::{
     self as pb,
@@ -273,7 +273,7 @@ impl Data {
             });
         }
         let view = self.parts.catalog.read().await?;
-        let unknown = || Error::refused(ErrorKind::NotFound, format!("there is no snapshot {id}"));
+        let unknown = || Error::not_found(format!("there is no snapshot {id}"));
         let snapshot = view.snapshot(id)?.ok_or_else(unknown)?;
         // To an agent, a snapshot of another vault appears not to exist.
         if !reader.may_read(&view, snapshot.vault)? {

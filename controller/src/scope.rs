@@ -5,7 +5,7 @@ use crate::{
     catalog::{Actor, CatalogView, Page, Queries as _, access::AccessQueries as _},
     error::{Error, Result},
 };
-use holdfast_core::{ErrorKind, JobId, Name, SnapshotId, SourceRef, VaultId};
+use holdfast_core::{JobId, Name, SnapshotId, SourceRef, VaultId};
 use holdfast_net::{Identity, Role};
 use holdfast_policy::Policy;
 use std::collections::BTreeSet;
@@ -58,10 +58,7 @@ impl Scope {
                 view: view.clone(),
                 vaults: user.spec.vaults,
             }),
-            _ => Err(Error::refused(
-                ErrorKind::Denied,
-                format!("{actor} is not a valid user"),
-            )),
+            _ => Err(Error::denied(format!("{actor} is not a valid user"))),
         }
     }
 
@@ -115,10 +112,7 @@ impl Scope {
         if is_visible || !self.is_limited() {
             return Ok(());
         }
-        Err(Error::refused(
-            ErrorKind::NotFound,
-            format!("there is no {object} in your vaults"),
-        ))
+        Err(Error::not_found(format!("there is no {object} in your vaults")))
     }
 
     /// Returns a function that removes the names of other vaults' sources from a text. Policies are shared between

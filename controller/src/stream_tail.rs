@@ -22,7 +22,7 @@ pub(crate) use trimming::{keep_trimmed, trim_now};
 
 use crate::error::{Error, Result};
 use file::TailLog;
-use holdfast_core::{ErrorKind, SourceRef, VaultId, limits};
+use holdfast_core::{SourceRef, VaultId, limits};
 use holdfast_repo::tail::{TAIL_DIR, TailId};
 use parking_lot::Mutex;
 use std::{
@@ -92,12 +92,9 @@ impl StreamTails {
             return Ok(Arc::clone(tail));
         }
         if tails.len() >= TAILS_MAX {
-            return Err(Error::refused(
-                ErrorKind::TooLarge,
-                format!(
-                    "the controllers support at most {TAILS_MAX} streamed journals; delete unused sources"
-                ),
-            ));
+            return Err(Error::too_large(format!(
+                "the controllers support at most {TAILS_MAX} streamed journals; delete unused sources"
+            )));
         }
         let tail = Tail::new(id.clone(), TailLog::new(id.clone(), &self.store, &self.claims));
         tails.insert(key(id), Arc::clone(&tail));

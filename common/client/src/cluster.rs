@@ -6,7 +6,7 @@ use crate::{
     Notice, Notices,
     address::{Address, At},
     context::Context,
-    error::{Result, fault, lift},
+    error::{Result, fault, internal, lift, not_found},
     latest::{self, Choice, Purpose},
     losses,
     rows::{SnapshotRow, VaultRow, id},
@@ -257,20 +257,14 @@ impl Cluster {
         if let At::Snapshot(requested_id) = address.at {
             let mut found = self.snapshot(requested_id).await?;
             if found.source != address.source {
-                return Err(fault(
-                    ErrorKind::NotFound,
-                    format!(
-                        "snapshot {requested_id} belongs to {}, not to {}",
-                        found.source, address.source
-                    ),
-                ));
+                return Err(not_found(format!(
+                    "snapshot {requested_id} belongs to {}, not to {}",
+                    found.source, address.source
+                )));
             }
             if !found.is_visible() {
-                return Err(fault(
-                    ErrorKind::NotFound,
-                    format!("snapshot {requested_id} is {}", found.state),
-                )
-                .with_hint(format!("holdfastctl snapshot undelete {requested_id}")));
+                return Err(not_found(format!("snapshot {requested_id} is {}", found.state))
+                    .with_hint(format!("holdfastctl snapshot undelete {requested_id}")));
             }
             if let Some(explicit) = &self.explicit_snapshots {
                 explicit.lock().insert(requested_id);
@@ -404,8 +398,7 @@ impl Cluster {
             .vaults
             .into_iter()
             .find(|found| found.id == vault.as_bytes()[..]);
-        let found =
-            found.ok_or_else(|| fault(ErrorKind::NotFound, format!("vault {vault} does not exist")))?;
+        let found = found.ok_or_else(|| not_found(format!("vault {vault} does not exist")))?;
         VaultRow::try_from(found)
     }
 }
@@ -439,8 +432,7 @@ fn unexpected_snapshot(found: &SnapshotRow, requested: &str) -> Fault {
 }
 
 fn no_snapshot(wanted: &str) -> Fault {
-    fault(ErrorKind::NotFound, format!("snapshot {wanted} does not exist"))
-        .with_hint("holdfastctl get snapshots")
+    not_found(format!("snapshot {wanted} does not exist")).with_hint("holdfastctl get snapshots")
 }
 
 /// Fetches all pages of a list.
@@ -482,7 +474,7 @@ where
             outcome => return outcome,
         }
     }
-    Err(fault(ErrorKind::Internal, "the request was never sent"))
+    Err(internal("the request was never sent"))
 }
 
 /// A new request ID in wire form.

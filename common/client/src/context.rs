@@ -3,7 +3,7 @@
 
 use crate::{
     Notices,
-    error::{Result, fault, invalid, io, lift, lift_display},
+    error::{Result, denied, invalid, io, lift, lift_display, not_found, unsupported},
 };
 use holdfast_core::{ClusterId, ErrorKind, Name};
 use holdfast_net::{
@@ -183,10 +183,7 @@ impl Context {
     pub fn load(dir: PathBuf) -> Result<Self> {
         // An error from `try_exists` does not mean that the file is absent.
         if let Ok(false) = dir.join(CONTEXT_FILE).try_exists() {
-            return Err(fault(
-                ErrorKind::NotFound,
-                format!("no administrator context found in {}", dir.display()),
-            )
+            return Err(not_found(format!("no administrator context found in {}", dir.display()))
             .with_hint(
                 "set HOLDFAST_CONFIG_DIR, create a cluster (holdfastctl init --help), or recreate a lost context \
                  with the recovery kit (holdfastctl admin renew --help)",
@@ -201,13 +198,10 @@ impl Context {
         let file: ContextFile = toml::from_str(&read(CONTEXT_FILE)?)
             .map_err(|e| invalid(format!("read {}: {e}", dir.join(CONTEXT_FILE).display())))?;
         if file.version != VERSION {
-            return Err(fault(
-                ErrorKind::Unsupported,
-                format!(
-                    "context version {} is not supported by this program",
-                    file.version
-                ),
-            )
+            return Err(unsupported(format!(
+                "context version {} is not supported by this program",
+                file.version
+            ))
             .with_hint("upgrade holdfastctl"));
         }
         let is_user = dir.join(USER_KEY).exists() && !dir.join(IDENTITY_FILE).exists();
@@ -301,14 +295,11 @@ pub fn check_private(path: &Path) -> Result<()> {
     if mode & 0o077 == 0 {
         return Ok(());
     }
-    Err(fault(
-        ErrorKind::Denied,
-        format!(
-            "{} is accessible to other users (mode {:o})",
-            path.display(),
-            mode & 0o777
-        ),
-    )
+    Err(denied(format!(
+        "{} is accessible to other users (mode {:o})",
+        path.display(),
+        mode & 0o777
+    ))
     .with_hint(format!("chmod 600 {}", path.display())))
 }
 

@@ -20,6 +20,36 @@ pub fn invalid(message: impl Into<String>) -> Fault {
     fault(ErrorKind::Invalid, message)
 }
 
+/// A fault for an object that does not exist.
+pub fn not_found(message: impl Into<String>) -> Fault {
+    fault(ErrorKind::NotFound, message)
+}
+
+/// A fault for a request that conflicts with the current state.
+pub fn conflict(message: impl Into<String>) -> Fault {
+    fault(ErrorKind::Conflict, message)
+}
+
+/// A fault for a caller that lacks permission.
+pub fn denied(message: impl Into<String>) -> Fault {
+    fault(ErrorKind::Denied, message)
+}
+
+/// A fault for a check that completed and found problems.
+pub fn findings(message: impl Into<String>) -> Fault {
+    fault(ErrorKind::Findings, message)
+}
+
+/// A fault for a request that this version does not support.
+pub fn unsupported(message: impl Into<String>) -> Fault {
+    fault(ErrorKind::Unsupported, message)
+}
+
+/// A fault for a bug in Holdfast.
+pub fn internal(message: impl Into<String>) -> Fault {
+    fault(ErrorKind::Internal, message)
+}
+
 /// Converts another crate's error, keeping its kind, message and hint.
 pub fn lift<E: HasKind>(error: E) -> Fault {
     Fault {

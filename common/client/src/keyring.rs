@@ -4,7 +4,7 @@
 
 use crate::{
     context::{Context, check_private},
-    error::{Result, fault, invalid, io, lift, lift_display},
+    error::{Result, conflict, denied, fault, invalid, io, lift, lift_display},
     rows::VaultRow,
 };
 use holdfast_core::{ErrorKind, Name, VaultId};
@@ -130,7 +130,7 @@ impl Context {
                     "the keys in {} conflict with the vault's other keys",
                     file.display()
                 );
-                return Err(fault(ErrorKind::Conflict, text).with_hint(
+                return Err(conflict(text).with_hint(
                     "move that file elsewhere and keep it, because some backups may need it; then repeat this command",
                 ));
             }
@@ -161,7 +161,7 @@ impl Context {
                     "this context does not have key epoch {epoch} of vault {}",
                     vault.name
                 );
-                Err(fault(ErrorKind::Denied, text).with_hint(self.key_remedy()))
+                Err(denied(text).with_hint(self.key_remedy()))
             }
         }
     }
@@ -207,7 +207,7 @@ impl Context {
                 self.tls.identity().actor(),
                 vault.name
             );
-            return Err(fault(ErrorKind::Denied, text).with_hint(
+            return Err(denied(text).with_hint(
                 "ask an administrator for credentials created with --keys and the role operator or admin",
             ));
         }
@@ -248,7 +248,7 @@ impl Context {
             "{} cannot create keys for vault {vault}, because the recovery kit would not trust them",
             self.tls.identity().actor()
         );
-        Err(fault(ErrorKind::Denied, text)
+        Err(denied(text)
             .with_hint("use an existing vault, or run this command as the administrator that `init` created"))
     }
 

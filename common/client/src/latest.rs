@@ -6,12 +6,12 @@
 use crate::{
     Notice, Notices,
     address::At,
-    error::{Result, fault},
+    error::{Result, conflict, not_found},
     format::{count_of, short_time},
     losses,
     rows::SnapshotRow,
 };
-use holdfast_core::{ErrorKind, SnapshotId, SourceRef};
+use holdfast_core::{SnapshotId, SourceRef};
 use holdfast_restore::latest::{
     LatestRule, Scope,
     selection::{Candidate, Counts, Flaw, Measure, Rule, Selection, select},
@@ -64,15 +64,11 @@ pub(crate) fn choose_by(
         });
     }
     Err(match visible().next() {
-        Some(other) => fault(
-            ErrorKind::NotFound,
-            format!("no complete snapshot of {source} matches"),
-        )
-        .with_hint(format!(
+        Some(other) => not_found(format!("no complete snapshot of {source} matches")).with_hint(format!(
             "choose one: holdfastctl get snapshots {source}, for example {source}@{}",
             other.id
         )),
-        None => fault(ErrorKind::NotFound, format!("{source} has no snapshot")).with_hint(format!(
+        None => not_found(format!("{source} has no snapshot")).with_hint(format!(
             "holdfastctl get sources, then: holdfastctl backup run {source} --wait"
         )),
     })
@@ -106,10 +102,9 @@ pub(crate) fn refuse_rollback(at: At, chosen: SnapshotId, all: &[SnapshotRow], s
         newer_rows.filter(|row| matches_address(row, at) && has_newer_data(row) && !is_empty(row));
     match skipped.find_map(|row| Some((row, describe_anomaly_or_failed_test(row)?))) {
         None => Ok(()),
-        Some((newer, flaw_text)) => Err(fault(
-            ErrorKind::Conflict,
-            format!("{flaw_text}, and this restore would overwrite data with an older snapshot; nothing was restored"),
-        )
+        Some((newer, flaw_text)) => Err(conflict(format!(
+            "{flaw_text}, and this restore would overwrite data with an older snapshot; nothing was restored"
+        ))
         .with_hint(format!(
             "name the snapshot: {0}@{chosen} for the older one, or {0}@{1} for the newer one{2}",
             newer.source,
@@ -299,6 +294,7 @@ fn skipped_clause(newest: &SnapshotRow, flaw: Flaw, chosen: &SnapshotRow, rule: 
 mod tests {
     use super::*;
     use crate::rows::{Stats, tests::snapshot};
+    use holdfast_core::ErrorKind;
     use holdfast_proto::v1;
 
     #[test]

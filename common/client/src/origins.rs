@@ -4,9 +4,9 @@
 use crate::{
     Notices,
     context::Context,
-    error::{Result, fault, invalid, lift, lift_display},
+    error::{Result, denied, invalid, lift, lift_display},
 };
-use holdfast_core::{ErrorKind, VaultId};
+use holdfast_core::VaultId;
 use holdfast_net::durable;
 use holdfast_repo::RootClear;
 use serde::{Deserialize, Serialize};
@@ -59,15 +59,12 @@ impl Context {
             None if is_first || is_named || self.has_invited(root.vault, &source.agent)? => {}
             None => {
                 let known_vaults: Vec<String> = vaults.keys().map(ToString::to_string).collect();
-                return Err(fault(
-                    ErrorKind::Denied,
-                    format!(
-                        "the cluster reports a snapshot of {source} from vault {}, but the source previously \
-                         used vault {}; this may be another host's data",
-                        root.vault,
-                        known_vaults.join(", ")
-                    ),
-                )
+                return Err(denied(format!(
+                    "the cluster reports a snapshot of {source} from vault {}, but the source previously \
+                     used vault {}; this may be another host's data",
+                    root.vault,
+                    known_vaults.join(", ")
+                ))
                 .with_hint(format!(
                     "if {} has since joined another vault, specify the snapshot explicitly once: {source}@{}",
                     source.agent, root.snapshot
@@ -88,6 +85,7 @@ impl Context {
 mod tests {
     use super::*;
     use crate::context::tests::context;
+    use holdfast_core::ErrorKind;
     use holdfast_core::SnapshotId;
     use holdfast_repo::Links;
 

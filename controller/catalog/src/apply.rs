@@ -14,6 +14,7 @@ mod journal;
 mod members;
 mod policies;
 mod recovery;
+mod refuse;
 mod registration;
 mod requests;
 mod sessions;
@@ -38,7 +39,7 @@ use crate::{
     query::Queries,
 };
 use access::{admins, approvals, audit, reusable_tokens, tokens, users};
-use holdfast_core::{ErrorKind, UnixMillis};
+use holdfast_core::UnixMillis;
 use jobs::history;
 use journal::{prune, reset, spool_records};
 use members::{roster, split};
@@ -74,10 +75,6 @@ impl From<Error> for CommandError {
 
 /// The result of a command handler.
 type Outcome<T = Reply> = Result<T, CommandError>;
-
-fn refuse<T>(kind: ErrorKind, text: impl Into<String>) -> Outcome<T> {
-    Err(CommandError::Refused(Refusal::new(kind, text)))
-}
 
 /// Applies the log entry at `index` and returns the reply. The changes remain in `txn` for the caller to write.
 ///
@@ -158,10 +155,7 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
     // Copy the reference, so that the command can be read while `cx` is borrowed mutably.
     let proposal = cx.proposal;
     if !matches!(proposal.command, Command::Init { .. }) && cx.txn.meta()?.is_none() {
-        return refuse(
-            ErrorKind::Unavailable,
-            "the cluster is not initialised yet; try again shortly",
-        );
+        return refuse::unavailable("the cluster is not initialised yet; try again shortly");
     }
     if let Some(refusal) = level::check(&*cx.txn, proposal.command.field_level())? {
         return Err(CommandError::Refused(refusal));

@@ -52,6 +52,36 @@ impl Error {
         Self::Refused(Refusal::new(kind, text))
     }
 
+    /// Refuses a request that is invalid.
+    pub fn invalid(text: impl Into<String>) -> Self {
+        Self::refused(ErrorKind::Invalid, text)
+    }
+
+    /// Refuses a request that names an object that does not exist.
+    pub fn not_found(text: impl Into<String>) -> Self {
+        Self::refused(ErrorKind::NotFound, text)
+    }
+
+    /// Refuses a request that conflicts with the current state.
+    pub fn conflict(text: impl Into<String>) -> Self {
+        Self::refused(ErrorKind::Conflict, text)
+    }
+
+    /// Refuses a request that the caller is not permitted to make.
+    pub fn denied(text: impl Into<String>) -> Self {
+        Self::refused(ErrorKind::Denied, text)
+    }
+
+    /// Refuses a request that would exceed a limit.
+    pub fn too_large(text: impl Into<String>) -> Self {
+        Self::refused(ErrorKind::TooLarge, text)
+    }
+
+    /// Refuses a request that needs more free space than there is.
+    pub fn no_space(text: impl Into<String>) -> Self {
+        Self::refused(ErrorKind::NoSpace, text)
+    }
+
     /// Creates an I/O error with its action and path.
     pub fn io(action: &'static str, path: &Path, source: std::io::Error) -> Self {
         Self::Io {

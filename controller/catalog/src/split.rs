@@ -9,7 +9,7 @@ use crate::{
     kv::Read,
     query::Queries as _,
 };
-use holdfast_core::{ErrorKind, Name, PackId, StoreId, UnixMillis};
+use holdfast_core::{Name, PackId, StoreId, UnixMillis};
 use serde::{Deserialize, Serialize};
 
 /// A forced failover reserves this many sequence numbers of each source for the former members. Their snapshots then
@@ -73,13 +73,10 @@ impl Split {
     /// Refuses `operation` while a forced failover has unresolved former members.
     pub fn refuse_while_open(view: &impl Read, operation: &str) -> Result<()> {
         match Self::read(view)? {
-            Some(split) => Err(Error::refused(
-                ErrorKind::Conflict,
-                format!(
-                    "{operation} is paused after a forced failover; {}",
-                    split.remedy()
-                ),
-            )),
+            Some(split) => Err(Error::conflict(format!(
+                "{operation} is paused after a forced failover; {}",
+                split.remedy()
+            ))),
             None => Ok(()),
         }
     }

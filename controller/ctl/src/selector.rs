@@ -3,10 +3,10 @@
 use crate::{
     address::{Address, At, snapshot_id},
     cluster::Cluster,
-    error::{Result, fault, invalid, lift_display},
+    error::{Result, invalid, lift_display, not_found},
     rows::SnapshotRow,
 };
-use holdfast_core::{ErrorKind, SnapshotId, SourceRef};
+use holdfast_core::{SnapshotId, SourceRef};
 use std::ops::RangeInclusive;
 
 /// Accepted lengths of an ID or its prefix.
@@ -80,11 +80,10 @@ fn find_by_prefix(rows: Vec<SnapshotRow>, prefix: &str) -> Result<SnapshotRow> {
             one.id, other.id
         ))
         .with_hint("use a longer prefix")),
-        (None, _) => Err(fault(
-            ErrorKind::NotFound,
-            format!("no snapshot ID begins with {prefix}"),
-        )
-        .with_hint("holdfastctl get snapshots")),
+        (None, _) => {
+            Err(not_found(format!("no snapshot ID begins with {prefix}"))
+                .with_hint("holdfastctl get snapshots"))
+        }
     }
 }
 
@@ -92,6 +91,7 @@ fn find_by_prefix(rows: Vec<SnapshotRow>, prefix: &str) -> Result<SnapshotRow> {
 mod tests {
     use super::*;
     use crate::rows::tests::snapshot;
+    use holdfast_core::ErrorKind;
 
     #[test]
     fn a_prefix_must_match_exactly_one_snapshot() {

@@ -120,7 +120,7 @@ impl Agents {
         } = request;
         let name: Name = name
             .parse()
-            .map_err(|e: holdfast_core::NameError| Error::refused(ErrorKind::Invalid, e.to_string()))?;
+            .map_err(|e: holdfast_core::NameError| Error::invalid(e.to_string()))?;
         let meta = self
             .catalog
             .view()
@@ -440,10 +440,7 @@ impl Agents {
         let id: JobId = crate::wire::id(&job)?;
         let record = self.catalog.view().job(id)?.filter(|job| job.agent == *agent);
         let Some(record) = record else {
-            return Err(Error::refused(
-                ErrorKind::Denied,
-                format!("job {id} does not belong to this agent"),
-            ));
+            return Err(Error::denied(format!("job {id} does not belong to this agent")));
         };
         match event {
             Some(job_update::What::Accepted(true)) => {

@@ -50,14 +50,11 @@ pub fn require(identity: &Identity, right: Right) -> Result<()> {
         return Ok(());
     }
     let allowed: Vec<_> = roles.iter().map(|role| role.as_str()).collect();
-    Err(Error::refused(
-        ErrorKind::Denied,
-        format!(
-            "{} is not permitted to make this call; allowed roles: {}",
-            identity.actor(),
-            allowed.join(" and ")
-        ),
-    ))
+    Err(Error::denied(format!(
+        "{} is not permitted to make this call; allowed roles: {}",
+        identity.actor(),
+        allowed.join(" and ")
+    )))
 }
 
 /// Uses the catalog to decide whether a certificate is still valid.

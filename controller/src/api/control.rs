@@ -48,7 +48,7 @@ use crate::{
     wire::{id, invalid, source_ref},
 };
 use futures::{StreamExt as _, stream::BoxStream};
-use holdfast_core::{ErrorKind, Name, NameError, RequestId, SnapshotId, SourceRef, VaultId, limits};
+use holdfast_core::{Name, NameError, RequestId, SnapshotId, SourceRef, VaultId, limits};
 use holdfast_net::{server::PeerIdentity, status::to_status};
 use holdfast_proto::v1::{self, control_service_server::ControlService};
 use std::sync::Arc;
@@ -296,16 +296,10 @@ impl Control {
         let found = self.catalog.read().await?.snapshot(snapshot)?;
         match found {
             Some(found) if found.state == SnapshotState::Visible => Ok(found),
-            Some(_) => Err(Error::refused(
-                ErrorKind::NotFound,
-                format!(
-                    "snapshot {snapshot} is deleted; undelete it with `holdfastctl snapshot undelete {snapshot}`"
-                ),
-            )),
-            None => Err(Error::refused(
-                ErrorKind::NotFound,
-                format!("there is no snapshot {snapshot}"),
-            )),
+            Some(_) => Err(Error::not_found(format!(
+                "snapshot {snapshot} is deleted; undelete it with `holdfastctl snapshot undelete {snapshot}`"
+            ))),
+            None => Err(Error::not_found(format!("there is no snapshot {snapshot}"))),
         }
     }
 }

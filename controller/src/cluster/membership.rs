@@ -52,7 +52,7 @@ impl LocalMember {
             return Ok(self.peers.directory().peers);
         }
         if *applicant == self.name {
-            return Err(conflict(format!(
+            return Err(Error::conflict(format!(
                 "{applicant} is the name of the first controller; create a token for another name"
             )));
         }
@@ -91,15 +91,12 @@ impl LocalMember {
             .roster()?
             .and_then(|roster| Some(roster.named(name)?.peer.clone()));
         let Some(peer) = member.or(view.applicants()?.named(name).cloned()) else {
-            return Err(Error::refused(
-                ErrorKind::NotFound,
-                format!(
-                    "controller {name} has not joined; run `holdfastctl token create {name} --role controller`, then `holdfast-controller join` on its host"
-                ),
-            ));
+            return Err(Error::not_found(format!(
+                "controller {name} has not joined; run `holdfastctl token create {name} --role controller`, then `holdfast-controller join` on its host"
+            )));
         };
         let reply = self.peers.call(&peer, &request).await;
-        reply.map_err(|error| conflict(match &request {
+        reply.map_err(|error| Error::conflict(match &request {
             Request::ReachLeader(address) => format!("controller {name} cannot connect to the leader at {address}: {error}"),
             Request::PrepareCa if error.kind() == ErrorKind::Conflict => format!("controller {name}: {error}"),
             Request::InstallCa(_) => format!("controller {name} did not accept its CA: {error}"),
@@ -139,7 +136,7 @@ impl LocalMember {
         if let Some(existing) = roster.as_ref().and_then(|roster| roster.named(&name)) {
             return match site.filter(|site| *site != existing.site) {
                 None => Ok(()),
-                Some(site) => Err(conflict(format!(
+                Some(site) => Err(Error::conflict(format!(
                     "controller {name} is already a member at site {}; to move it, run: holdfastctl site assign {name} {site}",
                     existing.site
                 ))),
@@ -153,7 +150,7 @@ impl LocalMember {
         let level = roster.as_ref().map_or(CLUSTER_LEVEL, |roster| roster.level);
         let report: Report = self.call_member(&name, Request::Report).await?;
         if report.level < level {
-            return Err(conflict(format!(
+            return Err(Error::conflict(format!(
                 "controller {name} runs version {}, which is too old for this cluster",
                 report.version
             )));
@@ -162,20 +159,22 @@ impl LocalMember {
             .wall
             .and_then(|wall| skew::difference(wall, SystemClock.wall()))
         {
-            return Err(conflict(format!(
+            return Err(Error::conflict(format!(
                 "the clock of controller {name} is {difference} that of {}; correct it (timedatectl set-ntp true), restart the controller and add it again",
                 self.name
             )));
         }
         if report.is_witness != is_witness {
-            return Err(conflict(if is_witness {
+            return Err(Error::conflict(if is_witness {
                 format!("controller {name} did not join as a witness; add it with --kit instead of --witness")
             } else {
                 format!("controller {name} joined as a witness; add it with --witness")
             }));
         }
         if report.ca_expires_at == 0 && !is_witness {
-            return Err(conflict(format!("controller {name} has no issuing CA yet")));
+            return Err(Error::conflict(format!(
+                "controller {name} has no issuing CA yet"
+            )));
         }
 
         // Check that the applicant can connect to this member.
@@ -195,7 +194,7 @@ impl LocalMember {
                 .named(&name)
                 .is_some_and(|peer| !is_loopback(peer))
         {
-            return Err(conflict(format!(
+            return Err(Error::conflict(format!(
                 "other hosts cannot reach {} at {}; correct `listen` or `advertise` in its controller.toml, or use --leader-address",
                 self.name, own_peer.address
             )));
@@ -279,7 +278,7 @@ impl LocalMember {
             .count()
             < roster.quorum()
         {
-            return Err(conflict(format!(
+            return Err(Error::conflict(format!(
                 "without {name}, too few members are reachable for a quorum; remove the unreachable ones first"
             )));
         }
@@ -308,14 +307,14 @@ impl LocalMember {
             Some(name) if *name == self.name => return Ok(name.clone()),
             Some(name) => roster
                 .named(name)
-                .ok_or_else(|| Error::refused(ErrorKind::NotFound, format!("there is no member {name}")))?,
+                .ok_or_else(|| Error::not_found(format!("there is no member {name}")))?,
             None => ready
                 .first()
                 .and_then(|id| roster.member(*id))
-                .ok_or_else(|| conflict("no other voter is reachable and in sync".into()))?,
+                .ok_or_else(|| Error::conflict("no other voter is reachable and in sync"))?,
         };
         if !ready.contains(&target.peer.id) {
-            return Err(conflict(format!(
+            return Err(Error::conflict(format!(
                 "{} is not a reachable, in-sync voter; see `holdfastctl cluster members`",
                 target.name
             )));
@@ -476,9 +475,5 @@ pub(super) async fn current_roster(catalog: &Catalog) -> Result<Roster> {
         .read()
         .await?
         .roster()?
-        .ok_or_else(|| conflict("this cluster has only one controller".into()))
-}
-
-pub(super) fn conflict(text: String) -> Error {
-    Error::refused(ErrorKind::Conflict, text)
+        .ok_or_else(|| Error::conflict("this cluster has only one controller"))
 }

@@ -201,13 +201,10 @@ async fn create_member_store(config: &Config, node: &Node, file: &mut MemberFile
         .map_err(|error| Error::Internal(error.to_string()))?;
     if has_log || !store.list(Area::Packs, None, 1).await?.is_empty() {
         let used = if has_log { &config.data_dir } else { path };
-        return Err(Error::refused(
-            ErrorKind::Conflict,
-            format!(
-                "{} holds another controller's data; a new member needs empty directories",
-                used.display()
-            ),
-        ));
+        return Err(Error::conflict(format!(
+            "{} holds another controller's data; a new member needs empty directories",
+            used.display()
+        )));
     }
     node.log().raise_level(CLUSTER_LEVEL)?;
     file.store = Some(store.id());

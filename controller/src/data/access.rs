@@ -37,10 +37,10 @@ pub(super) enum Reader {
 pub(super) fn agent<T>(request: &tonic::Request<T>) -> Result<Agent, Status> {
     let identity = PeerIdentity::of(request)?;
     if identity.role != Role::Agent {
-        let error = Error::refused(
-            ErrorKind::Denied,
-            format!("{} is not an agent; only agents can write", identity.actor()),
-        );
+        let error = Error::denied(format!(
+            "{} is not an agent; only agents can write",
+            identity.actor()
+        ));
         return Err(to_status(&error));
     }
     Ok(Agent {
@@ -56,8 +56,7 @@ pub(super) fn reader<T>(request: &tonic::Request<T>) -> Result<Reader, Status> {
         Role::User => Ok(Reader::User(actor_of(&identity))),
         Role::Admin => Ok(Reader::Admin),
         Role::Agent => agent(request).map(Reader::Agent),
-        Role::Controller => Err(to_status(&Error::refused(
-            ErrorKind::Denied,
+        Role::Controller => Err(to_status(&Error::denied(
             "controllers must read directly from stores",
         ))),
     }
@@ -109,8 +108,8 @@ impl Data {
         peer: &Agent,
         session_ref: Option<&pb::SessionRef>,
     ) -> Result<Session> {
-        let session_ref = session_ref
-            .ok_or_else(|| Error::refused(ErrorKind::Invalid, "the request does not specify a session"))?;
+        let session_ref =
+            session_ref.ok_or_else(|| Error::invalid("the request does not specify a session"))?;
         let id: SessionId = wire::id(&session_ref.session)?;
         let unknown = || {
             Error::refused(

@@ -6,7 +6,6 @@ use crate::{
     error::{Error, Result},
     storage::{ingest::Announced, primary::Bucket},
 };
-use holdfast_core::ErrorKind;
 use holdfast_proto::v1 as pb;
 use tracing::Instrument as _;
 
@@ -38,7 +37,7 @@ impl Data {
         let session = self.writable_session(peer, request.session.as_ref()).await?;
         let (pack, len) = (wire::id(&request.pack)?, request.len);
         let checksum = <[u8; 16]>::try_from(&request.md5[..])
-            .map_err(|_| Error::refused(ErrorKind::Invalid, "an MD5 checksum must have 16 bytes"))?;
+            .map_err(|_| Error::invalid("an MD5 checksum must have 16 bytes"))?;
         let (ingest, announced) = (&self.parts.ingest, Announced { pack, len });
         let signed = match self.primary_bucket()? {
             Some(bucket) if ingest.admits_direct(&session, announced, &request.head).await? => {

@@ -11,7 +11,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::Stream;
-use holdfast_core::{ChunkId, ErrorKind, PackId, VaultId, limits};
+use holdfast_core::{ChunkId, PackId, VaultId, limits};
 use holdfast_net::status::to_status;
 use holdfast_proto::v1 as pb;
 use holdfast_repo::BlobHeader;
@@ -50,16 +50,10 @@ impl Data {
         let vault: VaultId = wire::id(&request.vault)?;
         let view = self.parts.catalog.view();
         if !reader.may_read(&view, vault)? {
-            return Err(Error::refused(
-                ErrorKind::Denied,
-                "permission to read this vault is denied",
-            ));
+            return Err(Error::denied("permission to read this vault is denied"));
         }
         if view.vault(vault)?.is_none() {
-            return Err(Error::refused(
-                ErrorKind::NotFound,
-                format!("there is no vault {vault}"),
-            ));
+            return Err(Error::not_found(format!("there is no vault {vault}")));
         }
         let avoid = parse_avoid_list(&request.avoid)?;
         let suspects: HashSet<PackId> = avoid.iter().map(|(_, pack)| *pack).collect();
@@ -110,10 +104,9 @@ impl Data {
 fn parse_avoid_list(bytes: &Bytes) -> Result<HashSet<(ChunkId, PackId)>> {
     let (pairs, rest) = bytes.as_chunks::<PAIR_LEN>();
     if !rest.is_empty() || pairs.len() > AVOID_MAX {
-        return Err(Error::refused(
-            ErrorKind::Invalid,
-            format!("the list of copies to avoid must contain at most {AVOID_MAX} pairs of {PAIR_LEN} bytes"),
-        ));
+        return Err(Error::invalid(format!(
+            "the list of copies to avoid must contain at most {AVOID_MAX} pairs of {PAIR_LEN} bytes"
+        )));
     }
     let to_array = |bytes: &[u8]| {
         let mut array = [0; 32];

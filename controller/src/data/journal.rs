@@ -20,7 +20,7 @@ use crate::{
     wire::{wire_expired, wire_postgres},
 };
 use bytes::Bytes;
-use holdfast_core::{ErrorKind, SessionId, SnapshotId, SourceRef, VaultId, limits};
+use holdfast_core::{SessionId, SnapshotId, SourceRef, VaultId, limits};
 use holdfast_net::{retry::Backoff, trace::current_traceparent};
 use holdfast_postgres::Generation;
 use holdfast_proto::v1 as pb;
@@ -257,13 +257,10 @@ impl Data {
     ) -> Result<pb::FindJournalResponse> {
         let source = wire::source(request.source)?;
         if request.names.len() > limits::JOURNAL_NAMES_ASKED {
-            return Err(Error::refused(
-                ErrorKind::TooLarge,
-                format!(
-                    "a request can contain at most {} names",
-                    limits::JOURNAL_NAMES_ASKED
-                ),
-            ));
+            return Err(Error::too_large(format!(
+                "a request can contain at most {} names",
+                limits::JOURNAL_NAMES_ASKED
+            )));
         }
         let (view, record) = self.readable_source(reader, &source).await?;
         let generation = record.generation();
@@ -296,13 +293,10 @@ impl Data {
         if request.with_tails
             && let Some(pruned) = request.names.iter().find(is_pruned)
         {
-            return Err(Error::refused(
-                ErrorKind::Denied,
-                format!(
-                    "WAL file {pruned} of {source} was deleted by its policy (`keep: recovery`): recover from a \
-                     newer snapshot, or only to the end of this backup"
-                ),
-            ));
+            return Err(Error::denied(format!(
+                "WAL file {pruned} of {source} was deleted by its policy (`keep: recovery`): recover from a \
+                 newer snapshot, or only to the end of this backup"
+            )));
         }
         if !request.with_tails || files.len() == request.names.len() {
             return Ok(pb::FindJournalResponse {
@@ -338,7 +332,7 @@ impl Data {
         let source = wire::source(source)?;
         let mark = mark[..]
             .try_into()
-            .map_err(|_| Error::refused(ErrorKind::Invalid, "a spool mark must be 16 bytes"))?;
+            .map_err(|_| Error::invalid("a spool mark must be 16 bytes"))?;
         let command = Command::MarkTail {
             source,
             agent: peer.name.clone(),
@@ -385,7 +379,7 @@ impl Data {
         source: &SourceRef,
     ) -> Result<(CatalogView, Source)> {
         let view = self.parts.catalog.read().await?;
-        let unknown = || Error::refused(ErrorKind::NotFound, format!("there is no source {source}"));
+        let unknown = || Error::not_found(format!("there is no source {source}"));
         let agent = match view.agent(&source.agent)? {
             Some(agent) => agent,
             None => view.deleted_agent(&source.agent)?.ok_or_else(unknown)?,
@@ -433,7 +427,7 @@ fn new_file(entry: pb::JournalEntry) -> Result<NewFile> {
     } = entry;
     let content = content[..]
         .try_into()
-        .map_err(|_| Error::refused(ErrorKind::Invalid, "a content hash must be 32 bytes"))?;
+        .map_err(|_| Error::invalid("a content hash must be 32 bytes"))?;
     Ok(NewFile {
         name,
         len,

@@ -7,7 +7,7 @@ use crate::{
     error::{Error, Result},
     storage::objects::{page_object, root_object},
 };
-use holdfast_core::{ErrorKind, Name, SnapshotId};
+use holdfast_core::{Name, SnapshotId};
 use holdfast_proto::v1 as pb;
 use holdfast_store::Store;
 use std::sync::Arc;
@@ -16,13 +16,10 @@ impl Data {
     pub(super) async fn secondary_store(&self, name: &str) -> Result<Arc<dyn Store>> {
         let name = name
             .parse::<Name>()
-            .map_err(|error| Error::refused(ErrorKind::Invalid, error.to_string()))?;
+            .map_err(|error| Error::invalid(error.to_string()))?;
         match &self.sites {
             Some(sites) => sites.open_secondary(&name).await,
-            None => Err(Error::refused(
-                ErrorKind::NotFound,
-                format!("store {name} does not exist"),
-            )),
+            None => Err(Error::not_found(format!("store {name} does not exist"))),
         }
     }
 
@@ -47,10 +44,7 @@ impl Data {
                 )
             }
             _ => {
-                return Err(Error::refused(
-                    ErrorKind::NotFound,
-                    format!("there is no snapshot {id}"),
-                ));
+                return Err(Error::not_found(format!("there is no snapshot {id}")));
             }
         };
         Ok(pb::GetRootResponse {

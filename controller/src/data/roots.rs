@@ -20,10 +20,7 @@ use std::sync::Arc;
 
 /// Returns the error for a root that its session may not submit.
 pub(super) fn denied<T>(reason: impl std::fmt::Display) -> Result<T> {
-    Err(Error::refused(
-        ErrorKind::Denied,
-        format!("the root was rejected: {reason}"),
-    ))
+    Err(Error::denied(format!("the root was rejected: {reason}")))
 }
 
 impl Data {
@@ -94,10 +91,9 @@ impl Data {
         if self.parts.store.put(name, root.clone()).await? == Finished::AlreadyThere
             && self.parts.store.get(name, limits::ROOT_MAX).await? != *root
         {
-            return Err(Error::refused(
-                ErrorKind::Conflict,
-                format!("a different root was already submitted as {name}; open a new session"),
-            ));
+            return Err(Error::conflict(format!(
+                "a different root was already submitted as {name}; open a new session"
+            )));
         }
         Ok(())
     }

@@ -162,7 +162,7 @@ impl FrameCheck {
             if self.last_checked != lookup_at(range.start) || self.last_checked != lookup_at(range.end - 1) {
                 if let Some(segment) = stored_segment(&view, id, &range)? {
                     let text = format!("{segment} was archived while it was still being streamed");
-                    return Err(Error::refused(ErrorKind::Conflict, text));
+                    return Err(Error::conflict(text));
                 }
                 self.last_checked = lookup_at(range.end - 1);
             }

@@ -13,7 +13,7 @@ use crate::{
     error::{Error, Result},
     fleet::{Fleet, queue_of},
 };
-use holdfast_core::{ErrorKind, Name, SourceRef, count_of};
+use holdfast_core::{Name, SourceRef, count_of};
 use holdfast_proto::v1::{JournalTail, Queue};
 
 /// Returns the current state of each recorded spool of the source, by asking its agent. The spool of `requester` is
@@ -70,7 +70,7 @@ pub(crate) async fn lost_spool_marks(
         let text = format!(
             "agent {agent} is connected and has that spool; it uploads the pending WAL automatically"
         );
-        return Err(Error::refused(ErrorKind::Conflict, text));
+        return Err(Error::conflict(text));
     }
     Ok(lost)
 }

@@ -109,8 +109,7 @@ impl Streams {
         let session = self.data.writable_session(&peer, Some(&session_ref)).await?;
         let name = &session.source;
         let source = view.source(name)?;
-        let source = source
-            .ok_or_else(|| Error::refused(ErrorKind::NotFound, format!("there is no source {name}")))?;
+        let source = source.ok_or_else(|| Error::not_found(format!("there is no source {name}")))?;
         let id = TailId {
             vault: session.vault,
             source: name.clone(),
@@ -163,8 +162,7 @@ impl Streams {
         // This confirms with a quorum that no other leader can have acknowledged anything.
         let (view, source) = self.data.readable_source(reader, &name).await?;
         let agent = view.agent(&name.agent)?.or(view.deleted_agent(&name.agent)?);
-        let agent =
-            agent.ok_or_else(|| Error::refused(ErrorKind::NotFound, format!("there is no source {name}")))?;
+        let agent = agent.ok_or_else(|| Error::not_found(format!("there is no source {name}")))?;
         // Restores also ask for the tail of a source that has no journal.
         let object = source.journal.as_ref().map(|_| format!("{name} (journal)"));
         self.data.reads.admit(client, agent.vault, object).await?;
@@ -324,7 +322,7 @@ impl Appender {
                     tail.id.source,
                     tail.bytes() >> 20
                 );
-                return Err(Error::refused(ErrorKind::NoSpace, text));
+                return Err(Error::no_space(text));
             }
             tails.wake.notify_one();
             sleep(FULL_TAIL_POLL_INTERVAL).await;

@@ -5,7 +5,7 @@ use super::{
     *,
 };
 use futures::TryStreamExt;
-use holdfast_core::{ChunkId, HasKind, SnapshotId, VaultId};
+use holdfast_core::{ChunkId, ErrorKind, HasKind, SnapshotId, VaultId};
 use holdfast_repo::{BlobHeader, Link, Root};
 use holdfast_store::Area;
 

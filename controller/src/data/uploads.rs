@@ -6,7 +6,7 @@ use crate::{
     storage::ingest::Announced,
 };
 use futures::StreamExt as _;
-use holdfast_core::{ErrorKind, PackId, SessionId, limits};
+use holdfast_core::{PackId, SessionId, limits};
 use holdfast_net::status::from_status;
 use holdfast_proto::v1 as pb;
 use parking_lot::Mutex;
@@ -24,12 +24,7 @@ impl Data {
         peer: access::Agent,
         mut frames: Streaming<pb::UploadFrame>,
     ) -> Result<pb::UploadResponse> {
-        let missing_header = || {
-            Error::refused(
-                ErrorKind::Invalid,
-                "the first frame of an upload must be its header",
-            )
-        };
+        let missing_header = || Error::invalid("the first frame of an upload must be its header");
         let first = frames
             .message()
             .await
@@ -47,10 +42,7 @@ impl Data {
         let ingest = Arc::clone(&self.parts.ingest);
         let frames = frames.map(|frame| match frame.map_err(broken_stream)?.body {
             Some(pb::upload_frame::Body::Data(data)) => Ok(data),
-            _ => Err(Error::refused(
-                ErrorKind::Invalid,
-                "an upload frame contains no data",
-            )),
+            _ => Err(Error::invalid("an upload frame contains no data")),
         });
         // Runs in its own task, so that a caller that disconnects after its last byte does not leave an unregistered
         // pack on disk.

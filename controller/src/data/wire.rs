@@ -6,20 +6,20 @@ use crate::{
     wire::wire_snapshot,
 };
 use bytes::Bytes;
-use holdfast_core::{ChunkId, ErrorKind, IdError, SourceRef, limits};
+use holdfast_core::{ChunkId, IdError, SourceRef, limits};
 use holdfast_proto::v1 as pb;
 
 pub(super) fn id<T>(bytes: &Bytes) -> Result<T>
 where
     for<'a> T: TryFrom<&'a [u8], Error = IdError>,
 {
-    T::try_from(bytes).map_err(|e| Error::refused(ErrorKind::Invalid, e.to_string()))
+    T::try_from(bytes).map_err(|e| Error::invalid(e.to_string()))
 }
 
 pub(super) fn source(source: Option<pb::SourceRef>) -> Result<SourceRef> {
     let pb::SourceRef { agent, source } =
-        source.ok_or_else(|| Error::refused(ErrorKind::Invalid, "the request does not specify a source"))?;
-    let invalid = |e: holdfast_core::NameError| Error::refused(ErrorKind::Invalid, e.to_string());
+        source.ok_or_else(|| Error::invalid("the request does not specify a source"))?;
+    let invalid = |e: holdfast_core::NameError| Error::invalid(e.to_string());
     Ok(SourceRef {
         agent: agent.parse().map_err(invalid)?,
         source: source.parse().map_err(invalid)?,
@@ -30,20 +30,16 @@ pub(super) fn source(source: Option<pb::SourceRef>) -> Result<SourceRef> {
 pub(super) fn chunk_ids(bytes: &Bytes) -> Result<Vec<ChunkId>> {
     let (ids, rest) = bytes.as_chunks::<{ ChunkId::LEN }>();
     if !rest.is_empty() {
-        return Err(Error::refused(
-            ErrorKind::Invalid,
+        return Err(Error::invalid(
             "the length of an ID list must be a multiple of 32 bytes",
         ));
     }
     if ids.len() > limits::IDS_PER_QUERY {
-        return Err(Error::refused(
-            ErrorKind::TooLarge,
-            format!(
-                "the request has {} IDs; at most {} are allowed",
-                ids.len(),
-                limits::IDS_PER_QUERY
-            ),
-        ));
+        return Err(Error::too_large(format!(
+            "the request has {} IDs; at most {} are allowed",
+            ids.len(),
+            limits::IDS_PER_QUERY
+        )));
     }
     Ok(ids.iter().map(|id| ChunkId(*id)).collect())
 }
@@ -99,8 +95,7 @@ pub(super) fn wal_range(wal: pb::WalRange) -> Result<WalRange> {
         stop_lsn,
     } = wal;
     if segment_of(&first).is_none() || segment_of(&last).is_none() || first > last {
-        return Err(Error::refused(
-            ErrorKind::Invalid,
+        return Err(Error::invalid(
             "the first or last WAL segment of the backup has an invalid name",
         ));
     }

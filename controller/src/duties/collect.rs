@@ -133,7 +133,7 @@ mod tests {
     async fn a_lasting_conflict_is_retried_with_growing_pauses_and_then_reported() {
         let world = World::new().await;
         let mut duty = Collect::new(world.gc.clone());
-        let conflict = || Error::refused(ErrorKind::Conflict, "an unknown root");
+        let conflict = || Error::conflict("an unknown root");
         let (mut instant, mut pauses) = (Instant::now(), Vec::new());
         while let Ok(next) = duty.after_error(conflict(), 0, instant) {
             assert_eq!(duty.failure(), None);

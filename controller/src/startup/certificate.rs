@@ -6,7 +6,7 @@
 
 use crate::error::{Error, Result, from_net_error};
 use bytes::Bytes;
-use holdfast_core::{ErrorKind, limits};
+use holdfast_core::limits;
 use holdfast_net::{
     Identity,
     keys::TlsKey,
@@ -89,8 +89,7 @@ impl Certificates {
         let mut pending_key = self.pending_ca_key.lock();
         let old = self.current();
         let key = pending_key.clone().ok_or_else(|| {
-            Error::refused(
-                ErrorKind::Conflict,
+            Error::conflict(
                 "this controller has not requested a CA since it started; start the renewal again",
             )
         })?;

@@ -6,7 +6,6 @@ use crate::{
     config::Config,
     error::{Error, Result, from_net_error},
 };
-use holdfast_core::ErrorKind;
 use holdfast_net::{
     address::with_port,
     client::{ClientTls, ConnectOptions, connect},
@@ -56,14 +55,11 @@ pub async fn refuse_if_moved(config: &Config, view: &CatalogView, own: &ServerTl
     }
     match successor {
         None => Ok(()),
-        Some(address) => Err(Error::refused(
-            ErrorKind::Conflict,
-            format!(
-                "the controller of this cluster has moved to {address}; running both would split the backups \
-                 between them. Disable this one (systemctl disable --now holdfast-controller). To use it again, \
-                 stop the other one and remove {}",
-                file.display()
-            ),
-        )),
+        Some(address) => Err(Error::conflict(format!(
+            "the controller of this cluster has moved to {address}; running both would split the backups \
+             between them. Disable this one (systemctl disable --now holdfast-controller). To use it again, \
+             stop the other one and remove {}",
+            file.display()
+        ))),
     }
 }

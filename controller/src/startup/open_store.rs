@@ -32,7 +32,7 @@ pub fn replace_store(path: &Path) -> Result<()> {
             "{} is not empty; mount an empty disk at the path of the lost store",
             path.display()
         );
-        return Err(Error::refused(ErrorKind::Conflict, text));
+        return Err(Error::conflict(text));
     }
     durable::write(&path.join(REPLACE_FILE), b"", durable::PRIVATE_FILE).map_err(from_net_error)
 }

@@ -183,12 +183,7 @@ impl Gc {
     async fn collect(&self, actor: Actor, options: GcOptions) -> Result<GcReport> {
         Split::refuse_while_open(&self.catalog.view(), "garbage collection")?;
         self.require_bucket().await?;
-        let busy = |_| {
-            Error::refused(
-                ErrorKind::Conflict,
-                "a garbage collection is already running; wait for it to finish",
-            )
-        };
+        let busy = |_| Error::conflict("a garbage collection is already running; wait for it to finish");
         // The automatic run (`beside`) gives up if another run is in progress. A manual run waits for the automatic
         // one, but not for another manual run.
         let (running, _manual) = if options.beside {

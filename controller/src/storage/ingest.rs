@@ -20,7 +20,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
-use holdfast_core::{ErrorKind, PackId, limits};
+use holdfast_core::{PackId, limits};
 use holdfast_repo::{
     PackDirectory,
     pack::{HEADER_LEN, TRAILER_LEN},
@@ -210,19 +210,17 @@ impl Ingest {
     async fn is_stored(&self, session: &Session, announced: Announced) -> Result<bool> {
         let Announced { pack, len } = announced;
         if self.view.pack_deleted_at(pack)?.is_some() {
-            return Err(Error::refused(
-                ErrorKind::Conflict,
-                format!("pack {pack} was permanently deleted; upload its content in a new pack"),
-            ));
+            return Err(Error::conflict(format!(
+                "pack {pack} was permanently deleted; upload its content in a new pack"
+            )));
         }
         let Some(known) = self.view.pack(pack)? else {
             return Ok(false);
         };
         if known.vault != session.vault || known.len != len {
-            return Err(Error::refused(
-                ErrorKind::Denied,
-                format!("pack {pack} is registered with a different vault or length"),
-            ));
+            return Err(Error::denied(format!(
+                "pack {pack} is registered with a different vault or length"
+            )));
         }
         // Accept a lost or damaged pack again, which repairs it.
         if self.index.is_damaged(pack) || self.store.head(&ObjectName::pack(&pack)).await? != Some(len) {
@@ -254,16 +252,13 @@ impl Ingest {
         } else {
             "new data is refused"
         };
-        Err(Error::refused(
-            ErrorKind::NoSpace,
-            format!(
-                "the store has {} MiB free and a reserve of {} MiB: {consequence}. Add storage, or free space with \
-                 `holdfastctl gc --ignore-undo-period`: it reclaims data from failed backups immediately, and \
-                 deleted snapshots one day after `holdfastctl snapshot delete`",
-                space.free >> 20,
-                reserve >> 20
-            ),
-        ))
+        Err(Error::no_space(format!(
+            "the store has {} MiB free and a reserve of {} MiB: {consequence}. Add storage, or free space with \
+             `holdfastctl gc --ignore-undo-period`: it reclaims data from failed backups immediately, and \
+             deleted snapshots one day after `holdfastctl snapshot delete`",
+            space.free >> 20,
+            reserve >> 20
+        )))
     }
 
     /// Registers the pack in the catalog, and returns whether it was already registered.
@@ -291,13 +286,10 @@ impl Ingest {
 
 fn check_len(len: u64) -> Result<()> {
     if !(PACK_MIN..=limits::PACK_MAX as u64).contains(&len) {
-        return Err(Error::refused(
-            ErrorKind::Invalid,
-            format!(
-                "a pack must be {PACK_MIN} to {} bytes, not {len}",
-                limits::PACK_MAX
-            ),
-        ));
+        return Err(Error::invalid(format!(
+            "a pack must be {PACK_MIN} to {} bytes, not {len}",
+            limits::PACK_MAX
+        )));
     }
     Ok(())
 }

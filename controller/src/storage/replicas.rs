@@ -42,7 +42,7 @@ use crate::{
     secrets::SettingsKeys,
     storage::{audit_copy::IdentitySource, objects, verify::Verify},
 };
-use holdfast_core::{ErrorKind, Name, PackId, VaultId};
+use holdfast_core::{Name, PackId, VaultId};
 use holdfast_policy::StoreDocument;
 use holdfast_store::{ObjectKind, Store};
 use parking_lot::Mutex;
@@ -188,7 +188,7 @@ impl StoreSet {
             .replicas()
             .into_iter()
             .find(|replica| replica.document.name == *name);
-        found.ok_or_else(|| Error::refused(ErrorKind::NotFound, format!("store {name} does not exist")))
+        found.ok_or_else(|| Error::not_found(format!("store {name} does not exist")))
     }
 
     fn has_replicas(&self) -> bool {

@@ -18,7 +18,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::stream::BoxStream;
-use holdfast_core::{ErrorKind, Name, RequestId, VaultId, limits};
+use holdfast_core::{Name, RequestId, VaultId, limits};
 use holdfast_net::sealed;
 use holdfast_proto::v1;
 use holdfast_store::{Finished, ObjectName, Store, StoreError};
@@ -94,10 +94,9 @@ impl Maintenance for StoreMaintenance {
                 return Ok(());
             }
         }
-        Err(Error::refused(
-            ErrorKind::Conflict,
-            format!("the store has key objects for vault {vault} that are not in the catalog"),
-        ))
+        Err(Error::conflict(format!(
+            "the store has key objects for vault {vault} that are not in the catalog"
+        )))
     }
 
     async fn store_key_objects(&self, vault: VaultId) -> Result<()> {
@@ -128,13 +127,10 @@ impl Maintenance for StoreMaintenance {
                     .filter_map(signed_name)
                     .any(|signed| signed == *name)
             {
-                return Err(Error::refused(
-                    ErrorKind::Conflict,
-                    format!(
-                        "the store holds backups of an earlier controller in vault {name}; {TAKEOVER_HINT}. To \
-                         continue without them, choose another vault: --vault NAME"
-                    ),
-                ));
+                return Err(Error::conflict(format!(
+                    "the store holds backups of an earlier controller in vault {name}; {TAKEOVER_HINT}. To \
+                     continue without them, choose another vault: --vault NAME"
+                )));
             }
         }
         Ok(())

@@ -442,7 +442,7 @@ impl TailLog {
             "the store is full ({} MiB free); add space, or delete snapshots and run `holdfastctl gc`",
             free >> 20
         );
-        Err(Error::refused(ErrorKind::NoSpace, text))
+        Err(Error::no_space(text))
     }
 }
 

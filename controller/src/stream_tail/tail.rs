@@ -106,7 +106,7 @@ impl Tail {
         if let Some((other, fenced)) = writer.as_ref() {
             if fail_if_busy && other != agent && !fenced.is_cancelled() {
                 let text = format!("agent {other} is already streaming {}", self.id.source);
-                return Err(Error::refused(ErrorKind::Conflict, text));
+                return Err(Error::conflict(text));
             }
             fenced.cancel();
         }

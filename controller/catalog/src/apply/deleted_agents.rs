@@ -10,7 +10,7 @@ use crate::{
     paged,
     query::Queries,
 };
-use holdfast_core::{ErrorKind, Name, SourceRef, UnixMillis, VaultId};
+use holdfast_core::{Name, SourceRef, UnixMillis, VaultId};
 
 /// Deletes an agent, and retains its backups until `keep_until`. Refused while the agent has an unfinished job, may
 /// hold spooled WAL, or is a member of another host's source.
@@ -26,38 +26,29 @@ pub(super) fn delete<R: Read>(
         if is_explicit && cx.txn.deleted_agent(name)?.is_some() {
             return retain_backups_until(cx, name, keep_until);
         }
-        return refuse(ErrorKind::NotFound, format!("there is no agent {name}"));
+        return refuse::not_found(format!("there is no agent {name}"));
     };
     if let Some(job) = cx.txn.active_jobs(Some(name))?.first() {
-        return refuse(
-            ErrorKind::Conflict,
-            format!(
-                "agent {name} has an unfinished job {0}; wait, or run: holdfastctl job cancel {0}",
-                job.id
-            ),
-        );
+        return refuse::conflict(format!(
+            "agent {name} has an unfinished job {0}; wait, or run: holdfastctl job cancel {0}",
+            job.id
+        ));
     }
     for source in paged(|after, limit| cx.txn.sources(after, limit)) {
         let source = source?;
         let source_name = &source.source;
         let mut spool_records = source.journal.iter().flat_map(|journal| &journal.tails);
         if spool_records.any(|record| record.agent == *name) {
-            return refuse(
-                ErrorKind::Conflict,
-                format!(
-                    "agent {name} may have WAL of {source_name} in its spool; if the spool was lost with the \
-                         host, run: holdfastctl journal give-up {source_name} --agent {name}"
-                ),
-            );
+            return refuse::conflict(format!(
+                "agent {name} may have WAL of {source_name} in its spool; if the spool was lost with the \
+                     host, run: holdfastctl journal give-up {source_name} --agent {name}"
+            ));
         }
         if source_name.agent != *name && source.is_served_by(name) {
-            return refuse(
-                ErrorKind::Conflict,
-                format!(
-                    "agent {name} is a member of {source_name}; remove it from `members` in that source's \
-                         file, then run: holdfastctl apply -f FILE"
-                ),
-            );
+            return refuse::conflict(format!(
+                "agent {name} is a member of {source_name}; remove it from `members` in that source's \
+                     file, then run: holdfastctl apply -f FILE"
+            ));
         }
     }
     super::discovery::remove_agent(cx, name)?;
@@ -70,10 +61,7 @@ pub(super) fn delete<R: Read>(
 /// Records until when the deleted agent's backups are retained; 0 means forever.
 fn retain_backups_until<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, until: UnixMillis) -> Outcome {
     if until != 0 && until <= cx.now {
-        return refuse(
-            ErrorKind::Invalid,
-            "--keep-until is in the past; choose a later time",
-        );
+        return refuse::invalid("--keep-until is in the past; choose a later time");
     }
     let at = snapshots::now(cx)?;
     cx.txn.put(keys::retirement(name), &Retirement { at, until })?;
@@ -115,18 +103,12 @@ pub(super) fn predecessor<R: Read>(
         Some(deleted) if deleted.vault != vault => {
             let vault_name = cx.txn.vault(deleted.vault)?.map(|vault| vault.name);
             let vault_name = vault_name.map_or_else(|| deleted.vault.to_string(), |name| name.to_string());
-            refuse(
-                ErrorKind::Conflict,
-                format!(
-                    "a deleted agent named {name} has backups in vault {vault_name}; choose another name, or run: \
-                     holdfastctl token create {name} --vault {vault_name}"
-                ),
-            )
+            refuse::conflict(format!(
+                "a deleted agent named {name} has backups in vault {vault_name}; choose another name, or run: \
+                 holdfastctl token create {name} --vault {vault_name}"
+            ))
         }
-        None if replace => refuse(
-            ErrorKind::NotFound,
-            format!("there is no agent {name} to replace; omit --replace"),
-        ),
+        None if replace => refuse::not_found(format!("there is no agent {name} to replace; omit --replace")),
         deleted => Ok(deleted),
     }
 }

@@ -7,7 +7,7 @@ use crate::{
     kv::Read,
     query::Queries as _,
 };
-use holdfast_core::{ErrorKind, Name};
+use holdfast_core::Name;
 
 /// Maximum number of ignored items of one agent.
 const IGNORED_MAX: usize = 512;
@@ -15,25 +15,21 @@ const IGNORED_MAX: usize = 512;
 pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &DiscoveryChange) -> Outcome {
     let (DiscoveryChange::Ignore { agent, item } | DiscoveryChange::Unignore { agent, item }) = change;
     if cx.txn.agent(agent)?.is_none() {
-        return refuse(ErrorKind::NotFound, format!("there is no agent {agent}"));
+        return refuse::not_found(format!("there is no agent {agent}"));
     }
     let ignored = cx.txn.ignored_items(agent)?;
     match (change, ignored.contains(item)) {
         (DiscoveryChange::Ignore { .. }, false) if ignored.len() >= IGNORED_MAX => {
-            return refuse(
-                ErrorKind::Conflict,
-                format!(
-                    "agent {agent} already has {IGNORED_MAX} ignored items; unignore those that no longer exist"
-                ),
-            );
+            return refuse::conflict(format!(
+                "agent {agent} already has {IGNORED_MAX} ignored items; unignore those that no longer exist"
+            ));
         }
         (DiscoveryChange::Ignore { .. }, _) => cx.txn.put(ignored_key(agent, item), item)?,
         (DiscoveryChange::Unignore { .. }, true) => cx.txn.delete(ignored_key(agent, item)),
         (DiscoveryChange::Unignore { .. }, false) => {
-            return refuse(
-                ErrorKind::NotFound,
-                format!("{agent}:{item} is not ignored; see `holdfastctl discover --all`"),
-            );
+            return refuse::not_found(format!(
+                "{agent}:{item} is not ignored; see `holdfastctl discover --all`"
+            ));
         }
     }
     Ok(Reply::Done)

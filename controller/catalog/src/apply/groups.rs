@@ -11,7 +11,7 @@ use crate::{
     model::{Group, GroupChange, GroupSpec, PolicyChange},
     query::{Queries, groups::GroupQueries as _},
 };
-use holdfast_core::{ErrorKind, Name, SourceRef};
+use holdfast_core::{Name, SourceRef};
 use holdfast_policy::STANDARD;
 
 /// Maximum number of groups in a cluster, because all of them are read at once.
@@ -73,36 +73,30 @@ fn put<R: Read>(cx: &mut Context<'_, '_, R>, spec: &GroupSpec) -> Outcome {
         });
     }
     if created && cx.txn.groups()?.len() >= GROUPS_MAX {
-        return refuse(
-            ErrorKind::TooLarge,
-            format!("the limit of {GROUPS_MAX} groups has been reached; delete unused ones"),
-        );
+        return refuse::too_large(format!(
+            "the limit of {GROUPS_MAX} groups has been reached; delete unused ones"
+        ));
     }
     if let Some(policy) = &spec.policy
         && policy.as_str() != STANDARD
         && cx.txn.policy(policy)?.is_none()
     {
-        return refuse(
-            ErrorKind::NotFound,
-            format!("group {name}: there is no policy {policy}; apply the policy first"),
-        );
+        return refuse::not_found(format!(
+            "group {name}: there is no policy {policy}; apply the policy first"
+        ));
     }
     for member in &spec.members {
         let Some(source) = cx.txn.source(member)? else {
-            return refuse(
-                ErrorKind::NotFound,
-                format!("group {name}: there is no source {member}; apply it first or in the same file"),
-            );
+            return refuse::not_found(format!(
+                "group {name}: there is no source {member}; apply it first or in the same file"
+            ));
         };
         streams::check_backup(&source)?;
         if let Some(other) = cx.txn.group_of(member)?.filter(|other| other.spec.name != *name) {
-            return refuse(
-                ErrorKind::Conflict,
-                format!(
-                    "group {name}: source {member} is already a member of group {}; remove it there first",
-                    other.spec.name
-                ),
-            );
+            return refuse::conflict(format!(
+                "group {name}: source {member} is already a member of group {}; remove it there first",
+                other.spec.name
+            ));
         }
     }
     let mut group = before.unwrap_or_else(|| Group {

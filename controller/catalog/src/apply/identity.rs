@@ -8,7 +8,7 @@ use crate::{
     model::{AdminKey, Agent, Meta, Peer, Rotation, SessionState, Store, Token, TokenRole, Vault},
     query::Queries,
 };
-use holdfast_core::{ErrorKind, Name, StoreId, UnixMillis, VaultId, limits};
+use holdfast_core::{Name, StoreId, UnixMillis, VaultId, limits};
 
 /// Maximum number of controller addresses advertised to hosts.
 const ADDRESSES_MAX: usize = 8;
@@ -46,10 +46,10 @@ pub(super) fn init<R: Read>(cx: &mut Context<'_, '_, R>, meta: &Meta) -> Outcome
         return if existing.cluster == meta.cluster {
             Ok(Reply::Done)
         } else {
-            refuse(
-                ErrorKind::Conflict,
-                format!("this node already belongs to cluster {}", existing.cluster),
-            )
+            refuse::conflict(format!(
+                "this node already belongs to cluster {}",
+                existing.cluster
+            ))
         };
     }
     cx.txn.put(
@@ -64,10 +64,10 @@ pub(super) fn init<R: Read>(cx: &mut Context<'_, '_, R>, meta: &Meta) -> Outcome
 
 pub(super) fn add_admin_key<R: Read>(cx: &mut Context<'_, '_, R>, key: &AdminKey) -> Outcome {
     let Some(mut meta) = cx.txn.meta()? else {
-        return refuse(ErrorKind::Unavailable, "the cluster is not initialised yet");
+        return refuse::unavailable("the cluster is not initialised yet");
     };
     if key.0.len() != 32 {
-        return refuse(ErrorKind::Invalid, "an Ed25519 public key must be 32 bytes");
+        return refuse::invalid("an Ed25519 public key must be 32 bytes");
     }
     if !meta.admin_keys.contains(key) {
         meta.admin_keys.push(key.clone());
@@ -87,13 +87,10 @@ pub(super) fn remove_address<R: Read>(cx: &mut Context<'_, '_, R>, address: &str
 /// Adds an address to those advertised to hosts, or removes it if `remove` is set.
 pub(super) fn put_address<R: Read>(cx: &mut Context<'_, '_, R>, address: &str, remove: bool) -> Outcome {
     let Some(mut meta) = cx.txn.meta()? else {
-        return refuse(ErrorKind::Unavailable, "the cluster is not initialised yet");
+        return refuse::unavailable("the cluster is not initialised yet");
     };
     if address.len() > ADDRESS_LEN_MAX {
-        return refuse(
-            ErrorKind::Invalid,
-            format!("an address must not exceed {ADDRESS_LEN_MAX} bytes"),
-        );
+        return refuse::invalid(format!("an address must not exceed {ADDRESS_LEN_MAX} bytes"));
     }
     let is_known = meta.addresses.iter().any(|known| known == address);
     let changed = if remove { is_known } else { !is_known };
@@ -101,14 +98,11 @@ pub(super) fn put_address<R: Read>(cx: &mut Context<'_, '_, R>, address: &str, r
         meta.addresses.retain(|known| known != address);
     } else if !is_known {
         if meta.addresses.len() >= ADDRESSES_MAX {
-            return refuse(
-                ErrorKind::TooLarge,
-                format!(
-                    "{ADDRESSES_MAX} addresses are already advertised; remove an old one: holdfastctl address \
-                     remove {}",
-                    meta.addresses.last().map_or("ADDRESS", String::as_str)
-                ),
-            );
+            return refuse::too_large(format!(
+                "{ADDRESSES_MAX} addresses are already advertised; remove an old one: holdfastctl address \
+                 remove {}",
+                meta.addresses.last().map_or("ADDRESS", String::as_str)
+            ));
         }
         // Put the newest address first, because the controller is most likely to be there.
         meta.addresses.insert(0, address.to_owned());
@@ -130,29 +124,20 @@ pub(super) fn put_vault<R: Read>(
     key_object: &[u8],
 ) -> Outcome {
     if key_object.is_empty() || key_object.len() > limits::KEY_OBJECT_MAX {
-        return refuse(
-            ErrorKind::Invalid,
-            format!(
-                "a key object must be 1 to {} bytes, not {}",
-                limits::KEY_OBJECT_MAX,
-                key_object.len()
-            ),
-        );
+        return refuse::invalid(format!(
+            "a key object must be 1 to {} bytes, not {}",
+            limits::KEY_OBJECT_MAX,
+            key_object.len()
+        ));
     }
     if let Some(other) = cx.txn.vault_by_name(name)?
         && other.id != id
     {
-        return refuse(
-            ErrorKind::Conflict,
-            format!("vault {name} already exists with ID {}", other.id),
-        );
+        return refuse::conflict(format!("vault {name} already exists with ID {}", other.id));
     }
     let mut vault = match cx.txn.vault(id)? {
         Some(vault) if vault.name != *name => {
-            return refuse(
-                ErrorKind::Conflict,
-                format!("vault {id} is named {}, not {name}", vault.name),
-            );
+            return refuse::conflict(format!("vault {id} is named {}, not {name}", vault.name));
         }
         Some(vault) => vault,
         None => Vault {
@@ -169,10 +154,7 @@ pub(super) fn put_vault<R: Read>(
         });
     }
     if vault.key_objects == KEY_OBJECTS_MAX {
-        return refuse(
-            ErrorKind::TooLarge,
-            format!("vault {name} already has {KEY_OBJECTS_MAX} key objects"),
-        );
+        return refuse::too_large(format!("vault {name} already has {KEY_OBJECTS_MAX} key objects"));
     }
     let created = vault.key_objects == 0;
     cx.txn.put(
@@ -191,23 +173,20 @@ pub(super) fn put_vault<R: Read>(
 pub(super) fn create_token<R: Read>(cx: &mut Context<'_, '_, R>, request: NewToken<'_>) -> Outcome {
     let max_ttl_ms = u64::try_from(limits::TOKEN_TTL_MAX.as_millis()).unwrap_or(u64::MAX);
     if request.ttl_ms == 0 || request.ttl_ms > max_ttl_ms {
-        return refuse(
-            ErrorKind::Invalid,
-            "--ttl must be greater than zero and at most 7 days",
-        );
+        return refuse::invalid("--ttl must be greater than zero and at most 7 days");
     }
     if request.wrapped_vault.len() > limits::KEY_OBJECT_MAX {
-        return refuse(ErrorKind::TooLarge, "the wrapped vault keys are too long");
+        return refuse::too_large("the wrapped vault keys are too long");
     }
     if cx.txn.token(request.auth_hash)?.is_some() {
-        return refuse(ErrorKind::Conflict, "this token already exists; create another");
+        return refuse::conflict("this token already exists; create another");
     }
     if request.role == TokenRole::Agent {
         let Some(vault) = request.vault else {
-            return refuse(ErrorKind::Invalid, "an agent token must specify a vault");
+            return refuse::invalid("an agent token must specify a vault");
         };
         if cx.txn.vault(vault)?.is_none() {
-            return refuse(ErrorKind::NotFound, format!("there is no vault {vault}"));
+            return refuse::not_found(format!("there is no vault {vault}"));
         }
         check_name(cx, request.name, vault, request.replace)?;
         reusable_tokens::withdraw_vault(cx, vault)?;
@@ -241,19 +220,13 @@ fn check_name<R: Read>(
         return deleted_agents::predecessor(cx, name, vault, replace);
     };
     match &agent {
-        _ if !replace => refuse(
-            ErrorKind::Conflict,
-            format!(
-                "agent {name} already exists; for a rebuilt host, run: holdfastctl token create {name} --replace"
-            ),
-        ),
-        agent if agent.vault != vault => refuse(
-            ErrorKind::Conflict,
-            format!(
-                "agent {name} belongs to vault {}, but the token is for vault {vault}",
-                agent.vault
-            ),
-        ),
+        _ if !replace => refuse::conflict(format!(
+            "agent {name} already exists; for a rebuilt host, run: holdfastctl token create {name} --replace"
+        )),
+        agent if agent.vault != vault => refuse::conflict(format!(
+            "agent {name} belongs to vault {}, but the token is for vault {vault}",
+            agent.vault
+        )),
         _ => Ok(Some(agent)),
     }
 }
@@ -269,10 +242,10 @@ pub(super) fn use_token<R: Read>(
     // Use one message for every token error, so that an unauthenticated caller learns nothing from it.
     let invalid_message = super::TOKEN_NOT_VALID;
     let Some(mut token) = cx.txn.token(auth_hash)? else {
-        return refuse(ErrorKind::Unauthenticated, invalid_message);
+        return refuse::unauthenticated(invalid_message);
     };
     if !token.is_good(name, cx.now) {
-        return refuse(ErrorKind::Unauthenticated, invalid_message);
+        return refuse::unauthenticated(invalid_message);
     }
     let incarnation = match (token.role, token.vault) {
         (TokenRole::Controller, _) => {
@@ -281,7 +254,7 @@ pub(super) fn use_token<R: Read>(
             }
             1
         }
-        (TokenRole::Agent, None) => return refuse(ErrorKind::Invalid, "the token does not specify a vault"),
+        (TokenRole::Agent, None) => return refuse::invalid("the token does not specify a vault"),
         (TokenRole::Agent, Some(vault)) => {
             let previous = check_name(cx, name, vault, token.replace)?;
             if previous.is_some() {
@@ -346,36 +319,27 @@ pub(super) fn end_sessions_of<R: Read>(
 /// change afterwards.
 pub(super) fn hello<R: Read>(cx: &mut Context<'_, '_, R>, hello: Hello<'_>) -> Outcome {
     let Some(mut agent) = cx.txn.agent(hello.agent)? else {
-        return refuse(ErrorKind::NotFound, format!("there is no agent {}", hello.agent));
+        return refuse::not_found(format!("there is no agent {}", hello.agent));
     };
     if agent.incarnation != hello.incarnation {
-        return refuse(
-            ErrorKind::Denied,
-            format!("agent {} was replaced by a newer host", hello.agent),
-        );
+        return refuse::denied(format!("agent {} was replaced by a newer host", hello.agent));
     }
     if hello.signing_key.len() != 32 || hello.sealing_key.len() > 256 || hello.keys_mac.len() > 64 {
-        return refuse(ErrorKind::Invalid, "the agent's keys have invalid lengths");
+        return refuse::invalid("the agent's keys have invalid lengths");
     }
     if hello.allow.len() > ALLOW_MAX || hello.allow.iter().any(|path| path.len() > 4096) {
-        return refuse(
-            ErrorKind::TooLarge,
-            format!("an agent can announce at most {ALLOW_MAX} paths"),
-        );
+        return refuse::too_large(format!("an agent can announce at most {ALLOW_MAX} paths"));
     }
     let is_first = agent.signing_key.is_empty();
     let has_same_keys = agent.signing_key == hello.signing_key
         && agent.sealing_key == hello.sealing_key
         && agent.keys_mac == hello.keys_mac;
     if !is_first && !has_same_keys {
-        return refuse(
-            ErrorKind::Denied,
-            format!(
-                "the keys of agent {} have changed since it joined; join it again: holdfastctl token create {} \
-                 --replace",
-                hello.agent, hello.agent
-            ),
-        );
+        return refuse::denied(format!(
+            "the keys of agent {} have changed since it joined; join it again: holdfastctl token create {} \
+             --replace",
+            hello.agent, hello.agent
+        ));
     }
     agent.signing_key = hello.signing_key.to_vec();
     agent.sealing_key = hello.sealing_key.to_vec();

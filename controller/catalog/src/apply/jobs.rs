@@ -49,15 +49,15 @@ pub(super) fn create<R: Read>(
     agent: &Name,
 ) -> Outcome {
     if cx.txn.job(id)?.is_some() {
-        return refuse(ErrorKind::Conflict, format!("job {id} already exists"));
+        return refuse::conflict(format!("job {id} already exists"));
     }
     if cx.txn.agent(agent)?.is_none() {
-        return refuse(ErrorKind::NotFound, format!("there is no agent {agent}"));
+        return refuse::not_found(format!("there is no agent {agent}"));
     }
     check_work(cx, work, source_name, agent)?;
     if *work == JobWork::Backup {
         let Some(mut source) = cx.txn.source(source_name)? else {
-            return refuse(ErrorKind::NotFound, format!("there is no source {source_name}"));
+            return refuse::not_found(format!("there is no source {source_name}"));
         };
         sessions::check_serves(&source, agent)?;
         streams::check_backup(&source)?;
@@ -70,13 +70,10 @@ pub(super) fn create<R: Read>(
             if let Some(scheduled) = cx.txn.job(job)?.filter(is_scheduled) {
                 return take_over_scheduled(cx, scheduled);
             }
-            return refuse(
-                ErrorKind::Conflict,
-                format!(
-                    "source {source_name} has an unfinished job {job}; wait, or run: holdfastctl job cancel \
-                     {job}"
-                ),
-            );
+            return refuse::conflict(format!(
+                "source {source_name} has an unfinished job {job}; wait, or run: holdfastctl job cancel \
+                 {job}"
+            ));
         }
         if let Some(system_id) = clusters::system_id_of(&source) {
             clusters::check_no_other_backup(cx, system_id, id)?;
@@ -115,13 +112,12 @@ fn check_work<R: Read>(
         JobWork::Backup => {}
         JobWork::Check => {
             let Some(source) = cx.txn.source(source_name)? else {
-                return refuse(ErrorKind::NotFound, format!("there is no source {source_name}"));
+                return refuse::not_found(format!("there is no source {source_name}"));
             };
             if source.files.is_some() {
-                return refuse(
-                    ErrorKind::Invalid,
-                    format!("source {source_name} is a file source, which has no server to check"),
-                );
+                return refuse::invalid(format!(
+                    "source {source_name} is a file source, which has no server to check"
+                ));
             }
             sessions::check_serves(&source, agent)?;
         }
@@ -138,10 +134,9 @@ fn check_work<R: Read>(
                 cluster_restores::check_backup(cx, source_name, *snapshot, None)?;
             }
             Action::Preflight { steps } if steps.len() > PREFLIGHT_STEPS_MAX => {
-                return refuse(
-                    ErrorKind::TooLarge,
-                    format!("at most {PREFLIGHT_STEPS_MAX} jobs of a plan can be checked on one agent"),
-                );
+                return refuse::too_large(format!(
+                    "at most {PREFLIGHT_STEPS_MAX} jobs of a plan can be checked on one agent"
+                ));
             }
             _ => {}
         },
@@ -155,23 +150,14 @@ fn check_work<R: Read>(
                 .snapshot(spec.snapshot)?
                 .is_some_and(|snapshot| snapshot.state == SnapshotState::Visible);
             if !is_visible {
-                return refuse(
-                    ErrorKind::NotFound,
-                    format!("there is no snapshot {} to restore", spec.snapshot),
-                );
+                return refuse::not_found(format!("there is no snapshot {} to restore", spec.snapshot));
             }
             if spec.paths.len() > RESTORE_PATHS_MAX {
-                return refuse(
-                    ErrorKind::TooLarge,
-                    format!("a restore can specify at most {RESTORE_PATHS_MAX} paths"),
-                );
+                return refuse::too_large(format!("a restore can specify at most {RESTORE_PATHS_MAX} paths"));
             }
             let mut paths = spec.paths.iter().chain([&spec.target]);
             if paths.any(|path| path.len() > RESTORE_PATH_MAX) {
-                return refuse(
-                    ErrorKind::TooLarge,
-                    format!("a restore path must not exceed {RESTORE_PATH_MAX} bytes"),
-                );
+                return refuse::too_large(format!("a restore path must not exceed {RESTORE_PATH_MAX} bytes"));
             }
         }
     }
@@ -183,14 +169,11 @@ fn check_work<R: Read>(
 fn take_over_scheduled<R: Read>(cx: &mut Context<'_, '_, R>, mut scheduled: Job) -> Outcome {
     let is_running = scheduled.state == JobState::Running;
     if is_running || !cx.proposal.actor.is_client() {
-        return refuse(
-            ErrorKind::Conflict,
-            format!(
-                "a scheduled backup of {} is running and may have read files before they changed; try again when \
-                 job {} has finished",
-                scheduled.source, scheduled.id
-            ),
-        );
+        return refuse::conflict(format!(
+            "a scheduled backup of {} is running and may have read files before they changed; try again when \
+             job {} has finished",
+            scheduled.source, scheduled.id
+        ));
     }
     scheduled.requested_by = cx.proposal.actor.to_string();
     save(cx, scheduled)
@@ -210,14 +193,11 @@ pub(super) fn move_to<R: Read>(
         .source(&job.source)?
         .is_some_and(|source| source.is_served_by(agent));
     if !is_waiting || !is_member || cx.txn.agent(agent)?.is_none() {
-        return refuse(
-            ErrorKind::Conflict,
-            format!(
-                "job {id} is {} on agent {} and cannot move to {agent}",
-                job.state.as_str(),
-                job.agent
-            ),
-        );
+        return refuse::conflict(format!(
+            "job {id} is {} on agent {} and cannot move to {agent}",
+            job.state.as_str(),
+            job.agent
+        ));
     }
     cx.txn.delete(keys::job_active(&job.agent, id));
     cx.txn.put(keys::job_active(agent, id), &id)?;
@@ -239,10 +219,10 @@ pub(super) fn offer<R: Read>(cx: &mut Context<'_, '_, R>, id: JobId, attempt: u3
 pub(super) fn start<R: Read>(cx: &mut Context<'_, '_, R>, id: JobId, attempt: u32) -> Outcome {
     let mut job = find_attempt(cx, id, attempt)?;
     if !matches!(job.state, JobState::Queued | JobState::Offered) {
-        return refuse(
-            ErrorKind::Conflict,
-            format!("attempt {attempt} of job {id} is already {}", job.state.as_str()),
-        );
+        return refuse::conflict(format!(
+            "attempt {attempt} of job {id} is already {}",
+            job.state.as_str()
+        ));
     }
     job.state = JobState::Running;
     job.started_at = cx.now;
@@ -262,7 +242,7 @@ pub(super) fn finish<R: Read>(
         return Ok(Reply::Job(Box::new(job)));
     }
     if !outcome.state.is_over() {
-        return refuse(ErrorKind::Invalid, "a job cannot finish in a non-final state");
+        return refuse::invalid("a job cannot finish in a non-final state");
     }
     // Limit the size of the report, and keep only the results that apply to this kind of job.
     let mut outcome = JobOutcome {
@@ -328,10 +308,7 @@ pub(super) fn lose<R: Read>(cx: &mut Context<'_, '_, R>, id: JobId, attempt: u32
         }
         JobState::Running => {}
         final_state => {
-            return refuse(
-                ErrorKind::Conflict,
-                format!("job {id} is already {}", final_state.as_str()),
-            );
+            return refuse::conflict(format!("job {id} is already {}", final_state.as_str()));
         }
     }
     if let Some(committed) = committed_outcome(cx, &job)? {
@@ -396,13 +373,10 @@ fn retry_backup<R: Read>(cx: &mut Context<'_, '_, R>, mut job: Job, reason: &str
 
 pub(super) fn cancel<R: Read>(cx: &mut Context<'_, '_, R>, id: JobId) -> Outcome {
     let Some(job) = cx.txn.job(id)? else {
-        return refuse(ErrorKind::NotFound, format!("there is no job {id}"));
+        return refuse::not_found(format!("there is no job {id}"));
     };
     if job.state.is_over() {
-        return refuse(
-            ErrorKind::Conflict,
-            format!("job {id} has already finished: {}", job.state.as_str()),
-        );
+        return refuse::conflict(format!("job {id} has already finished: {}", job.state.as_str()));
     }
     if let Some(committed) = committed_outcome(cx, &job)? {
         let committed = replicas::unacknowledged_outcome(
@@ -476,13 +450,10 @@ fn committed_outcome<R: Read>(cx: &Context<'_, '_, R>, job: &Job) -> Outcome<Opt
 /// Returns the job, and refuses if `attempt` is not its current attempt.
 fn find_attempt<R: Read>(cx: &Context<'_, '_, R>, id: JobId, attempt: u32) -> Outcome<Job> {
     let Some(job) = cx.txn.job(id)? else {
-        return refuse(ErrorKind::NotFound, format!("there is no job {id}"));
+        return refuse::not_found(format!("there is no job {id}"));
     };
     if job.attempt != attempt {
-        return refuse(
-            ErrorKind::Conflict,
-            format!("job {id} is at attempt {}, not {attempt}", job.attempt),
-        );
+        return refuse::conflict(format!("job {id} is at attempt {}, not {attempt}", job.attempt));
     }
     Ok(job)
 }

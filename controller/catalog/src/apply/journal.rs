@@ -36,20 +36,14 @@ pub(super) struct OpenJournalRequest<'a> {
 pub(super) fn open<R: Read>(cx: &mut Context<'_, '_, R>, request: OpenJournalRequest<'_>) -> Outcome {
     let vault = sessions::check_may_open(cx, request.agent, request.incarnation)?;
     let Some(mut source) = cx.txn.source(request.source)? else {
-        return refuse(
-            ErrorKind::NotFound,
-            format!(
-                "there is no source {}; create it first: holdfastctl apply -f FILE",
-                request.source
-            ),
-        );
+        return refuse::not_found(format!(
+            "there is no source {}; create it first: holdfastctl apply -f FILE",
+            request.source
+        ));
     };
     sessions::check_serves(&source, request.agent)?;
     if source.is_deleted() {
-        return refuse(
-            ErrorKind::NotFound,
-            format!("source {} was deleted", request.source),
-        );
+        return refuse::not_found(format!("source {} was deleted", request.source));
     }
     // A system identifier of 0 means that the agent names no PostgreSQL cluster, as for other kinds of stream. An
     // existing stream journal can be opened even after streaming was turned off, so that the agent can store its last
@@ -57,13 +51,10 @@ pub(super) fn open<R: Read>(cx: &mut Context<'_, '_, R>, request: OpenJournalReq
     let is_stream =
         request.system_id == 0 && (source.has_journal() || streams::has_stream_journal(cx, &source)?);
     if source.postgres.is_none() && !is_stream {
-        return refuse(
-            ErrorKind::Invalid,
-            format!(
-                "source {} has no journal; only PostgreSQL, continuous Redis and log sources have one",
-                request.source
-            ),
-        );
+        return refuse::invalid(format!(
+            "source {} has no journal; only PostgreSQL, continuous Redis and log sources have one",
+            request.source
+        ));
     }
     // An agent whose PostgreSQL server is down cannot read the system identifier. Use the recorded one, so that the
     // agent can still store the stream tail in a page.
@@ -146,14 +137,11 @@ pub(super) fn bind(
         journal.system_id = system_id;
     }
     if journal.system_id != system_id {
-        return refuse(
-            ErrorKind::Conflict,
-            format!(
-                "the journal of {source} contains WAL of cluster {}, not of {system_id}; {}",
-                journal.system_id,
-                clusters::remedy(source)
-            ),
-        );
+        return refuse::conflict(format!(
+            "the journal of {source} contains WAL of cluster {}, not of {system_id}; {}",
+            journal.system_id,
+            clusters::remedy(source)
+        ));
     }
     Ok(())
 }
@@ -178,49 +166,34 @@ pub(super) fn append<R: Read>(
     // A retry after a lost reply: a page with the same root hash is the same page.
     if let Some(page) = cx.txn.journal_page(new_page.id)? {
         if page.root_hash != new_page.root_hash {
-            return refuse(
-                ErrorKind::Conflict,
-                format!("page {} already exists with a different root", new_page.id),
-            );
+            return refuse::conflict(format!(
+                "page {} already exists with a different root",
+                new_page.id
+            ));
         }
         let Some(journal) = cx.txn.source(&page.source)?.and_then(|source| source.journal) else {
-            return refuse(
-                ErrorKind::NotFound,
-                format!("there is no journal of {}", page.source),
-            );
+            return refuse::not_found(format!("there is no journal of {}", page.source));
         };
         return Ok(appended_reply(page.outcomes, &journal));
     }
     let session = sessions::find_open(cx, id, fence)?;
     if !session.is_journal {
-        return refuse(
-            ErrorKind::Invalid,
-            format!("session {id} is a backup session, not a journal session"),
-        );
+        return refuse::invalid(format!("session {id} is a backup session, not a journal session"));
     }
     check_page(cx, &session, as_of_index, new_page)?;
     let Some(mut source) = cx.txn.source(&session.source)? else {
-        return refuse(
-            ErrorKind::NotFound,
-            format!("source {} no longer exists", session.source),
-        );
+        return refuse::not_found(format!("source {} no longer exists", session.source));
     };
     let file_kinds = FileKinds::of(cx, &source)?;
     file_kinds.check(new_page)?;
     let Some(mut journal) = source.journal.take() else {
-        return refuse(
-            ErrorKind::NotFound,
-            format!("there is no journal of {}", session.source),
-        );
+        return refuse::not_found(format!("there is no journal of {}", session.source));
     };
     if new_page.number != journal.next_page || new_page.previous != journal.last_root {
-        return refuse(
-            ErrorKind::Fenced,
-            format!(
-                "page {} does not follow the last page in the journal of {}; reopen the journal",
-                new_page.number, session.source
-            ),
-        );
+        return refuse::fenced(format!(
+            "page {} does not follow the last page in the journal of {}; reopen the journal",
+            new_page.number, session.source
+        ));
     }
     let mut outcomes = Vec::with_capacity(new_page.files.len());
     for file in &new_page.files {
@@ -269,38 +242,31 @@ fn check_page<R: Read>(
     page: &NewPage,
 ) -> Outcome<()> {
     if as_of_index > cx.index {
-        return refuse(
-            ErrorKind::Invalid,
-            "the index of a page check must not be later than that of the page",
-        );
+        return refuse::invalid("the index of a page check must not be later than that of the page");
     }
     if cx.txn.vault_use(session.vault)?.last_loss_index > as_of_index {
-        return refuse(
-            ErrorKind::Conflict,
+        return refuse::conflict(
             "packs of this vault were deleted or found damaged since the page was checked; check again",
         );
     }
     if page.root_len == 0 || page.root_len > limits::ROOT_MAX as u64 {
-        return refuse(
-            ErrorKind::Invalid,
-            format!("a root object must not exceed {} bytes", limits::ROOT_MAX),
-        );
+        return refuse::invalid(format!(
+            "a root object must not exceed {} bytes",
+            limits::ROOT_MAX
+        ));
     }
     if page.files.is_empty() || page.files.len() > limits::JOURNAL_PAGE_FILES {
-        return refuse(
-            ErrorKind::Invalid,
-            format!("a page must contain 1 to {} files", limits::JOURNAL_PAGE_FILES),
-        );
+        return refuse::invalid(format!(
+            "a page must contain 1 to {} files",
+            limits::JOURNAL_PAGE_FILES
+        ));
     }
     let names: BTreeSet<&str> = page.files.iter().map(|file| file.name.as_str()).collect();
     if names.len() < page.files.len() || !names.iter().all(|name| is_valid_file_name(name)) {
-        return refuse(
-            ErrorKind::Invalid,
-            format!(
-                "file names in a page must be unique and consist of 1 to {} characters from 0-9, A-Z, a-z and '.'",
-                limits::JOURNAL_NAME_MAX
-            ),
-        );
+        return refuse::invalid(format!(
+            "file names in a page must be unique and consist of 1 to {} characters from 0-9, A-Z, a-z and '.'",
+            limits::JOURNAL_NAME_MAX
+        ));
     }
     Ok(())
 }

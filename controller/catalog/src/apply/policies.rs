@@ -18,7 +18,7 @@ use crate::{
     },
     query::{Queries, groups::GroupQueries as _},
 };
-use holdfast_core::{ErrorKind, JobId, Name, SnapshotId, SourceRef, UnixMillis};
+use holdfast_core::{JobId, Name, SnapshotId, SourceRef, UnixMillis};
 use holdfast_policy::{ChangeBaseline, FileCountBaseline, STANDARD};
 
 /// Maximum size of a policy document, in bytes.
@@ -43,21 +43,15 @@ pub(super) fn put<R: Read>(
     time_zone: &str,
 ) -> Outcome {
     if document.len() > DOCUMENT_MAX {
-        return refuse(
-            ErrorKind::TooLarge,
-            format!("a policy document must not exceed {DOCUMENT_MAX} bytes"),
-        );
+        return refuse::too_large(format!("a policy document must not exceed {DOCUMENT_MAX} bytes"));
     }
     let previous = cx.txn.policy(name)?;
     let created = previous.is_none();
     if created && cx.txn.policies()?.len() >= POLICIES_MAX {
-        return refuse(
-            ErrorKind::TooLarge,
-            format!(
-                "the limit of {POLICIES_MAX} policies has been reached; delete unused ones (see `holdfastctl get \
-                 policies`)"
-            ),
-        );
+        return refuse::too_large(format!(
+            "the limit of {POLICIES_MAX} policies has been reached; delete unused ones (see `holdfastctl get \
+             policies`)"
+        ));
     }
     let changed = previous
         .as_ref()
@@ -96,20 +90,17 @@ pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name) -> Outco
         } else {
             format!("there is no policy {name}")
         };
-        return refuse(ErrorKind::NotFound, message);
+        return refuse::not_found(message);
     }
     for mut group in cx.txn.groups()? {
         if group.spec.policy.as_ref() != Some(name) {
             continue;
         }
         if name.as_str() != STANDARD {
-            return refuse(
-                ErrorKind::Conflict,
-                format!(
-                    "group {} uses policy {name}; first assign another policy",
-                    group.spec.name
-                ),
-            );
+            return refuse::conflict(format!(
+                "group {} uses policy {name}; first assign another policy",
+                group.spec.name
+            ));
         }
         group.changed_at = cx.now;
         cx.txn.put(keys::group(&group.spec.name), &group)?;
@@ -124,13 +115,10 @@ pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name) -> Outco
             continue;
         };
         if name.as_str() != STANDARD {
-            return refuse(
-                ErrorKind::Conflict,
-                format!(
-                    "source {source} uses policy {name}; first assign another policy, or set `policy: none` in \
-                     its file"
-                ),
-            );
+            return refuse::conflict(format!(
+                "source {source} uses policy {name}; first assign another policy, or set `policy: none` in \
+                 its file"
+            ));
         }
         // The built-in policy takes its place, which counts as a new assignment.
         schedule.assigned_at = cx.now;
@@ -153,7 +141,7 @@ pub(super) fn assign<R: Read>(
         PolicyChange::Standard if !is_new => return Ok(false),
         PolicyChange::Standard => STANDARD
             .parse::<Name>()
-            .or_else(|error| refuse(ErrorKind::Internal, error.to_string()))?,
+            .or_else(|error| refuse::internal(error.to_string()))?,
         PolicyChange::None => {
             // A member of a group inherits the group's policy.
             let Some(inherited) = cx.txn.group_of(source)?.and_then(|group| group.spec.policy) else {
@@ -171,13 +159,10 @@ pub(super) fn assign<R: Read>(
         return Ok(false);
     }
     if policy.as_str() != STANDARD && cx.txn.policy(&policy)?.is_none() {
-        return refuse(
-            ErrorKind::NotFound,
-            format!(
-                "source {source}: there is no policy {policy}; apply the policy first, or see `holdfastctl get \
-                 policies`"
-            ),
-        );
+        return refuse::not_found(format!(
+            "source {source}: there is no policy {policy}; apply the policy first, or see `holdfastctl get \
+             policies`"
+        ));
     }
     // The schedule starts afresh, but the records of earlier backups and test restores carry over.
     let schedule = SourcePlan {
@@ -210,10 +195,10 @@ pub(super) fn queue_backup<R: Read>(
     scheduled_at: UnixMillis,
 ) -> Outcome {
     let Some(mut schedule) = cx.txn.source_plan(source)? else {
-        return refuse(ErrorKind::NotFound, format!("source {source} has no policy"));
+        return refuse::not_found(format!("source {source} has no policy"));
     };
     let Reply::Job(mut job) = jobs::create(cx, id, &JobWork::Backup, source, agent)? else {
-        return refuse(ErrorKind::Internal, "unexpected reply when creating a job");
+        return refuse::internal("unexpected reply when creating a job");
     };
     // `planned` is the scheduled time of the previous backup. Unless this backup retries that one, reset the failures.
     if schedule.planned != scheduled_at {
@@ -317,7 +302,7 @@ fn update_baselines<R: Read>(
 /// cleared.
 pub(super) fn accept<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> Outcome {
     let Some(source) = cx.txn.source(name)? else {
-        return refuse(ErrorKind::NotFound, format!("there is no source {name}"));
+        return refuse::not_found(format!("there is no source {name}"));
     };
     let (incidents, suspect_since) = anomalies::accept(cx, name)?;
     let losses = shortfalls::update(cx, name, |shortfall| {
@@ -407,18 +392,15 @@ pub(super) fn queue_test_restore<R: Read>(
     recovery: Option<RecoverySpec>,
 ) -> Outcome {
     let Some(mut schedule) = cx.txn.source_plan(source)? else {
-        return refuse(ErrorKind::NotFound, format!("source {source} has no policy"));
+        return refuse::not_found(format!("source {source} has no policy"));
     };
     // `tested` is the scheduled time of the last test restore.
     if schedule.tested >= scheduled_at {
-        return refuse(
-            ErrorKind::Conflict,
-            format!("that test restore of {source} has already started"),
-        );
+        return refuse::conflict(format!("that test restore of {source} has already started"));
     }
     let work = JobWork::TestRestore(TestRestoreSpec { snapshot, recovery });
     let Reply::Job(mut job) = jobs::create(cx, id, &work, source, agent.unwrap_or(&source.agent))? else {
-        return refuse(ErrorKind::Internal, "unexpected reply when creating a job");
+        return refuse::internal("unexpected reply when creating a job");
     };
     schedule.tested = scheduled_at;
     job.requested_by = format!("{REQUESTED_BY_PREFIX}{}", schedule.policy);

@@ -20,7 +20,7 @@ use crate::{
         run_key,
     },
 };
-use holdfast_core::{ErrorKind, JobId, Name};
+use holdfast_core::{JobId, Name};
 use holdfast_recovery::{Decision, Run, RunId, RunKind, StepState};
 use serde_json::{Value, json};
 
@@ -160,10 +160,9 @@ fn action_of(decision: &Decision) -> &'static str {
 fn put<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, document: &str) -> Outcome {
     let old = cx.txn.recovery_plan(name)?;
     if old.is_none() && cx.txn.recovery_plans()?.len() >= PLANS_MAX {
-        return refuse(
-            ErrorKind::TooLarge,
-            format!("the limit of {PLANS_MAX} recovery plans has been reached; delete unused ones"),
-        );
+        return refuse::too_large(format!(
+            "the limit of {PLANS_MAX} recovery plans has been reached; delete unused ones"
+        ));
     }
     let changed = old.as_ref().is_none_or(|old| old.document != document);
     if changed {
@@ -216,7 +215,7 @@ pub(super) fn start<R: Read>(cx: &mut Context<'_, '_, R>, mut run: Run) -> Outco
         return refuse_unfinished(&name, head);
     }
     if cx.txn.recovery_run(run.id)?.is_some() {
-        return refuse(ErrorKind::Conflict, format!("run {} already exists", run.id));
+        return refuse::conflict(format!("run {} already exists", run.id));
     }
     // The history is sorted newest first. Keep one run fewer than the limit, to make space for the new one.
     for head in heads
@@ -237,7 +236,7 @@ fn decide<R: Read>(cx: &mut Context<'_, '_, R>, id: RunId, decision: &Decision) 
     let mut run = find(cx, id)?;
     let actor = &cx.proposal.actor;
     if let Err(reason) = run.decide(decision, &actor.to_string(), cx.now) {
-        return refuse(ErrorKind::Conflict, reason);
+        return refuse::conflict(reason);
     }
     match decision {
         Decision::Undo => {
@@ -248,14 +247,13 @@ fn decide<R: Read>(cx: &mut Context<'_, '_, R>, id: RunId, decision: &Decision) 
                     "run {id} cannot be undone, because run {} started after it",
                     newer.id
                 );
-                return refuse(ErrorKind::Conflict, text);
+                return refuse::conflict(text);
             }
         }
         Decision::Approve { .. }
             if cx.txn.requires_approval()? && cx.txn.person(actor)?.to_string() == run.person =>
         {
-            return refuse(
-                ErrorKind::Denied,
+            return refuse::denied(
                 "two-person approval is enabled, so you cannot approve a step of a run that you started; ask \
                  another operator or administrator",
             );
@@ -368,20 +366,14 @@ fn remove<R: Read>(cx: &mut Context<'_, '_, R>, plan: &Name, head: &RunHead) {
 fn find<R: Read>(cx: &Context<'_, '_, R>, id: RunId) -> Outcome<Run> {
     match cx.txn.recovery_run(id)? {
         Some(run) => Ok(run),
-        None => refuse(
-            ErrorKind::NotFound,
-            format!("there is no run {id}; see `holdfastctl plan runs`"),
-        ),
+        None => refuse::not_found(format!("there is no run {id}; see `holdfastctl plan runs`")),
     }
 }
 
 fn require_plan<R: Read>(cx: &Context<'_, '_, R>, name: &Name) -> Outcome<()> {
     match cx.txn.recovery_plan(name)? {
         Some(_) => Ok(()),
-        None => refuse(
-            ErrorKind::NotFound,
-            format!("there is no plan {name}; see `holdfastctl get plans`"),
-        ),
+        None => refuse::not_found(format!("there is no plan {name}; see `holdfastctl get plans`")),
     }
 }
 
@@ -392,13 +384,10 @@ fn refuse_unfinished(plan: &Name, head: &RunHead) -> Outcome {
     } else {
         "resume or undo it"
     };
-    refuse(
-        ErrorKind::Conflict,
-        format!(
-            "plan {plan} has the unfinished run {id} ({}, {}); {advice}, or end it with `holdfastctl plan stop {id} \
-             --abandon`",
-            head.kind.as_str(),
-            head.state.as_str()
-        ),
-    )
+    refuse::conflict(format!(
+        "plan {plan} has the unfinished run {id} ({}, {}); {advice}, or end it with `holdfastctl plan stop {id} \
+         --abandon`",
+        head.kind.as_str(),
+        head.state.as_str()
+    ))
 }

@@ -10,7 +10,7 @@ use crate::{
     query::{Queries as _, groups::GroupQueries as _},
     registration::{NewSource, Registration, RegistrationChange, RegistrationQueries as _, SuccessorChange},
 };
-use holdfast_core::{ErrorKind, HostLimits, Name, SourceRef};
+use holdfast_core::{HostLimits, Name, SourceRef};
 use serde_json::Value;
 use std::collections::BTreeSet;
 
@@ -34,7 +34,7 @@ pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &Registration
                 .token(auth_hash)?
                 .is_some_and(|token| token.is_good(agent, cx.now))
             {
-                return refuse(ErrorKind::NotFound, super::TOKEN_NOT_VALID);
+                return refuse::not_found(super::TOKEN_NOT_VALID);
             }
             cx.txn.put(keys::protect_token(auth_hash), &true)?;
             Ok(Reply::Done)
@@ -136,12 +136,9 @@ fn register<R: Read>(cx: &mut Context<'_, '_, R>, new: &NewSource) -> Outcome {
     };
     if let Some(existing) = cx.txn.source(name)? {
         if existing.is_deleted() || !has_same_data(&existing, new) {
-            return refuse(
-                ErrorKind::Conflict,
-                format!(
-                    "source {name} already exists with other paths, exclusions or settings, which only an administrator can change; choose another name with --name"
-                ),
-            );
+            return refuse::conflict(format!(
+                "source {name} already exists with other paths, exclusions or settings, which only an administrator can change; choose another name with --name"
+            ));
         }
         let reply = set_withdrawn(cx, name, false)?;
         if level::adds_on_change(&*cx.txn, new)? {
@@ -155,13 +152,10 @@ fn register<R: Read>(cx: &mut Context<'_, '_, R>, new: &NewSource) -> Outcome {
         .len()
         == SOURCES_MAX
     {
-        return refuse(
-            ErrorKind::TooLarge,
-            format!(
-                "agent {} has {SOURCES_MAX} sources; only an administrator can add more",
-                name.agent
-            ),
-        );
+        return refuse::too_large(format!(
+            "agent {} has {SOURCES_MAX} sources; only an administrator can add more",
+            name.agent
+        ));
     }
     let reply = sources::put(cx, name, &new.document, settings, &new.policy)?;
     let registration = Registration {
@@ -209,12 +203,9 @@ fn withdraw<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> Outcome {
     }
     // Commits would wait forever for a synchronous stream, and the other members' streams would stop too.
     if source.streaming() == Some(Streaming::Sync) || source.agents().count() > 1 {
-        return refuse(
-            ErrorKind::Conflict,
-            format!(
-                "source {name} has `streaming: sync` or `members`; ask an administrator to remove that setting first"
-            ),
-        );
+        return refuse::conflict(format!(
+            "source {name} has `streaming: sync` or `members`; ask an administrator to remove that setting first"
+        ));
     }
     let is_unused = source.journal.is_none()
         && source.active_job.is_none()
@@ -268,22 +259,19 @@ fn check_owner<R: Read>(cx: &Context<'_, '_, R>, name: &SourceRef) -> Outcome<()
     if cx.proposal.actor == Actor::Agent(name.agent.clone()) {
         return Ok(());
     }
-    refuse(
-        ErrorKind::Denied,
-        format!("source {name} belongs to another host"),
-    )
+    refuse::denied(format!("source {name} belongs to another host"))
 }
 
 fn check_permission<R: Read>(cx: &Context<'_, '_, R>, agent: &Name) -> Outcome<()> {
     if cx.txn.may_register(&existing_agent(cx, agent)?)? {
         return Ok(());
     }
-    refuse(ErrorKind::Denied, crate::registration::not_permitted(agent))
+    refuse::denied(crate::registration::not_permitted(agent))
 }
 
 fn existing_agent<R: Read>(cx: &Context<'_, '_, R>, name: &Name) -> Outcome<Agent> {
     match cx.txn.agent(name)? {
         Some(agent) => Ok(agent),
-        None => refuse(ErrorKind::NotFound, format!("there is no agent {name}")),
+        None => refuse::not_found(format!("there is no agent {name}")),
     }
 }

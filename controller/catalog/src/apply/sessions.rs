@@ -35,18 +35,14 @@ pub(super) fn check_may_open<R: Read>(
     incarnation: u32,
 ) -> Outcome<VaultId> {
     if cx.txn.is_gc_exclusive()? {
-        return refuse(
-            ErrorKind::Unavailable,
+        return refuse::unavailable(
             "garbage collection is running; backups and WAL archiving resume when it finishes",
         );
     }
     match cx.txn.agent(name)? {
         Some(agent) if agent.incarnation == incarnation => Ok(agent.vault),
-        Some(_) => refuse(
-            ErrorKind::Denied,
-            format!("agent {name} was replaced by a newer host"),
-        ),
-        None => refuse(ErrorKind::NotFound, format!("there is no agent {name}")),
+        Some(_) => refuse::denied(format!("agent {name} was replaced by a newer host")),
+        None => refuse::not_found(format!("there is no agent {name}")),
     }
 }
 
@@ -55,48 +51,36 @@ pub(super) fn check_serves(source: &Source, agent: &Name) -> Outcome<()> {
     if source.is_served_by(agent) {
         return Ok(());
     }
-    refuse(
-        ErrorKind::Denied,
-        format!(
-            "agent {agent} does not serve {}; if its server belongs to the same PostgreSQL cluster, add it to \
-             the source: `postgres: {{members: [{agent}]}}`",
-            source.source
-        ),
-    )
+    refuse::denied(format!(
+        "agent {agent} does not serve {}; if its server belongs to the same PostgreSQL cluster, add it to \
+         the source: `postgres: {{members: [{agent}]}}`",
+        source.source
+    ))
 }
 
 /// Opens a backup session for a running job, and reserves the sequence number of its snapshot.
 pub(super) fn open<R: Read>(cx: &mut Context<'_, '_, R>, request: NewSession<'_>) -> Outcome {
     let vault = check_may_open(cx, request.agent, request.incarnation)?;
     let Some(mut source) = cx.txn.source(request.source)? else {
-        return refuse(
-            ErrorKind::NotFound,
-            format!("there is no source {}", request.source),
-        );
+        return refuse::not_found(format!("there is no source {}", request.source));
     };
     check_serves(&source, request.agent)?;
     let Some(mut job) = cx.txn.job(request.job)? else {
-        return refuse(ErrorKind::NotFound, format!("there is no job {}", request.job));
+        return refuse::not_found(format!("there is no job {}", request.job));
     };
     if job.work != JobWork::Backup || job.source != *request.source || job.agent != *request.agent {
-        return refuse(
-            ErrorKind::Denied,
-            format!(
-                "job {} is not a backup of {} by {}",
-                request.job, request.source, request.agent
-            ),
-        );
+        return refuse::denied(format!(
+            "job {} is not a backup of {} by {}",
+            request.job, request.source, request.agent
+        ));
     }
     if job.state != JobState::Running || job.attempt != request.attempt {
-        return refuse(
-            ErrorKind::Fenced,
-            format!(
-                "attempt {} of job {} is not running (it is {})",
-                request.attempt,
-                request.job,
-                job.state.as_str()
-            ),
-        );
+        return refuse::fenced(format!(
+            "attempt {} of job {} is not running (it is {})",
+            request.attempt,
+            request.job,
+            job.state.as_str()
+        ));
     }
     // Allow only one open backup session per source.
     if let Some(open) = source.open_session
@@ -106,13 +90,10 @@ pub(super) fn open<R: Read>(cx: &mut Context<'_, '_, R>, request: NewSession<'_>
         if session.job == request.job && session.attempt == request.attempt {
             return session_reply(cx, session);
         }
-        return refuse(
-            ErrorKind::Conflict,
-            format!(
-                "source {} has an open session {open}; try again when it has finished",
-                request.source
-            ),
-        );
+        return refuse::conflict(format!(
+            "source {} has an open session {open}; try again when it has finished",
+            request.source
+        ));
     }
     // For a PostgreSQL source, check and record which PostgreSQL cluster this job backs up.
     if let Some(system_id) = request.system_id {
@@ -165,14 +146,13 @@ fn session_reply<R: Read>(cx: &Context<'_, '_, R>, session: Session) -> Outcome 
 pub(super) fn find_open<R: Read>(cx: &Context<'_, '_, R>, id: SessionId, fence: u64) -> Outcome<Session> {
     match cx.txn.session(id)? {
         Some(session) if session.state == SessionState::Open && session.fence == fence => Ok(session),
-        Some(session) if session.fence == fence => refuse(
-            ErrorKind::Fenced,
-            format!("session {id} has ended ({}); open a new one", session.reason),
-        ),
-        _ => refuse(
-            ErrorKind::Fenced,
-            format!("there is no session {id} with this fence; open a new one"),
-        ),
+        Some(session) if session.fence == fence => refuse::fenced(format!(
+            "session {id} has ended ({}); open a new one",
+            session.reason
+        )),
+        _ => refuse::fenced(format!(
+            "there is no session {id} with this fence; open a new one"
+        )),
     }
 }
 
@@ -233,13 +213,10 @@ pub(super) fn end<R: Read>(
 /// Registers a batch of packs that sessions have uploaded. The reply has one outcome per pack, in order.
 pub(super) fn register<R: Read>(cx: &mut Context<'_, '_, R>, packs: &[PackRegistration]) -> Outcome {
     if packs.len() > limits::REGISTER_BATCH {
-        return refuse(
-            ErrorKind::TooLarge,
-            format!(
-                "at most {} packs can be registered at once",
-                limits::REGISTER_BATCH
-            ),
-        );
+        return refuse::too_large(format!(
+            "at most {} packs can be registered at once",
+            limits::REGISTER_BATCH
+        ));
     }
     let mut outcomes = Vec::with_capacity(packs.len());
     for (ordinal, registration) in (0..).zip(packs) {
@@ -260,10 +237,7 @@ fn register_one<R: Read>(
 ) -> Outcome<PackOutcome> {
     let mut session = find_open(cx, registration.session, registration.fence)?;
     if session.vault != registration.vault {
-        return refuse(
-            ErrorKind::Denied,
-            "a session can only register packs of its own vault",
-        );
+        return refuse::denied("a session can only register packs of its own vault");
     }
     let pack = NewPack {
         id: registration.pack,
@@ -294,14 +268,11 @@ pub(super) fn add_pack<R: Read>(
     pack: &NewPack,
 ) -> Outcome<PackOutcome> {
     if pack.len == 0 || pack.len > limits::PACK_MAX as u64 {
-        return refuse(
-            ErrorKind::Invalid,
-            format!(
-                "a pack must not exceed {} bytes, but this one has {}",
-                limits::PACK_MAX,
-                pack.len
-            ),
-        );
+        return refuse::invalid(format!(
+            "a pack must not exceed {} bytes, but this one has {}",
+            limits::PACK_MAX,
+            pack.len
+        ));
     }
     let is_doomed = PrimaryBucket::read(&*cx.txn)?.is_some_and(|record| record.doomed.contains(&pack.id));
     if is_doomed || cx.txn.pack_deleted_at(pack.id)?.is_some() {
@@ -315,10 +286,10 @@ pub(super) fn add_pack<R: Read>(
     }
     if let Some(existing) = cx.txn.pack(pack.id)? {
         if existing.vault != pack.vault || existing.len != pack.len {
-            return refuse(
-                ErrorKind::Conflict,
-                format!("pack {} is registered with a different vault or length", pack.id),
-            );
+            return refuse::conflict(format!(
+                "pack {} is registered with a different vault or length",
+                pack.id
+            ));
         }
         // Prevent a running garbage collection from deleting the pack.
         cx.txn.delete(keys::pack_condemned(pack.id));

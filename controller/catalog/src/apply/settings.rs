@@ -11,7 +11,6 @@ use crate::{
     query::Queries,
     settings::{SettingsChange, SettingsQueries as _, StoredSecret, channel_key, credentials_key},
 };
-use holdfast_core::ErrorKind;
 use serde_json::{Value, json};
 
 /// Maximum number of stored channels. Alerts are sent to one channel after another.
@@ -35,7 +34,7 @@ pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &SettingsChan
         SettingsChange::PutChannel(channel) => put_channel(cx, channel),
         SettingsChange::DeleteChannel { name } => {
             if cx.txn.stored_channel(name)?.is_none() {
-                return refuse(ErrorKind::NotFound, format!("there is no channel {name}"));
+                return refuse::not_found(format!("there is no channel {name}"));
             }
             cx.txn.delete(channel_key(name));
             Ok(Reply::Done)
@@ -51,10 +50,9 @@ fn put_channel<R: Read>(cx: &mut Context<'_, '_, R>, channel: &StoredSecret) -> 
         .as_ref()
         .is_none_or(|old| old != channel && !channel.is_placeholder());
     if previous.is_none() && cx.txn.stored_channels()?.len() >= CHANNELS_MAX {
-        return refuse(
-            ErrorKind::TooLarge,
-            format!("the limit of {CHANNELS_MAX} channels has been reached; remove one"),
-        );
+        return refuse::too_large(format!(
+            "the limit of {CHANNELS_MAX} channels has been reached; remove one"
+        ));
     }
     if changed {
         cx.txn.put(channel_key(&channel.name), channel)?;

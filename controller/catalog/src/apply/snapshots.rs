@@ -14,7 +14,7 @@ use crate::{
     paged,
     query::{Queries, groups::GroupQueries as _},
 };
-use holdfast_core::{ErrorKind, SessionId, SnapshotId, SourceRef, UnixMillis, limits};
+use holdfast_core::{SessionId, SnapshotId, SourceRef, UnixMillis, limits};
 
 /// Maximum length of a hold's reason, in characters.
 const HOLD_REASON_MAX: usize = 500;
@@ -41,34 +41,24 @@ pub(super) fn commit<R: Read>(
     }
     let session = sessions::find_open(cx, id, fence)?;
     if session.is_journal {
-        return refuse(
-            ErrorKind::Invalid,
-            format!("session {id} is a journal session, not a backup session"),
-        );
+        return refuse::invalid(format!("session {id} is a journal session, not a backup session"));
     }
     if as_of_index > cx.index {
-        return refuse(
-            ErrorKind::Invalid,
-            "the index of the commit check must not be later than that of the commit",
-        );
+        return refuse::invalid("the index of the commit check must not be later than that of the commit");
     }
     if cx.txn.vault_use(session.vault)?.last_loss_index > as_of_index {
-        return refuse(
-            ErrorKind::Conflict,
+        return refuse::conflict(
             "packs of this vault were deleted or found damaged since the commit check; check again",
         );
     }
     if details.root_len == 0 || details.root_len > limits::ROOT_MAX as u64 {
-        return refuse(
-            ErrorKind::Invalid,
-            format!("a root object must not exceed {} bytes", limits::ROOT_MAX),
-        );
+        return refuse::invalid(format!(
+            "a root object must not exceed {} bytes",
+            limits::ROOT_MAX
+        ));
     }
     let Some(mut source) = cx.txn.source(&session.source)? else {
-        return refuse(
-            ErrorKind::NotFound,
-            format!("source {} no longer exists", session.source),
-        );
+        return refuse::not_found(format!("source {} no longer exists", session.source));
     };
     let job = cx.txn.job(session.job)?;
     let agent_actor = Actor::Agent(session.agent.clone()).to_string();
@@ -194,13 +184,10 @@ pub(super) fn now<R: Read>(cx: &Context<'_, '_, R>) -> Outcome<Now> {
 /// Refuses a snapshot that has an active hold.
 pub(super) fn check_hold<R: Read>(cx: &Context<'_, '_, R>, snapshot: &Snapshot) -> Outcome<()> {
     if snapshot.is_held(now(cx)?) {
-        return refuse(
-            ErrorKind::Conflict,
-            format!(
-                "snapshot {0} is held: {1}; release it first: holdfastctl snapshot release {0}",
-                snapshot.id, snapshot.hold
-            ),
-        );
+        return refuse::conflict(format!(
+            "snapshot {0} is held: {1}; release it first: holdfastctl snapshot release {0}",
+            snapshot.id, snapshot.hold
+        ));
     }
     Ok(())
 }
@@ -226,12 +213,9 @@ pub(super) fn delete_by_policy<R: Read>(
 ) -> Outcome {
     gc::check_batch(ids.len())?;
     if cx.txn.history_hash(source)? != *history {
-        return refuse(
-            ErrorKind::Conflict,
-            format!(
-                "the snapshots of {source} changed after the retention decision was made; it will be recomputed"
-            ),
-        );
+        return refuse::conflict(format!(
+            "the snapshots of {source} changed after the retention decision was made; it will be recomputed"
+        ));
     }
     let mut deletes_complete_snapshot = false;
     for id in ids {
@@ -239,19 +223,13 @@ pub(super) fn delete_by_policy<R: Read>(
         check_hold(cx, &snapshot)?;
         deletes_complete_snapshot |= !snapshot.partial;
         if let Some(run) = cx.txn.run_of_snapshot(*id)?.filter(|run| !run.is_expired) {
-            return refuse(
-                ErrorKind::Conflict,
-                format!(
-                    "snapshot {id} belongs to run {} of group {}",
-                    run.number, run.group
-                ),
-            );
+            return refuse::conflict(format!(
+                "snapshot {id} belongs to run {} of group {}",
+                run.number, run.group
+            ));
         }
         if snapshot.source != *source || snapshot.state != SnapshotState::Visible {
-            return refuse(
-                ErrorKind::Invalid,
-                format!("snapshot {id} does not belong to {source}"),
-            );
+            return refuse::invalid(format!("snapshot {id} does not belong to {source}"));
         }
         mark_deleted(cx, snapshot, undo_ms)?;
     }
@@ -265,10 +243,9 @@ pub(super) fn delete_by_policy<R: Read>(
         .is_some_and(|retirement| retirement.is_over(now));
     if !ids.is_empty() && !is_retirement_over && !has_visible_snapshot(cx, source, deletes_complete_snapshot)?
     {
-        return refuse(
-            ErrorKind::Internal,
-            format!("retention never deletes the last complete snapshot of {source}"),
-        );
+        return refuse::internal(format!(
+            "retention never deletes the last complete snapshot of {source}"
+        ));
     }
     Ok(Reply::Count(ids.len() as u64))
 }
@@ -297,13 +274,12 @@ pub(super) fn hold<R: Read>(
 ) -> Outcome {
     let mut snapshot = find(cx, id)?;
     if snapshot.state == SnapshotState::Deleted && !reason.is_empty() {
-        return refuse(
-            ErrorKind::Conflict,
-            format!("snapshot {id} is deleted; undelete it first: holdfastctl snapshot undelete {id}"),
-        );
+        return refuse::conflict(format!(
+            "snapshot {id} is deleted; undelete it first: holdfastctl snapshot undelete {id}"
+        ));
     }
     if until != 0 && until <= cx.now {
-        return refuse(ErrorKind::Invalid, "the hold would expire in the past");
+        return refuse::invalid("the hold would expire in the past");
     }
     snapshot.hold = reason.chars().take(HOLD_REASON_MAX).collect();
     snapshot.hold_until = if reason.is_empty() { 0 } else { until };
@@ -325,10 +301,7 @@ pub(super) fn undelete<R: Read>(cx: &mut Context<'_, '_, R>, id: SnapshotId) -> 
     // A snapshot's content stays complete until garbage collection removes its record, so it can be undeleted even
     // after the undo period. But a running exclusive garbage collection may already have selected it for removal.
     if cx.txn.is_gc_exclusive()? {
-        return refuse(
-            ErrorKind::Unavailable,
-            "garbage collection is running; try again when it has finished",
-        );
+        return refuse::unavailable("garbage collection is running; try again when it has finished");
     }
     if snapshot.state == SnapshotState::Deleted {
         snapshot.state = SnapshotState::Visible;
@@ -369,6 +342,6 @@ pub(super) fn refresh_latest<R: Read>(cx: &mut Context<'_, '_, R>, name: &Source
 fn find<R: Read>(cx: &Context<'_, '_, R>, id: SnapshotId) -> Outcome<Snapshot> {
     match cx.txn.snapshot(id)? {
         Some(snapshot) => Ok(snapshot),
-        None => refuse(ErrorKind::NotFound, format!("there is no snapshot {id}")),
+        None => refuse::not_found(format!("there is no snapshot {id}")),
     }
 }

@@ -11,7 +11,7 @@ use crate::{
     query::{Queries, groups::GroupQueries as _},
     split,
 };
-use holdfast_core::{ErrorKind, HostLimits, Name, SessionId, SourceRef, VaultId, limits};
+use holdfast_core::{HostLimits, Name, SessionId, SourceRef, VaultId, limits};
 use std::collections::BTreeSet;
 
 /// Maximum size of a source's document, in bytes.
@@ -45,25 +45,19 @@ pub(super) fn put<R: Read>(
         limits,
     } = settings;
     if document.len() > DOCUMENT_MAX {
-        return refuse(
-            ErrorKind::TooLarge,
-            format!("a source document must not exceed {DOCUMENT_MAX} bytes"),
-        );
+        return refuse::too_large(format!("a source document must not exceed {DOCUMENT_MAX} bytes"));
     }
     if let Some(problem) = content_problem(files.as_ref(), postgres.as_ref(), spec.is_some()) {
-        return refuse(ErrorKind::Invalid, format!("source {name} {problem}"));
+        return refuse::invalid(format!("source {name} {problem}"));
     }
     if let Err(problem) = limits.check() {
-        return refuse(ErrorKind::Invalid, format!("source {name}: {problem}"));
+        return refuse::invalid(format!("source {name}: {problem}"));
     }
     let Some(owner) = deleted_agents::owner_of(cx, name)? else {
-        return refuse(
-            ErrorKind::NotFound,
-            format!(
-                "there is no agent {}; join it first: holdfastctl token create {}",
-                name.agent, name.agent
-            ),
-        );
+        return refuse::not_found(format!(
+            "there is no agent {}; join it first: holdfastctl token create {}",
+            name.agent, name.agent
+        ));
     };
     let vault = owner.vault;
     if let Some(postgres) = postgres {
@@ -174,46 +168,34 @@ fn check_members<R: Read>(
     members: &[Name],
 ) -> Outcome<()> {
     if members.len() > limits::SOURCE_MEMBERS_MAX {
-        return refuse(
-            ErrorKind::TooLarge,
-            format!(
-                "source {name} has {} members; at most {} are allowed",
-                members.len(),
-                limits::SOURCE_MEMBERS_MAX
-            ),
-        );
+        return refuse::too_large(format!(
+            "source {name} has {} members; at most {} are allowed",
+            members.len(),
+            limits::SOURCE_MEMBERS_MAX
+        ));
     }
     let distinct: BTreeSet<&Name> = members.iter().chain([&name.agent]).collect();
     // Without duplicates, the set has one more element than `members`: the source's own agent.
     if distinct.len() <= members.len() {
-        return refuse(
-            ErrorKind::Invalid,
-            format!(
-                "source {name}: list each member once, and omit the source's own agent, which is always a member"
-            ),
-        );
+        return refuse::invalid(format!(
+            "source {name}: list each member once, and omit the source's own agent, which is always a member"
+        ));
     }
     for member in members {
         let Some(agent) = cx.txn.agent(member)? else {
-            return refuse(
-                ErrorKind::NotFound,
-                format!(
-                    "source {name}: there is no agent {member} to add as a member; first join it to the vault of \
-                     {}: holdfastctl token create {member} --vault VAULT (`get agents` shows the vault)",
-                    name.agent
-                ),
-            );
+            return refuse::not_found(format!(
+                "source {name}: there is no agent {member} to add as a member; first join it to the vault of \
+                 {}: holdfastctl token create {member} --vault VAULT (`get agents` shows the vault)",
+                name.agent
+            ));
         };
         if agent.vault != vault {
-            return refuse(
-                ErrorKind::Invalid,
-                format!(
-                    "source {name}: agent {member} is in a different vault from {}, so neither could read the \
-                     other's backups; join a new agent on that host: holdfastctl token create NAME --vault VAULT \
-                     (`get agents` shows the vault of {})",
-                    name.agent, name.agent
-                ),
-            );
+            return refuse::invalid(format!(
+                "source {name}: agent {member} is in a different vault from {}, so neither could read the \
+                 other's backups; join a new agent on that host: holdfastctl token create NAME --vault VAULT \
+                 (`get agents` shows the vault of {})",
+                name.agent, name.agent
+            ));
         }
     }
     Ok(())
@@ -239,41 +221,33 @@ fn end_sessions_of_former_members<R: Read>(cx: &mut Context<'_, '_, R>, source: 
 /// Deletes a source. Refused while it has data or active work, because its snapshots would become unaddressable.
 pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> Outcome {
     let Some(source) = cx.txn.source(name)? else {
-        return refuse(ErrorKind::NotFound, format!("there is no source {name}"));
+        return refuse::not_found(format!("there is no source {name}"));
     };
     if let Some(group) = cx.txn.group_of(name)? {
-        return refuse(
-            ErrorKind::Conflict,
-            format!(
-                "source {name} is a member of group {}; remove it from the group first",
-                group.spec.name
-            ),
-        );
+        return refuse::conflict(format!(
+            "source {name} is a member of group {}; remove it from the group first",
+            group.spec.name
+        ));
     }
     if let Some(job) = source.active_job {
-        return refuse(
-            ErrorKind::Conflict,
-            format!("source {name} is being backed up; wait, or run: holdfastctl job cancel {job}"),
-        );
+        return refuse::conflict(format!(
+            "source {name} is being backed up; wait, or run: holdfastctl job cancel {job}"
+        ));
     }
     if source.open_session.is_some() {
-        return refuse(
-            ErrorKind::Conflict,
-            format!("source {name} is being backed up; wait until its session ends"),
-        );
+        return refuse::conflict(format!(
+            "source {name} is being backed up; wait until its session ends"
+        ));
     }
     // `tails` holds the records of spools that may still contain WAL.
     let spool = source.journal.as_ref().and_then(|journal| journal.tails.first());
     if let Some(spool) = spool {
-        return refuse(
-            ErrorKind::Conflict,
-            format!(
-                "agent {0} may have WAL of {name} in its spool; remove `spool` from its agent.toml, restart it, \
-                 and try again when the spool is empty. If the spool is lost, run: holdfastctl journal give-up \
-                 {name} --agent {0}",
-                spool.agent
-            ),
-        );
+        return refuse::conflict(format!(
+            "agent {0} may have WAL of {name} in its spool; remove `spool` from its agent.toml, restart it, \
+             and try again when the spool is empty. If the spool is lost, run: holdfastctl journal give-up \
+             {name} --agent {0}",
+            spool.agent
+        ));
     }
     let has_streams = streams::has_stream_journal(cx, &source)?;
     let has_used_journal = source
@@ -281,24 +255,18 @@ pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> 
         .as_ref()
         .is_some_and(|journal| journal.next_page > 1);
     if has_used_journal && !has_streams {
-        return refuse(
-            ErrorKind::Conflict,
-            format!(
-                "source {name} cannot be deleted, because its journal would become inaccessible; to stop its \
-                 backups, apply it with `policy: none` and without `streaming`, and change archive_command"
-            ),
-        );
+        return refuse::conflict(format!(
+            "source {name} cannot be deleted, because its journal would become inaccessible; to stop its \
+             backups, apply it with `policy: none` and without `streaming`, and change archive_command"
+        ));
     }
     let snapshots_prefix = keys::snapshot_by_source_prefix(name);
     let has_snapshots = !cx.txn.page(&snapshots_prefix, None, 1)?.is_empty();
     if has_snapshots {
-        return refuse(
-            ErrorKind::Conflict,
-            format!(
-                "source {name} still has snapshots (deleted ones count until gc removes them); delete them first \
-                 (see `holdfastctl get snapshots {name}`)"
-            ),
-        );
+        return refuse::conflict(format!(
+            "source {name} still has snapshots (deleted ones count until gc removes them); delete them first \
+             (see `holdfastctl get snapshots {name}`)"
+        ));
     }
     if has_streams && let Some(reply) = streams::delete(cx, &source)? {
         return Ok(reply);

@@ -10,7 +10,7 @@ use crate::{
     testing::{VAULT, World, commit, create_job, finish, name, open, outcome, register, source, use_token},
 };
 use holdfast_core::{
-    HostLimits, JobId, Name, PackId, RequestId, SessionId, SnapshotId, SourceRef, VaultId, limits,
+    ErrorKind, HostLimits, JobId, Name, PackId, RequestId, SessionId, SnapshotId, SourceRef, VaultId, limits,
 };
 
 mod access;

@@ -290,7 +290,7 @@ impl Catalog {
     fn timeout_error(&self) -> Error {
         if self.log.is_disk_full() {
             let text = "the disk of the controller's Raft log is full; free up space and try again";
-            return Error::refused(ErrorKind::NoSpace, text);
+            return Error::no_space(text);
         }
         let text = "too few controllers answered in time; try again";
         Error::refused(ErrorKind::NoQuorum, text)

@@ -14,7 +14,7 @@ use crate::{
     cli::{DeleteKind, FileArgs, settings::ChangeArgs},
     cluster::{Cluster, Control, request_id, wire_source},
     document::{self, Document, SourceDocument, SourceSpec},
-    error::{Result, fault, lift_display},
+    error::{Result, fault, findings, lift_display, unsupported},
     output::{self, Format, List},
     rows::{PolicyRow, SourceRow},
 };
@@ -211,9 +211,7 @@ pub(super) async fn put_source(cluster: &Cluster, document: &SourceDocument) -> 
             "source {} was applied without continuous protection, which the controller does not support",
             document.name
         );
-        return Err(
-            fault(ErrorKind::Unsupported, text).with_hint("upgrade the controllers, then apply it again")
-        );
+        return Err(unsupported(text).with_hint("upgrade the controllers, then apply it again"));
     }
     Ok((response.created, response.changed))
 }
@@ -291,7 +289,7 @@ pub(crate) async fn diff(cluster: &Cluster, files: &[PathBuf], format: Format) -
     for file in files {
         apply_command.push_str(&format!(" -f {}", file.display()));
     }
-    Err(fault(ErrorKind::Findings, "the cluster differs from the file").with_hint(apply_command))
+    Err(findings("the cluster differs from the file").with_hint(apply_command))
 }
 
 fn json(document: &Document) -> Result<serde_json::Value> {

@@ -10,11 +10,11 @@ use crate::{
     address::{Address, At},
     cluster::Cluster,
     context::Context,
-    error::{Result, fault},
+    error::{Result, fault, findings},
     output::{self, Format},
     rows::SnapshotRow,
 };
-use holdfast_core::{Clock as _, ErrorKind, SourceRef, SystemClock};
+use holdfast_core::{Clock as _, SourceRef, SystemClock};
 use holdfast_net::{Fault, sealed};
 use serde::Serialize;
 use std::{
@@ -121,10 +121,10 @@ pub(crate) async fn run(config_dir: PathBuf, kit: Option<&Path>, format: Format)
     if problems == 0 {
         Ok(())
     } else {
-        Err(fault(
-            ErrorKind::Findings,
-            format!("{} found", output::count_of(problems, "problem")),
-        ))
+        Err(findings(format!(
+            "{} found",
+            output::count_of(problems, "problem")
+        )))
     }
 }
 
@@ -347,6 +347,7 @@ async fn check_vaults(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use holdfast_core::ErrorKind;
 
     #[tokio::test]
     async fn a_missing_context_is_a_finding() {

@@ -4,7 +4,7 @@ use crate::{
     cli::ExportArgs,
     cluster::Cluster,
     commands::backup::snapshot::parse_time_option,
-    error::{Result, fault, lift, lift_display},
+    error::{Result, conflict, fault, findings, internal, lift, lift_display},
     output::{self, bytes, count_of, short_time},
     rows::SnapshotRow,
     selector::Selector,
@@ -93,11 +93,10 @@ pub(crate) async fn run(cluster: &Cluster, args: &ExportArgs) -> Result<()> {
     for problem in &report.problems {
         message!("warning: {problem}");
     }
-    Err(fault(
-        ErrorKind::Findings,
-        "the snapshots were exported, but their WAL is incomplete",
+    Err(
+        findings("the snapshots were exported, but their WAL is incomplete")
+            .with_hint("export again into an empty directory once the WAL is archived, or use --no-wal"),
     )
-    .with_hint("export again into an empty directory once the WAL is archived, or use --no-wal"))
 }
 
 /// Whether a path is written like a URL, or like a target of `scp`.
@@ -172,11 +171,10 @@ async fn export(cluster: &Cluster, args: &ExportArgs, progress: Arc<Progress>) -
     }
     // The journal may have expired since, and today's end would replace the only copy of the earlier one.
     if !by_journal.is_empty() && export.is_finished().await.map_err(lift)? {
-        return Err(fault(
-            ErrorKind::Conflict,
-            "the directory holds a finished export with WAL, which is never changed",
-        )
-        .with_hint("check it with `holdfastctl recover --list`, or export into an empty directory"));
+        return Err(
+            conflict("the directory holds a finished export with WAL, which is never changed")
+                .with_hint("check it with `holdfastctl recover --list`, or export into an empty directory"),
+        );
     }
     let mut replayable = Vec::new();
     for group in by_journal.into_values() {
@@ -240,8 +238,7 @@ async fn add_journal(
     problems: &mut Vec<String>,
 ) -> Result<JournalReport> {
     let newest = group.iter().max_by_key(|chosen| chosen.row.sequence);
-    let Chosen { row, snapshot, .. } =
-        newest.ok_or_else(|| fault(ErrorKind::Internal, "no snapshot was chosen"))?;
+    let Chosen { row, snapshot, .. } = newest.ok_or_else(|| internal("no snapshot was chosen"))?;
     let (source, generation) = (&row.source, Generation::of_snapshot(row.sequence));
     let until = match end {
         // Every snapshot needs the WAL up to its own end.

@@ -8,7 +8,7 @@ use crate::{
     address::{Address, At},
     cli::{DescribeArgs, GetArgs, Kind},
     cluster::{Cluster, Control, wire_source},
-    error::{Result, fault, invalid, lift_display},
+    error::{Result, fault, invalid, lift_display, not_found},
     output::{self, Format, Row},
     rows::{
         AgentRow, JobRow, JournalDescription, MemberRow, ScheduleRow, SnapshotRow, StreamDescription,
@@ -235,10 +235,8 @@ impl Query<'_> {
                 let plural = noun
                     .strip_suffix('y')
                     .map_or_else(|| format!("{noun}s"), |stem| format!("{stem}ies"));
-                return Err(
-                    fault(ErrorKind::NotFound, format!("{noun} {name:?} does not exist"))
-                        .with_hint(format!("holdfastctl get {plural}")),
-                );
+                return Err(not_found(format!("{noun} {name:?} does not exist"))
+                    .with_hint(format!("holdfastctl get {plural}")));
             }
         }
         output::rows(&rows, format)
@@ -251,10 +249,7 @@ async fn check_exists(cluster: &Cluster, source: &SourceRef) -> Result<()> {
     if all.iter().any(|row| row.name() == source.to_string()) {
         return Ok(());
     }
-    Err(
-        fault(ErrorKind::NotFound, format!("source {source} does not exist"))
-            .with_hint("holdfastctl get sources"),
-    )
+    Err(not_found(format!("source {source} does not exist")).with_hint("holdfastctl get sources"))
 }
 
 pub(crate) async fn agents(cluster: &Cluster) -> Result<Vec<AgentRow>> {

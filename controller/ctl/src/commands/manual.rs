@@ -3,12 +3,12 @@
 
 use crate::{
     cli::{Cli, ManArgs},
-    error::{Result, fault, io},
+    error::{Result, io, not_found},
     output::print_bytes,
 };
 use clap::CommandFactory as _;
 use clap_complete::Shell;
-use holdfast_core::{ErrorKind, message};
+use holdfast_core::message;
 
 const PROGRAM: &str = "holdfastctl";
 
@@ -36,7 +36,7 @@ pub(crate) fn man(args: &ManArgs) -> Result<()> {
     for name in &args.command {
         page = page.find_subcommand(name).ok_or_else(|| {
             let problem = format!("unknown command {:?}", args.command.join(" "));
-            fault(ErrorKind::NotFound, problem).with_hint(format!("{PROGRAM} help"))
+            not_found(problem).with_hint(format!("{PROGRAM} help"))
         })?;
     }
     let mut text = Vec::new();

@@ -5,11 +5,11 @@ use crate::{
     address::{Address, At},
     cli::{MountArgs, StoreAccessArgs},
     cluster::Cluster,
-    error::{Result, fault, invalid, io, lift},
+    error::{Result, invalid, io, lift, not_found},
     selector::Selector,
 };
 use holdfast_client::data::Opener;
-use holdfast_core::{ErrorKind, SnapshotId, SourceRef, message};
+use holdfast_core::{SnapshotId, SourceRef, message};
 use holdfast_net::{Fault, kit::RecoveryKit};
 use holdfast_restore::{
     OfflineRepository, RestoreError, Snapshot,
@@ -172,11 +172,8 @@ impl StoreSnapshots {
         });
         let index = latest(&candidates.collect::<Vec<_>>(), LatestRule::Files).unwrap_or(0);
         all.get(index).map(|snapshot| snapshot.id).ok_or_else(|| {
-            fault(
-                ErrorKind::NotFound,
-                format!("this store has no such snapshot of {}", self.source),
-            )
-            .with_hint("holdfastctl recover --from STORE --kit FILE --list")
+            not_found(format!("this store has no such snapshot of {}", self.source))
+                .with_hint("holdfastctl recover --from STORE --kit FILE --list")
         })
     }
 }

@@ -5,10 +5,10 @@ mod stored;
 use crate::{
     cli::NotifyCommand,
     cluster::Cluster,
-    error::{Result, fault},
+    error::{Result, findings},
     output::{self, Format, Row},
 };
-use holdfast_core::{ErrorKind, Name};
+use holdfast_core::Name;
 use holdfast_proto::v1;
 use serde::Serialize;
 
@@ -63,12 +63,9 @@ async fn test(cluster: &Cluster, channel: Option<&Name>, format: Format) -> Resu
     output::print(&output::rows(&tested, format)?)?;
     match tested.iter().filter(|tested| !tested.taken).count() {
         0 => Ok(()),
-        count => Err(fault(
-            ErrorKind::Findings,
-            format!(
-                "delivery failed for {count} of {}",
-                output::count_of(tested.len(), "channel")
-            ),
-        )),
+        count => Err(findings(format!(
+            "delivery failed for {count} of {}",
+            output::count_of(tested.len(), "channel")
+        ))),
     }
 }

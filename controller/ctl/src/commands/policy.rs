@@ -5,9 +5,9 @@ use crate::{
     cli::settings::SetPolicyArgs,
     cluster::Cluster,
     document::{Document, SourceDocument},
-    error::{Result, fault, invalid, lift_display},
+    error::{Result, invalid, lift_display, not_found},
 };
-use holdfast_core::{ErrorKind, message};
+use holdfast_core::message;
 use holdfast_policy::{Policy, STANDARD};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -26,8 +26,7 @@ pub(crate) async fn set(cluster: &Cluster, args: &SetPolicyArgs) -> Result<()> {
     let sources = apply::sources(cluster).await?;
     for name in args.source.iter().collect::<BTreeSet<_>>() {
         let Some(row) = sources.iter().find(|row| row.name == *name) else {
-            return Err(fault(ErrorKind::NotFound, format!("there is no source {name}"))
-                .with_hint("holdfastctl get sources"));
+            return Err(not_found(format!("there is no source {name}")).with_hint("holdfastctl get sources"));
         };
         let source = SourceDocument::from_json(&row.document_text)
             .ok()

@@ -9,7 +9,7 @@ use crate::{
     cli::{InitArgs, SetupArgs},
     cluster::Cluster,
     context::Context,
-    error::{Result, fault, invalid, io, lift, lift_display},
+    error::{Result, conflict, fault, invalid, io, lift, lift_display},
 };
 use holdfast_core::{ErrorKind, Name, message};
 use holdfast_net::{address::with_port, client::are_loopback, retry::Backoff};
@@ -51,7 +51,7 @@ pub(crate) async fn run(config_dir: PathBuf, args: &SetupArgs) -> Result<()> {
         message!("Using the existing cluster. No new recovery kit was written.");
     } else if has_joined {
         let text = format!("{AGENT_CONFIG} exists, so this host already belongs to a cluster");
-        return Err(fault(ErrorKind::Conflict, text).with_hint(format!(
+        return Err(conflict(text).with_hint(format!(
             "a repeated setup needs the administrator's context in {}",
             config_dir.display()
         )));
@@ -73,11 +73,8 @@ pub(crate) async fn run(config_dir: PathBuf, args: &SetupArgs) -> Result<()> {
         .find(|store| store.is_bucket)
         .map(|store| store.location);
     if args.primary.store.is_some() && args.primary.store != bucket {
-        return Err(fault(
-            ErrorKind::Conflict,
-            "the existing cluster has another primary store",
-        )
-        .with_hint("to move it, see holdfastctl store migrate --help"));
+        return Err(conflict("the existing cluster has another primary store")
+            .with_hint("to move it, see holdfastctl store migrate --help"));
     }
     // An agent that joined first would get a new vault, under the name of the one to import.
     if let Some(command) = init::takeover_command(&args.primary) {
@@ -163,11 +160,10 @@ async fn open(cluster: &Cluster, config: &Path, requested: &str) -> Result<()> {
         return Ok(());
     }
     if status::fetch(cluster).await?.members.len() > 1 {
-        return Err(fault(
-            ErrorKind::Conflict,
-            "setup does not change the addresses of a cluster with several controllers",
-        )
-        .with_hint("see holdfastctl cluster set-address --help"));
+        return Err(
+            conflict("setup does not change the addresses of a cluster with several controllers")
+                .with_hint("see holdfastctl cluster set-address --help"),
+        );
     }
     message!("Restarting the controller to listen on {}.", opening.listen);
     let restart_with = |text: &str| {

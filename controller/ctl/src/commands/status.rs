@@ -9,12 +9,12 @@ mod standbys;
 use super::access::certificates::{self, Certificate};
 use crate::{
     cluster::{Cluster, Control},
-    error::{Result, fault, lift},
+    error::{Result, findings, lift},
     output::{self, Format, bytes, time},
     rows::{MemberRow, Rule, SiteRow, StoreRow, StreamRow, ToleranceRow, id, optional_id},
 };
 pub(crate) use discovery::Discovery;
-use holdfast_core::{Clock as _, ClusterId, ErrorKind, StoreId, SystemClock};
+use holdfast_core::{Clock as _, ClusterId, StoreId, SystemClock};
 use holdfast_net::Fault;
 use holdfast_policy::format_duration;
 use holdfast_proto::v1;
@@ -382,7 +382,7 @@ pub(crate) async fn run(cluster: &Cluster, is_check: bool, format: Format) -> Re
     })?;
     if is_check && status.broken > 0 {
         let text = format!("{} found", output::count_of(status.broken, "problem"));
-        return Err(fault(ErrorKind::Findings, text));
+        return Err(findings(text));
     }
     Ok(())
 }

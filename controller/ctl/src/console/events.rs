@@ -4,9 +4,9 @@ use super::format;
 use crate::{
     cluster::Cluster,
     commands::events::EventRow,
-    error::{Result, fault},
+    error::{Result, internal},
 };
-use holdfast_core::{ErrorKind, SourceRef, UnixMillis};
+use holdfast_core::{SourceRef, UnixMillis};
 use holdfast_restore::events::{EventId, Query};
 use serde::Serialize;
 use std::time::{Duration, Instant};
@@ -61,7 +61,7 @@ pub(super) async fn search(cluster: &Cluster, source: &SourceRef, days: u16) -> 
     });
     let findings = task
         .await
-        .map_err(|error| fault(ErrorKind::Internal, format!("the search failed: {error}")))??;
+        .map_err(|error| internal(format!("the search failed: {error}")))??;
     let rows = EventRow::all(&findings);
     let items = rows.iter().rev().take(SHOWN_MAX).map(|row| Item {
         id: row.id,

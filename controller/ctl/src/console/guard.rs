@@ -6,7 +6,7 @@ use super::{
     session::COOKIE,
     zone,
 };
-use crate::error::{fault, invalid};
+use crate::error::{fault, invalid, not_found};
 use axum::{
     Router,
     body::{Body, to_bytes},
@@ -186,7 +186,7 @@ async fn render_errors(page: &Page, mut response: Response) -> Response {
         .await
         .unwrap_or_default();
     let failure = match status {
-        StatusCode::NOT_FOUND => fault(ErrorKind::NotFound, "This page does not exist."),
+        StatusCode::NOT_FOUND => not_found("This page does not exist."),
         StatusCode::METHOD_NOT_ALLOWED => invalid("This address does not accept that kind of request."),
         _ => invalid(String::from_utf8_lossy(&text)),
     };

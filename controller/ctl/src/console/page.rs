@@ -8,14 +8,13 @@ use super::{
 };
 use crate::{
     cluster::Cluster,
-    error::{Result, fault},
+    error::{Result, internal},
 };
 use axum::{
     extract::FromRequestParts,
     http::request::Parts,
     response::{Html, IntoResponse as _, Redirect, Response},
 };
-use holdfast_core::ErrorKind;
 use holdfast_net::Fault;
 use minijinja::{Value, context};
 use std::{net::SocketAddr, sync::Arc};
@@ -140,7 +139,7 @@ impl<S: Sync> FromRequestParts<S> for Page {
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Failure> {
         let page = parts.extensions.get::<Self>().cloned();
-        page.ok_or_else(|| fault(ErrorKind::Internal, "the request bypassed the guard").into())
+        page.ok_or_else(|| internal("the request bypassed the guard").into())
     }
 }
 

@@ -6,11 +6,11 @@ use super::{
 };
 use crate::{
     drills,
-    error::{fault, lift_display},
+    error::{lift_display, not_found},
     recovery::{self, RunReport},
 };
 use axum::extract::Query;
-use holdfast_core::{ErrorKind, Name};
+use holdfast_core::Name;
 use holdfast_recovery::{RecoveryPlan, RunId};
 use minijinja::{Value, context, value::Serde};
 use serde::Deserialize;
@@ -64,12 +64,7 @@ pub(super) async fn show(page: Page, Query(PlanQuery { name, paused }): Query<Pl
         drills::list(cluster, Some(name))
     );
     let plan = plans?.into_iter().find(|plan| plan.name == name);
-    let plan = plan.ok_or_else(|| {
-        fault(
-            ErrorKind::NotFound,
-            format!("recovery plan {name} does not exist"),
-        )
-    })?;
+    let plan = plan.ok_or_else(|| not_found(format!("recovery plan {name} does not exist")))?;
     let document = RecoveryPlan::deserialize(&plan.document).map_err(lift_display)?;
     let steps = document.tasks().into_iter().map(|task| {
         context! {

@@ -4,8 +4,7 @@
 //! for `/`. The pages therefore live below a random base path, and the cookie is limited to that path. A request needs
 //! both: an address copied from the browser is useless without the cookie.
 
-use crate::error::{Result, fault};
-use holdfast_core::ErrorKind;
+use crate::error::{Result, internal};
 use parking_lot::Mutex;
 use std::net::SocketAddr;
 
@@ -71,8 +70,7 @@ impl Session {
 /// 128 random bits in hexadecimal.
 fn random_secret() -> Result<String> {
     let mut bytes = [0; 16];
-    getrandom::fill(&mut bytes)
-        .map_err(|e| fault(ErrorKind::Internal, format!("generate random bytes: {e}")))?;
+    getrandom::fill(&mut bytes).map_err(|e| internal(format!("generate random bytes: {e}")))?;
     Ok(hex::encode(bytes))
 }
 

@@ -14,11 +14,11 @@ use super::{
 use crate::{
     cluster::{Cluster, Control, job_id, request_id, wire_source},
     commands::{apply, status},
-    error::{Result, fault},
+    error::{Result, not_found},
     rows::{PolicyRow, RetentionRow, ScheduleRow, SnapshotRow, SourceRow, StreamDescription},
 };
 use axum::{Form, extract::Query};
-use holdfast_core::{ErrorKind, SourceRef, format_size};
+use holdfast_core::{SourceRef, format_size};
 use holdfast_proto::v1;
 use minijinja::{Value, context, value::Serde};
 use serde::Deserialize;
@@ -46,7 +46,7 @@ pub(super) async fn show(page: Page, Query(selection): Query<Selection>) -> Repl
         .await?
         .into_iter()
         .find(|source| source.name == *name);
-    let source = source.ok_or_else(|| fault(ErrorKind::NotFound, format!("source {name} does not exist")))?;
+    let source = source.ok_or_else(|| not_found(format!("source {name} does not exist")))?;
     // Only the snapshots are required. If another request fails, its section of the page shows the error.
     let (snapshots, status, recent_jobs, schedule, retention, policies, journal, events) = tokio::join!(
         cluster.snapshots(Some(name), false),

@@ -1,8 +1,7 @@
 //! The embedded templates and stylesheet. Every value is HTML-escaped; no template uses the `safe` filter.
 
 use super::format;
-use crate::error::{Result, fault};
-use holdfast_core::ErrorKind;
+use crate::error::{Result, internal};
 use holdfast_net::Fault;
 use minijinja::{AutoEscape, Environment, Value, escape_formatter};
 
@@ -94,8 +93,5 @@ fn source(name: &str, embedded: &str) -> String {
 
 fn template_fault(error: minijinja::Error) -> Fault {
     let cause = std::error::Error::source(&error).map(|cause| format!(": {cause}"));
-    fault(
-        ErrorKind::Internal,
-        format!("render a page: {error}{}", cause.unwrap_or_default()),
-    )
+    internal(format!("render a page: {error}{}", cause.unwrap_or_default()))
 }

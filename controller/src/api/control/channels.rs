@@ -11,7 +11,7 @@ use crate::{
     secrets::{channel_plaintext, channel_purpose},
     wire::invalid,
 };
-use holdfast_core::{ErrorKind, Name};
+use holdfast_core::Name;
 use holdfast_notify::{ChannelConfig, Message, SendError};
 use holdfast_proto::v1;
 use zeroize::Zeroizing;
@@ -55,10 +55,9 @@ impl Control {
         let created = previous.is_none();
         let changed = previous.is_none_or(|old| !member.settings_keys().matches(&old, &purpose, &plaintext));
         if changed && !created && !request.replace {
-            return Err(Error::refused(
-                ErrorKind::Conflict,
-                format!("channel {name} exists with other settings; choose another name, or add --replace"),
-            ));
+            return Err(Error::conflict(format!(
+                "channel {name} exists with other settings; choose another name, or add --replace"
+            )));
         }
         if request.dry_run {
             return Ok(v1::PutChannelResponse {
@@ -186,22 +185,18 @@ fn require_unused(policies: &Policies, channel: &Name) -> Result<()> {
     for policy in policies.iter().map(|compiled| &compiled.policy) {
         if policy.notify.iter().flatten().any(|name| name == channel) {
             let name = &policy.name;
-            return Err(Error::refused(
-                ErrorKind::Conflict,
-                format!(
-                    "policy {name} uses channel {channel}; first run `holdfastctl policy set {name}` with --notify or --unset notify"
-                ),
-            ));
+            return Err(Error::conflict(format!(
+                "policy {name} uses channel {channel}; first run `holdfastctl policy set {name}` with --notify or --unset notify"
+            )));
         }
     }
     Ok(())
 }
 
 fn defined_in_file(name: &Name) -> Error {
-    Error::refused(
-        ErrorKind::Conflict,
-        format!("channel {name} is defined in controller.toml, and can be changed or removed only there"),
-    )
+    Error::conflict(format!(
+        "channel {name} is defined in controller.toml, and can be changed or removed only there"
+    ))
 }
 
 fn no_channel(name: &str) -> Error {
@@ -209,5 +204,5 @@ fn no_channel(name: &str) -> Error {
         "" => "no notification channels are configured; add one with `holdfastctl notify add`".to_owned(),
         name => format!("there is no channel {name}; see `holdfastctl notify list`"),
     };
-    Error::refused(ErrorKind::NotFound, text)
+    Error::not_found(text)
 }

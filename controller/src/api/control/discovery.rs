@@ -127,10 +127,7 @@ impl Control {
         let name = self.agent_for(actor, name)?;
         match view.agent(&name)? {
             Some(_) => Ok(name),
-            None => Err(Error::refused(
-                ErrorKind::NotFound,
-                format!("there is no agent {name}"),
-            )),
+            None => Err(Error::not_found(format!("there is no agent {name}"))),
         }
     }
 

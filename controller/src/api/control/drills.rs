@@ -12,7 +12,7 @@ use crate::{
     recovery::drills::{Target, html, new_run},
     wire::{id, invalid},
 };
-use holdfast_core::{ErrorKind, JobId};
+use holdfast_core::JobId;
 use holdfast_net::signed_file::{Format, sign};
 use holdfast_proto::v1;
 use holdfast_recovery::{DrillBackup, RecoveryPlan, ReplacedAgents, RunKind};
@@ -49,10 +49,7 @@ impl Control {
         self.record_successors(Actor::System, None).await?;
         let view = self.catalog.read().await?;
         let record = view.recovery_plan(&name)?.ok_or_else(|| {
-            Error::refused(
-                ErrorKind::NotFound,
-                format!("there is no plan {name}; see `holdfastctl get plans`"),
-            )
+            Error::not_found(format!("there is no plan {name}; see `holdfastctl get plans`"))
         })?;
         let mut plan = RecoveryPlan::from_json(&record.document)
             .and_then(|plan| plan.check_drill().map(|()| plan))
@@ -102,10 +99,7 @@ impl Control {
             .open_drill(&plan)?
             .is_some_and(|open| open.run.to_string() == run)
         {
-            return Err(Error::refused(
-                ErrorKind::Conflict,
-                format!("drill {run} has not finished"),
-            ));
+            return Err(Error::conflict(format!("drill {run} has not finished")));
         }
         let mut drills = view.drill_records(&plan)?.into_iter();
         let Some(DrillRecord { mut report, .. }) =
@@ -113,7 +107,7 @@ impl Control {
         else {
             let which = if run.is_empty() { "" } else { "such " };
             let text = format!("plan {plan} has no {which}drill report; see `holdfastctl plan reports`");
-            return Err(Error::refused(ErrorKind::NotFound, text));
+            return Err(Error::not_found(text));
         };
         // Reports from older Holdfast versions lack the `skipped` list, so derive it from the steps.
         if report.skipped.is_empty() {

@@ -20,7 +20,7 @@ use crate::{
     scope::visible_page,
     wire::{invalid, wire_ref},
 };
-use holdfast_core::{ErrorKind, Name, UnixMillis, limits};
+use holdfast_core::{Name, UnixMillis, limits};
 use holdfast_policy::{GroupDocument, STANDARD};
 use holdfast_proto::v1;
 use std::collections::{BTreeMap, btree_map::Entry};
@@ -140,7 +140,7 @@ impl Control {
             && view.group(&name)?.is_none()
         {
             let text = format!("there is no group {name}; see `holdfastctl get groups`");
-            return Err(Error::refused(ErrorKind::NotFound, text));
+            return Err(Error::not_found(text));
         }
         Ok(answer)
     }

@@ -12,7 +12,7 @@ use crate::{
     wire::{cluster_restore_spec, id, restore_spec, source_restore_spec, test_restore_spec, wire_job},
 };
 use futures::{StreamExt as _, stream::BoxStream};
-use holdfast_core::{ErrorKind, JobId, Name, SourceRef};
+use holdfast_core::{JobId, Name, SourceRef};
 use holdfast_proto::v1;
 use std::time::Duration;
 
@@ -206,24 +206,17 @@ impl Control {
     async fn require_keys(&self, agent: &Name, snapshot: &Snapshot, alternative: &str) -> Result<()> {
         let view = self.catalog.read().await?;
         let host = view.agent(agent)?;
-        let host = host.ok_or_else(|| {
-            Error::refused(
-                ErrorKind::NotFound,
-                format!("there is no agent {agent}; see `get agents`"),
-            )
-        })?;
+        let host =
+            host.ok_or_else(|| Error::not_found(format!("there is no agent {agent}; see `get agents`")))?;
         if host.vault == snapshot.vault {
             return Ok(());
         }
         let vault = view.vault(snapshot.vault)?.map(|vault| vault.name);
         let vault = vault.map_or_else(|| snapshot.vault.to_string(), |name| name.to_string());
-        Err(Error::refused(
-            ErrorKind::Denied,
-            format!(
-                "agent {agent} does not have the keys of this snapshot's vault; {alternative}, or add a host to that \
-                 vault: holdfastctl token create NAME --vault {vault}"
-            ),
-        ))
+        Err(Error::denied(format!(
+            "agent {agent} does not have the keys of this snapshot's vault; {alternative}, or add a host to that \
+             vault: holdfastctl token create NAME --vault {vault}"
+        )))
     }
 
     async fn create_job(&self, actor: Actor, request_id: &[u8], command: Command) -> Result<Job> {
@@ -232,12 +225,9 @@ impl Control {
         if let Command::CreateJob { agent, .. } = &command
             && self.fleet.cloned_agents().contains(agent)
         {
-            return Err(Error::refused(
-                ErrorKind::Conflict,
-                format!(
-                    "two hosts use the identity of agent {agent}, so neither receives jobs: {CLONED_AGENT_HINT}"
-                ),
-            ));
+            return Err(Error::conflict(format!(
+                "two hosts use the identity of agent {agent}, so neither receives jobs: {CLONED_AGENT_HINT}"
+            )));
         }
         match self
             .catalog
@@ -282,10 +272,7 @@ impl Control {
         let job: JobId = id(&request.job)?;
         self.scope(actor)?.check_job(job)?;
         if self.catalog.read().await?.job(job)?.is_none() {
-            return Err(Error::refused(
-                ErrorKind::NotFound,
-                format!("there is no job {job}; see `get jobs`"),
-            ));
+            return Err(Error::not_found(format!("there is no job {job}; see `get jobs`")));
         }
         let watch = Watch {
             control: self.clone(),
@@ -350,8 +337,7 @@ impl Watch {
 
     fn read_state(&mut self) -> Result<v1::WatchJobResponse> {
         let job = self.control.catalog.view().job(self.job)?;
-        let job =
-            job.ok_or_else(|| Error::refused(ErrorKind::NotFound, "the job record no longer exists"))?;
+        let job = job.ok_or_else(|| Error::not_found("the job record no longer exists"))?;
         self.is_finished = job.state.is_over();
         let progress = self.control.fleet.progress(self.job).unwrap_or_default();
         let job = wire_job(&job, Some(&progress));

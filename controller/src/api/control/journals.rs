@@ -11,7 +11,6 @@ use crate::{
     error::{Error, Result},
     wire::wire_expired,
 };
-use holdfast_core::ErrorKind;
 use holdfast_postgres::Generation;
 use holdfast_proto::v1;
 
@@ -30,12 +29,9 @@ impl Control {
         };
         // Read the catalog after the agents have answered, so that it contains every file that has left their spools.
         let view = self.catalog.read().await?;
-        let source = view.source(&name)?.ok_or_else(|| {
-            Error::refused(
-                ErrorKind::NotFound,
-                format!("there is no source {name}; see `get sources`"),
-            )
-        })?;
+        let source = view
+            .source(&name)?
+            .ok_or_else(|| Error::not_found(format!("there is no source {name}; see `get sources`")))?;
         let current = source.generation();
         let generation = request.generation.map_or(current, Generation);
         let page = view.journal_files(&name, generation, after.as_deref(), limit)?;

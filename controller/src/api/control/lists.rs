@@ -14,7 +14,7 @@ use crate::{
     selection::SnapshotFacts,
     wire::{invalid, wire_agent, wire_job, wire_snapshot, wire_source},
 };
-use holdfast_core::{ErrorKind, limits};
+use holdfast_core::limits;
 use holdfast_proto::v1;
 use prost::Message;
 use std::collections::{BTreeMap, btree_map::Entry};
@@ -132,10 +132,9 @@ impl Control {
         if !requested_id.is_empty() {
             let requested_id = self.snapshot_for(&actor, &requested_id)?;
             let found = view.snapshot(requested_id)?.ok_or_else(|| {
-                Error::refused(
-                    ErrorKind::NotFound,
-                    format!("there is no snapshot {requested_id}; see `get snapshots`"),
-                )
+                Error::not_found(format!(
+                    "there is no snapshot {requested_id}; see `get snapshots`"
+                ))
             })?;
             return Ok(v1::ListSnapshotsResponse {
                 snapshots: with_findings(&view, &*self.fleet, [&found])?,

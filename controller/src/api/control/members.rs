@@ -11,7 +11,6 @@ use futures::{
     StreamExt as _, TryStreamExt as _,
     stream::{self, BoxStream},
 };
-use holdfast_core::ErrorKind;
 use holdfast_proto::v1::{self, verify_stores_response::Body};
 
 impl Control {
@@ -110,7 +109,7 @@ impl Control {
             let text = format!(
                 "the store holds backups of an earlier controller, which new members would not copy; first {TAKEOVER_HINT}"
             );
-            return Err(Error::refused(ErrorKind::Conflict, text));
+            return Err(Error::conflict(text));
         }
         let (this, name) = (self.clone(), name_of(&request.name)?);
         let site = (!request.site.is_empty())

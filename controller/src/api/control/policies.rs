@@ -20,7 +20,7 @@ use crate::{
     scope::visible_page,
     wire::{invalid, wire_ref},
 };
-use holdfast_core::{ErrorKind, Name, limits};
+use holdfast_core::{Name, limits};
 use holdfast_policy::{Policy, Schedule};
 use holdfast_proto::v1;
 use std::collections::BTreeMap;
@@ -346,10 +346,9 @@ impl Control {
             .as_ref()
             .and_then(|record| policies.get(&record.policy))
         else {
-            return Err(Error::refused(
-                ErrorKind::NotFound,
-                format!("source {name} has no policy, so its snapshots are never deleted automatically"),
-            ));
+            return Err(Error::not_found(format!(
+                "source {name} has no policy, so its snapshots are never deleted automatically"
+            )));
         };
         let preview = retention(&view, &name, policy, self.catalog.both_clocks()?)?;
         // `fates` are the retention decisions, and `stays` the reasons for keeping a snapshot.
@@ -409,8 +408,5 @@ fn check_day_fields(view: &CatalogView, policy: &Policy) -> Result<()> {
 }
 
 fn no_source(name: &holdfast_core::SourceRef) -> Error {
-    Error::refused(
-        ErrorKind::NotFound,
-        format!("there is no source {name}; see `get sources`"),
-    )
+    Error::not_found(format!("there is no source {name}; see `get sources`"))
 }

@@ -16,7 +16,7 @@ use crate::{
     recovery::{readiness::PlanCheckContext, recovered, repetition, succession::current},
     wire::invalid,
 };
-use holdfast_core::{ErrorKind, Name, SourceRef};
+use holdfast_core::{Name, SourceRef};
 use holdfast_proto::v1;
 use holdfast_recovery::{Decision, RecoveryPlan, ReplacedAgents, Run, RunId, RunKind, StepState};
 use std::time::Duration;
@@ -177,7 +177,7 @@ impl Control {
         match repetition::finding(&view, &run, repeat || kind == RunKind::Check)? {
             Some(finding) if finding.is_blocking && kind == RunKind::Real => {
                 let text = format!("plan {} was not started: {finding}", run.plan.name);
-                return Err(Error::refused(ErrorKind::Conflict, text));
+                return Err(Error::conflict(text));
             }
             Some(finding) if !repeat => run.add_finding(finding),
             _ => {}
@@ -259,7 +259,7 @@ impl Control {
     async fn dismiss(&self, actor: Actor, run: &str) -> Result<v1::ControlRecoveryRunResponse> {
         let mut run = find_run(&self.catalog.read().await?, run, false)?;
         let id = run.id;
-        let conflict = |reason: &str| Error::refused(ErrorKind::Conflict, format!("run {id} {reason}"));
+        let conflict = |reason: &str| Error::conflict(format!("run {id} {reason}"));
         if run.kind != RunKind::Real || !run.state.is_over() {
             return Err(conflict(
                 "is not a real run that has ended, so it has no warning to dismiss",
@@ -384,7 +384,7 @@ impl Control {
 
 fn find_plan(view: &CatalogView, name: &Name) -> Result<PlanRecord> {
     view.recovery_plan(name)?
-        .ok_or_else(|| not_found(format!("there is no plan {name}; see `holdfastctl get plans`")))
+        .ok_or_else(|| Error::not_found(format!("there is no plan {name}; see `holdfastctl get plans`")))
 }
 
 /// Finds a run by its ID or by its plan's name. For a name, it prefers the plan's unfinished real run, then its
@@ -396,7 +396,7 @@ fn find_run(view: &CatalogView, text: &str, include_drills: bool) -> Result<Run>
         }
         // A plan's name can look like a run ID. Fail only if the text cannot be a name.
         if text.parse::<Name>().is_err() {
-            return Err(not_found(format!(
+            return Err(Error::not_found(format!(
                 "there is no run {id}; see `holdfastctl plan runs`"
             )));
         }
@@ -409,7 +409,7 @@ fn find_run(view: &CatalogView, text: &str, include_drills: bool) -> Result<Run>
         .min_by_key(|head| (head.state.is_over(), head.kind != RunKind::Real));
     let run = head.map(|head| view.recovery_run(head.id)).transpose()?.flatten();
     run.ok_or_else(|| {
-        not_found(format!(
+        Error::not_found(format!(
             "plan {name} has not been run; see `holdfastctl plan runs {name}`"
         ))
     })
@@ -424,8 +424,4 @@ fn check_names(names: &[String]) -> Result<()> {
         ));
     }
     Ok(())
-}
-
-fn not_found(text: String) -> Error {
-    Error::refused(ErrorKind::NotFound, text)
 }

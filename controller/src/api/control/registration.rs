@@ -178,7 +178,7 @@ impl Control {
         self.permitted_vault(agent).await?;
         match self.catalog.view().job(id(&request.job)?)? {
             Some(job) if job.source.agent == *agent => Ok(wire_job(&job, None)),
-            _ => Err(Error::refused(ErrorKind::NotFound, "this host has no such job")),
+            _ => Err(Error::not_found("this host has no such job")),
         }
     }
 
@@ -223,7 +223,7 @@ impl Control {
         let view = self.catalog.read().await?;
         match view.agent(name)? {
             Some(agent) if view.may_register(&agent)? => Ok(agent.vault),
-            _ => Err(Error::refused(ErrorKind::Denied, not_permitted(name))),
+            _ => Err(Error::denied(not_permitted(name))),
         }
     }
 }
@@ -236,7 +236,7 @@ fn own_source(agent: &Name, name: &str) -> Result<SourceRef> {
 }
 
 fn no_source(name: &SourceRef) -> Error {
-    Error::refused(ErrorKind::NotFound, format!("there is no source {name}"))
+    Error::not_found(format!("there is no source {name}"))
 }
 
 /// Forwards each call, with the agent's name, to the `Control` method of the same name. `rules` admits only agents.

@@ -16,7 +16,7 @@ use crate::{
     storage::{key_epoch, verify::admin_keys},
     wire::{id, invalid},
 };
-use holdfast_core::{ErrorKind, Name, VaultId, limits};
+use holdfast_core::{Name, VaultId, limits};
 use holdfast_net::sealed::{self, FIRST_EPOCH};
 use holdfast_proto::v1;
 
@@ -53,17 +53,14 @@ impl Control {
         // If the catalog already has this key object, the request is a retry and only needs to write it to the store.
         if !known.iter().any(|object| request.key_object == *object) {
             if sealed::newest_epoch(&known) != request.previous_epoch {
-                return Err(Error::refused(ErrorKind::Conflict, CONCURRENT_ROTATION));
+                return Err(Error::conflict(CONCURRENT_ROTATION));
             }
             let newest = sealed::newest_keys(&stored, &admin_keys(&view)?, vault);
             if newest.is_some_and(|(.., object)| sealed::epoch(object) > request.previous_epoch) {
-                return Err(Error::refused(
-                    ErrorKind::Conflict,
-                    format!(
-                        "a store has newer keys for vault {name} than the catalog; import them with `holdfastctl \
-                         takeover` first"
-                    ),
-                ));
+                return Err(Error::conflict(format!(
+                    "a store has newer keys for vault {name} than the catalog; import them with `holdfastctl \
+                     takeover` first"
+                )));
             }
             let change = KeyChange::Rotate {
                 vault,
@@ -99,7 +96,7 @@ impl Control {
         let view = self.catalog.read().await?;
         let name = vault_name(&view, vault)?;
         if key_epoch::current(&view, vault)? != epoch {
-            return Err(Error::refused(ErrorKind::Conflict, CONCURRENT_ROTATION));
+            return Err(Error::conflict(CONCURRENT_ROTATION));
         }
         self.maintenance.store_key_objects(vault).await?;
         let skipped = self.health.sites.copy_keys(vault).await?;
@@ -145,7 +142,7 @@ fn is_epoch_in_use(view: &CatalogView, vault: VaultId, epoch: u32) -> Result<boo
 
 fn vault_name(view: &CatalogView, vault: VaultId) -> Result<Name> {
     let name = view.vault(vault)?.map(|vault| vault.name);
-    name.ok_or_else(|| Error::refused(ErrorKind::NotFound, format!("vault {vault} does not exist")))
+    name.ok_or_else(|| Error::not_found(format!("vault {vault} does not exist")))
 }
 
 fn parse_grant(wire: v1::AgentGrant) -> Result<AgentGrant> {

@@ -286,8 +286,5 @@ impl Control {
 }
 
 fn nothing_recovered() -> Error {
-    Error::refused(
-        ErrorKind::NotFound,
-        "the plan's last run restored no such data on this host",
-    )
+    Error::not_found("the plan's last run restored no such data on this host")
 }

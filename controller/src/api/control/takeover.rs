@@ -11,7 +11,7 @@ use crate::{
     },
     wire::{id, invalid},
 };
-use holdfast_core::{ErrorKind, StoreId, limits};
+use holdfast_core::{StoreId, limits};
 use holdfast_proto::v1;
 use prost::Message as _;
 
@@ -42,10 +42,9 @@ impl Control {
         while let Some(part) = parts.message().await.map_err(stream_error)? {
             len += part.encoded_len();
             if len > TAKEOVER_MAX {
-                return Err(Error::refused(
-                    ErrorKind::TooLarge,
-                    format!("a takeover request must not exceed {TAKEOVER_MAX} bytes"),
-                ));
+                return Err(Error::too_large(format!(
+                    "a takeover request must not exceed {TAKEOVER_MAX} bytes"
+                )));
             }
             if !part.store.is_empty() {
                 store = Some(id(&part.store)?);

@@ -12,7 +12,7 @@ use crate::{
     wire::invalid,
 };
 use bytes::Bytes;
-use holdfast_core::{ErrorKind, RequestId, UnixMillis, unix_millis};
+use holdfast_core::{RequestId, UnixMillis, unix_millis};
 use holdfast_net::{Identity, Role, pki::ends_at};
 use holdfast_proto::v1;
 use std::{
@@ -42,7 +42,7 @@ impl Control {
                 .filter(|user| user.is_active(self.catalog.now()) && user.spec.has_same_access(&spec))
             else {
                 let text = format!("there is no suspended user {} with these permissions", spec.name);
-                return Err(Error::refused(ErrorKind::Conflict, text));
+                return Err(Error::conflict(text));
             };
             expires_at = expires_at.min(user.expires_at);
         }
@@ -176,12 +176,7 @@ fn spec_of(view: &CatalogView, request: &v1::CreateUserRequest) -> Result<UserSp
     let mut vaults = BTreeSet::new();
     for name in &request.vaults {
         let name = name_of(name)?;
-        let unknown = || {
-            Error::refused(
-                ErrorKind::NotFound,
-                format!("there is no vault {name}; see `get vaults`"),
-            )
-        };
+        let unknown = || Error::not_found(format!("there is no vault {name}; see `get vaults`"));
         vaults.insert(view.vault_by_name(&name)?.ok_or_else(unknown)?.id);
     }
     Ok(UserSpec {

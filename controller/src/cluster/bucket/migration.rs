@@ -10,8 +10,8 @@ use crate::{
         Actor, Command, Queries as _,
         primary::{Phase, PrimaryBucket, PrimaryChange},
     },
-    cluster::{member::LocalMember, membership::conflict},
-    error::Result,
+    cluster::member::LocalMember,
+    error::{Error, Result},
     raft::Catalog,
     storage::{
         catalog_backup::CatalogBackupWriter,
@@ -203,7 +203,7 @@ impl LocalMember {
                 progress.bytes_left = progress.bytes_left.saturating_sub(object.len);
             });
             if PrimaryBucket::read(&view)?.is_none_or(|current| current.began != record.began) {
-                return Err(conflict("the migration was cancelled".into()));
+                return Err(Error::conflict("the migration was cancelled"));
             }
             if Instant::now() >= checkpoint_at {
                 checkpoint_at = Instant::now() + CHECKPOINT_INTERVAL;
@@ -226,7 +226,7 @@ impl LocalMember {
         verified.until = started_at;
         if let Some(example) = verified.damaged.iter().next().filter(|_| !accepts_damage) {
             bucket.update_progress(|progress| progress.is_caught_up = false);
-            return Err(conflict(format!(
+            return Err(Error::conflict(format!(
                 "the source has no intact copy of {}, such as {}; repair that (holdfastctl verify --read-data), or \
                  repeat `holdfastctl store migrate` with --accept-damage",
                 count_of(verified.damaged.len(), "object"),
@@ -254,7 +254,7 @@ impl LocalMember {
                 Some(report) if report.migration_obstacle.is_empty() => "is still copying".to_owned(),
                 Some(report) => format!("cannot fill its directory: {}", report.migration_obstacle),
             };
-            return Err(conflict(format!("controller {} {obstacle}", member.name)));
+            return Err(Error::conflict(format!("controller {} {obstacle}", member.name)));
         }
         Ok(())
     }
@@ -271,10 +271,9 @@ impl LocalMember {
             .await?
             .is_empty()
         {
-            return Err(conflict(
+            return Err(Error::conflict(
                 "the source has snapshots or WAL pages that are not in the catalog, which would not be copied; run \
-                 `holdfastctl gc`, which removes leftovers, and import any others with `holdfastctl takeover`"
-                    .into(),
+                 `holdfastctl gc`, which removes leftovers, and import any others with `holdfastctl takeover`",
             ));
         }
         let copier = Copier {

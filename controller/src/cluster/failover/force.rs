@@ -12,16 +12,11 @@ use crate::{
         split::{self, GENERATION_MAX, Split, SplitChange},
         store::LogId,
     },
-    cluster::{
-        member::LocalMember,
-        membership::{conflict, directory::Directory},
-        network::peers::SILENCE_MAX,
-    },
+    cluster::{member::LocalMember, membership::directory::Directory, network::peers::SILENCE_MAX},
     error::{Error, Result},
     raft::types::{Entry, TypeConfig, Vote},
     storage::objects,
 };
-use holdfast_core::ErrorKind;
 use holdfast_proto::v1;
 use openraft::{
     BasicNode, CommittedLeaderId, EntryPayload, Membership,
@@ -81,14 +76,14 @@ impl LocalMember {
     /// itself as usual.
     pub(super) async fn force(self: Arc<Self>, actor: Actor, min_generation: u64) -> Result<()> {
         if let Some(obstacle) = self.force_obstacle().await {
-            return Err(conflict(obstacle.into()));
+            return Err(Error::conflict(obstacle));
         }
         let _guard = self.reconfiguring.lock().await;
         let ((_, local_member), view) = (self.roster_and_local_member()?, self.catalog.view());
         let (current, directory) = (split::generation(&view)?, self.peers.directory());
         let generation = split::generation_for(self.id(), min_generation);
         if min_generation <= current || generation > GENERATION_MAX {
-            return Err(conflict(format!(
+            return Err(Error::conflict(format!(
                 "generation {generation} cannot follow generation {current}"
             )));
         }
@@ -133,7 +128,7 @@ impl LocalMember {
         let this = Arc::clone(&self);
         blocking(move || this.refresh()).await?;
         if split::generation(&view)? != generation {
-            return Err(conflict(format!(
+            return Err(Error::conflict(format!(
                 "{} was removed from the cluster; choose another member",
                 self.name
             )));
@@ -168,12 +163,7 @@ impl LocalMember {
             let local_member = roster.member(self.id())?.clone();
             Some((roster, local_member))
         });
-        found.ok_or_else(|| {
-            Error::refused(
-                ErrorKind::Conflict,
-                "this controller is not a member of a cluster",
-            )
-        })
+        found.ok_or_else(|| Error::conflict("this controller is not a member of a cluster"))
     }
 
     /// Returns the reason why the cluster needs no forced failover, if there is one.

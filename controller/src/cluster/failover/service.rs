@@ -62,10 +62,7 @@ impl Failover {
         let catalog = self.catalog()?;
         match Split::read(&catalog.read().await?)? {
             Some(_) => Ok(catalog),
-            None => Err(Error::refused(
-                ErrorKind::Conflict,
-                "there is no former member to import",
-            )),
+            None => Err(Error::conflict("there is no former member to import")),
         }
     }
 
@@ -153,10 +150,7 @@ impl Failover {
         let stream_error = |status: Status| Error::Unavailable(status.message().into());
         while let Some(part) = parts.message().await.map_err(stream_error)? {
             if bytes.len() + part.data.len() > limits::PACK_MAX {
-                return Err(Error::refused(
-                    ErrorKind::TooLarge,
-                    "the object is larger than any pack",
-                ));
+                return Err(Error::too_large("the object is larger than any pack"));
             }
             if name.is_empty() {
                 name = part.name;
@@ -172,8 +166,7 @@ impl Failover {
         let reserve = self.member.config.served_store()?.reserve.map(|size| size.0);
         let space = store.space().await?;
         if space.free < reserve_of(reserve, space.total).saturating_add(bytes.len() as u64) {
-            return Err(Error::refused(
-                ErrorKind::NoSpace,
+            return Err(Error::no_space(
                 "the leader's store is full; add space, then repeat the import",
             ));
         }
@@ -244,7 +237,7 @@ impl FailoverService for Failover {
                 "controller {} answered instead of the chosen one; try again",
                 self.member.name
             );
-            return respond(Err(Error::refused(ErrorKind::Conflict, text)));
+            return respond(Err(Error::conflict(text)));
         }
         // Runs in its own task, so that a client that disconnects cannot leave the failover half done.
         let forced = tokio::spawn(Arc::clone(&self.member).force(actor, request.generation)).await;
@@ -310,10 +303,7 @@ fn require_kit_holder<T>(request: &Request<T>) -> Result<Actor, Status> {
     if identity.role == Role::Admin && identity.name.as_str() == KIT_ADMIN {
         return Ok(actor_of(&identity));
     }
-    Err(to_status(&Error::refused(
-        ErrorKind::Denied,
-        "this call requires the recovery kit",
-    )))
+    Err(to_status(&Error::denied("this call requires the recovery kit")))
 }
 
 fn kind_of(name: &str) -> Result<ObjectKind> {

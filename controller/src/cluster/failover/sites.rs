@@ -11,7 +11,7 @@ use crate::{
     },
     cluster::{
         member::LocalMember,
-        membership::{conflict, current_roster},
+        membership::current_roster,
         network::peers::POLL_INTERVAL,
         status::{MemberState, MemberStatus},
     },
@@ -19,7 +19,7 @@ use crate::{
     fleet::Fleet,
     raft::Catalog,
 };
-use holdfast_core::{ErrorKind, Name};
+use holdfast_core::Name;
 use holdfast_policy::StoreDocument;
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -67,7 +67,7 @@ impl LocalMember {
     pub(crate) fn check_site_is_free(&self, site: &Name) -> Result<()> {
         for store in self.catalog.view().replicas()? {
             if serde_json::from_str::<StoreDocument>(&store.document).is_ok_and(|store| store.site == *site) {
-                return Err(conflict(format!(
+                return Err(Error::conflict(format!(
                     "site {site} belongs to the secondary store {}; choose another name for the controllers' site",
                     store.name
                 )));
@@ -170,12 +170,11 @@ fn cannot_take_over(site: &Name, members: &[MemberStatus]) -> Error {
         .map(reason)
         .collect();
     if reasons.is_empty() {
-        return Error::refused(
-            ErrorKind::NotFound,
-            format!("site {site} has no controller; see `holdfastctl site list`"),
-        );
+        return Error::not_found(format!(
+            "site {site} has no controller; see `holdfastctl site list`"
+        ));
     }
-    conflict(format!(
+    Error::conflict(format!(
         "no controller at site {site} can take over: {}; see `holdfastctl cluster members`",
         reasons.join("; ")
     ))

@@ -12,7 +12,6 @@ use crate::{
     error::{Error, Result},
     raft::types::{TypeConfig, Vote},
 };
-use holdfast_core::ErrorKind;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use std::sync::Arc;
 use tokio::time::sleep;
@@ -147,7 +146,7 @@ fn can_share_log(one: LogId, other: LogId) -> bool {
 }
 
 fn forked_error() -> Error {
-    Error::refused(ErrorKind::Conflict, format!("{FORKED}: {FORKED_CAUSE}"))
+    Error::conflict(format!("{FORKED}: {FORKED_CAUSE}"))
 }
 
 #[cfg(test)]

@@ -10,7 +10,6 @@ use crate::{
     },
     error::{Error, Result},
 };
-use holdfast_core::ErrorKind;
 use holdfast_net::{
     Role,
     metrics::Metrics,
@@ -179,7 +178,7 @@ pub(crate) fn check_not_retired(member: &LocalMember) -> Result<()> {
              data directories away and join again with a new token",
             member.name
         );
-        return Err(Error::refused(ErrorKind::Denied, text));
+        return Err(Error::denied(text));
     }
     if member.is_superseded() {
         let text = format!(
@@ -188,14 +187,11 @@ pub(crate) fn check_not_retired(member: &LocalMember) -> Result<()> {
              --import {0}=STORE --kit FILE",
             member.name
         );
-        return Err(Error::refused(ErrorKind::Denied, text));
+        return Err(Error::denied(text));
     }
-    Err(Error::refused(
-        ErrorKind::Denied,
-        format!(
-            "controller {} is no longer a member: it was removed, or its disk was rolled back. Disable this service, or move its \
-             identity, data and store directories away and join again with a new token",
-            member.name
-        ),
-    ))
+    Err(Error::denied(format!(
+        "controller {} is no longer a member: it was removed, or its disk was rolled back. Disable this service, or move its \
+         identity, data and store directories away and join again with a new token",
+        member.name
+    )))
 }

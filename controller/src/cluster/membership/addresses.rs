@@ -1,6 +1,5 @@
 //! Changes the addresses of members. An address is accepted only if the member answers there with its pinned key.
 
-use super::conflict;
 use crate::{
     catalog::{
         Actor, Queries as _,
@@ -19,7 +18,7 @@ use crate::{
     wire::invalid,
 };
 use futures::future::join_all;
-use holdfast_core::{ErrorKind, Name};
+use holdfast_core::Name;
 use holdfast_net::{address::with_port, client::connect_peer};
 use holdfast_proto::v1::{self, peer_service_client::PeerServiceClient};
 use std::{net::SocketAddr, sync::Arc, time::Duration};
@@ -76,7 +75,7 @@ impl LocalMember {
     async fn check_address(&self, member: &Member, address: &str) -> Result<()> {
         let (name, own) = (&member.name, &self.name);
         let report = probe(&self.peers, &member.peer, address).await.map_err(|error| {
-            conflict(format!(
+            Error::conflict(format!(
                 "controller {name} does not answer at {address}; start it there, and check that {own} can reach it: {error}"
             ))
         })?;
@@ -87,7 +86,7 @@ impl LocalMember {
             && let Ok(current) = probe(&self.peers, &member.peer, &member.peer.address).await
             && current.instance != report.instance
         {
-            return Err(conflict(format!(
+            return Err(Error::conflict(format!(
                 "two copies of controller {name} are running, at {} and at {address}; stop one of them",
                 member.peer.address
             )));
@@ -104,7 +103,7 @@ impl LocalMember {
                 .await
                 .is_ok_and(|report| report.instance == candidacy::instance())
         {
-            return Err(conflict(format!(
+            return Err(Error::conflict(format!(
                 "controller {} does not answer at {address}; correct `listen` in its controller.toml, or set `advertise` \
                  to that address if its host is behind NAT, and restart it",
                 self.name
@@ -129,7 +128,7 @@ pub(crate) async fn refuse_if_running(peers: &Peers, name: &Name) -> Result<()> 
     if probe(peers, &local_peer, &local_peer.address).await.is_err() {
         return Ok(());
     }
-    Err(conflict(format!(
+    Err(Error::conflict(format!(
         "controller {name} is already running at {}, so this is a copy of it. Disable this service. To move the member \
          here, stop the other one, copy its directories again, and run `holdfastctl cluster set-address`",
         local_peer.address
@@ -151,7 +150,7 @@ fn validate_addresses(roster: &Roster, requested: Vec<v1::MemberAddress>) -> Res
         let name: Name = name.parse().map_err(invalid)?;
         let member = roster
             .named(&name)
-            .ok_or_else(|| Error::refused(ErrorKind::NotFound, format!("there is no member {name}")))?;
+            .ok_or_else(|| Error::not_found(format!("there is no member {name}")))?;
         if found.iter().any(|(known, _)| known.name == name) {
             return Err(invalid(format!("controller {name} is specified twice")));
         }
@@ -179,5 +178,7 @@ fn validate_addresses(roster: &Roster, requested: Vec<v1::MemberAddress>) -> Res
 }
 
 fn not_a_cluster() -> Error {
-    conflict("this controller is not a member of a cluster; advertise its new address with `holdfastctl address add`".into())
+    Error::conflict(
+        "this controller is not a member of a cluster; advertise its new address with `holdfastctl address add`",
+    )
 }

@@ -81,13 +81,10 @@ pub async fn join(args: &Join) -> Result<Name> {
         state_dir.join("identity")
     };
     if ControllerIdentity::exists(&identity_dir) || MemberFile::load(&identity_dir)?.is_some() {
-        return Err(Error::refused(
-            ErrorKind::Conflict,
-            format!(
-                "{} already holds a controller's identity; to join again, move the identity, data and store directories away",
-                identity_dir.display()
-            ),
-        ));
+        return Err(Error::conflict(format!(
+            "{} already holds a controller's identity; to join again, move the identity, data and store directories away",
+            identity_dir.display()
+        )));
     }
 
     // Write files before using the token, so that a permission error does not waste it.

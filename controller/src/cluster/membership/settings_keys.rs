@@ -1,7 +1,6 @@
 //! Copies the settings keys between members, over the connections that their pinned keys authenticate. A witness neither
 //! receives keys nor may supply them.
 
-use super::conflict;
 use crate::{
     blocking::blocking,
     catalog::{Queries as _, keys, model::Roster, settings::StoredSecret},
@@ -58,8 +57,8 @@ impl LocalMember {
         let is_trusted =
             roster.is_some_and(|roster| roster.data_members().any(|member| member.peer.key == *sender));
         if self.is_witness() || !is_trusted {
-            return Err(conflict(
-                "only members with a store exchange settings keys".into(),
+            return Err(Error::conflict(
+                "only members with a store exchange settings keys",
             ));
         }
         blocking(move || keys.import(&text)).await

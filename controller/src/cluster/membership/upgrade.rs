@@ -2,7 +2,6 @@
 //!
 //! Every member first locks older program versions out of its state. Only then is the new level proposed.
 
-use super::conflict;
 use crate::{
     blocking::blocking,
     catalog::{
@@ -13,7 +12,7 @@ use crate::{
         member::LocalMember,
         network::protocol::{Report, Request},
     },
-    error::Result,
+    error::{Error, Result},
     raft::Catalog,
 };
 use std::sync::Arc;
@@ -37,13 +36,13 @@ impl LocalMember {
         for member in &others {
             let name = &member.name;
             if member.is_failed {
-                return Err(conflict(format!(
+                return Err(Error::conflict(format!(
                     "controller {name} has failed; first run: holdfastctl cluster remove {name}"
                 )));
             }
             let report: Report = self.call_member(name, Request::Report).await?;
             if report.level < CLUSTER_LEVEL {
-                return Err(conflict(format!(
+                return Err(Error::conflict(format!(
                     "controller {name} does not support cluster level {CLUSTER_LEVEL}; install the new version there and restart it"
                 )));
             }
@@ -61,7 +60,7 @@ impl LocalMember {
     /// Durably prevents versions below `level` from opening this member's state.
     pub(crate) async fn raise_level(&self, level: u8) -> Result<()> {
         if level > CLUSTER_LEVEL {
-            return Err(conflict(format!(
+            return Err(Error::conflict(format!(
                 "controller {} does not support cluster level {level}",
                 self.name
             )));

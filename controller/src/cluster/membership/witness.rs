@@ -12,7 +12,7 @@ use crate::{
     error::{Error, Result},
     raft::Node,
 };
-use holdfast_core::{ErrorKind, StoreId};
+use holdfast_core::StoreId;
 use holdfast_store::MemStore;
 use tokio::time::sleep;
 
@@ -21,7 +21,7 @@ pub(crate) const NO_STORE: StoreId = StoreId([0; 16]);
 
 /// Checks that this controller joined as a witness and still has its log. Returns a store that stays empty.
 pub(crate) async fn open(config: &Config, node: &Node, file: &mut MemberFile) -> Result<MemStore> {
-    let refuse = |text: String| Err(Error::refused(ErrorKind::Conflict, text));
+    let refuse = |text: String| Err(Error::conflict(text));
     let (name, data_dir) = (file.name.clone(), config.data_dir.display());
     match file.store {
         Some(id) if id != NO_STORE => {

@@ -168,10 +168,10 @@ impl LocalCopy {
     pub(crate) async fn begin_write(&self, len: u64) -> Result<Box<dyn Upload>> {
         let space = self.store.space().await?;
         if space.free < (reserve_of(self.reserve, space.total) / RESERVE_DIVISOR).saturating_add(len) {
-            return Err(Error::refused(
-                ErrorKind::NoSpace,
-                format!("its store is full ({} MiB free)", space.free >> 20),
-            ));
+            return Err(Error::no_space(format!(
+                "its store is full ({} MiB free)",
+                space.free >> 20
+            )));
         }
         Ok(self.store.begin_upload().await?)
     }

@@ -82,7 +82,7 @@ impl LocalCopy {
         let mut bytes = Vec::with_capacity(copy.len.min(limits::STREAM_TAIL_MAX as u64) as usize);
         while let Some(PeerFrame { payload }) = within(STALL_TIMEOUT, parts.message()).await? {
             if bytes.len() + payload.len() > limits::STREAM_TAIL_MAX {
-                return Err(Error::refused(ErrorKind::TooLarge, "the stream tail is too long"));
+                return Err(Error::too_large("the stream tail is too long"));
             }
             bytes.extend_from_slice(&payload);
         }
@@ -174,6 +174,5 @@ fn check_not_newer(tail: &Tail, tenure: u64) -> Result<()> {
 }
 
 pub(crate) fn tail_id(name: &str) -> Result<TailId> {
-    TailId::from_file_name(name)
-        .ok_or_else(|| Error::refused(ErrorKind::Invalid, "invalid name of a stream tail"))
+    TailId::from_file_name(name).ok_or_else(|| Error::invalid("invalid name of a stream tail"))
 }

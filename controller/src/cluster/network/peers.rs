@@ -314,10 +314,7 @@ impl Peers {
         let mut bytes = BytesMut::new();
         while let Some(frame) = within(STALL_TIMEOUT, frames.message()).await? {
             if bytes.len() + frame.payload.len() > limits::PACK_MAX {
-                return Err(Error::refused(
-                    ErrorKind::TooLarge,
-                    format!("{name} is larger than any pack"),
-                ));
+                return Err(Error::too_large(format!("{name} is larger than any pack")));
             }
             bytes.extend_from_slice(&frame.payload);
             pace(frame.payload.len()).await;

@@ -106,8 +106,7 @@ impl Service {
                 let kind = ObjectKind::Root(root.vault, root.id);
                 encode(&member.copy.finish_mirrored_write(kind, upload).await?)
             }
-            Request::PrepareCa | Request::InstallCa(_) if member.is_witness() => Err(Error::refused(
-                ErrorKind::Conflict,
+            Request::PrepareCa | Request::InstallCa(_) if member.is_witness() => Err(Error::conflict(
                 "it is a witness and has no CA; add it with --witness",
             )),
             Request::PrepareCa => encode(&ByteBuf::from(

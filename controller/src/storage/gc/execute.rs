@@ -212,10 +212,7 @@ impl Gc {
         let len = bytes.len() as u64;
         // An interrupted run has written the same pack, which was then removed as a leftover.
         if self.catalog.view().pack_deleted_at(id)?.is_some() {
-            return Err(Error::refused(
-                ErrorKind::Conflict,
-                format!("pack {id} was permanently deleted"),
-            ));
+            return Err(Error::conflict(format!("pack {id} was permanently deleted")));
         }
         // A pack's name is its hash, so an existing file with different content is corrupt and is replaced.
         if self.store.put(&name, bytes.clone()).await? == Finished::AlreadyThere
@@ -224,10 +221,9 @@ impl Gc {
             // An agent may have uploaded it directly, and may register it with a false list of blobs.
             if is_bucket(&self.catalog.view())? {
                 self.index.suspect(id);
-                return Err(Error::refused(
-                    ErrorKind::Conflict,
-                    format!("the bucket has a different object under the name of pack {id}"),
-                ));
+                return Err(Error::conflict(format!(
+                    "the bucket has a different object under the name of pack {id}"
+                )));
             }
             objects::write(&*self.store, ObjectKind::Pack(id), bytes).await?;
         }

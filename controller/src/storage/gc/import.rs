@@ -15,7 +15,7 @@ use crate::{
     storage::objects::{self, Content, Object},
 };
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use holdfast_core::{ErrorKind, VaultId, limits};
+use holdfast_core::{VaultId, limits};
 use holdfast_repo::{
     Root, RootClear,
     pack::{HEADER_LEN, pack_vault},
@@ -140,8 +140,7 @@ impl Gc {
         let space = self.store.space().await?;
         // Leave free space, because the catalog may share the disk and must still be able to register the copied packs.
         if space.free < (2 * CONCURRENT_TRANSFERS * limits::PACK_MAX) as u64 {
-            return Err(Error::refused(
-                ErrorKind::NoSpace,
+            return Err(Error::no_space(
                 "the primary store is full; add space, then repeat the takeover to resume",
             ));
         }

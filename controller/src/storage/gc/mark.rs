@@ -328,12 +328,9 @@ impl Gc {
             .copied()
             .collect();
         if live.nodes.count() + live.leaves.count() > LIVE_MAX {
-            return Err(Error::refused(
-                ErrorKind::TooLarge,
-                format!(
-                    "a vault has more than {LIVE_MAX} live chunks; this version cannot collect its garbage"
-                ),
-            ));
+            return Err(Error::too_large(format!(
+                "a vault has more than {LIVE_MAX} live chunks; this version cannot collect its garbage"
+            )));
         }
         newly_marked.sort_unstable();
         let mut nodes = Vec::new();
@@ -369,14 +366,11 @@ impl Gc {
 
 /// The error for a store that is newer than the catalog. Only an operator can decide which of its data is still needed.
 fn stale_catalog_error(vault: &Vault, name: &ObjectName) -> Error {
-    Error::refused(
-        ErrorKind::Conflict,
-        format!(
-            "the store has {name} of vault {}, but the catalog lacks it and some of its content. If a takeover was \
-             interrupted, repeat it to finish the import. Otherwise the controller was probably \
-             restored from an older state, or took over an incomplete store. Nothing is deleted from that vault, so \
-             `holdfastctl recover` can still restore from it. If that data is no longer needed, run `holdfastctl gc --discard-unknown`",
-            vault.name
-        ),
-    )
+    Error::conflict(format!(
+        "the store has {name} of vault {}, but the catalog lacks it and some of its content. If a takeover was \
+         interrupted, repeat it to finish the import. Otherwise the controller was probably \
+         restored from an older state, or took over an incomplete store. Nothing is deleted from that vault, so \
+         `holdfastctl recover` can still restore from it. If that data is no longer needed, run `holdfastctl gc --discard-unknown`",
+        vault.name
+    ))
 }

@@ -74,10 +74,10 @@ impl Ingest {
 
     fn check_head(&self, session: &Session, announced: Announced, head: &[u8]) -> Result<()> {
         if pack_vault(head)? != session.vault {
-            return Err(Error::refused(
-                ErrorKind::Denied,
-                format!("pack {} does not belong to the session's vault", announced.pack),
-            ));
+            return Err(Error::denied(format!(
+                "pack {} does not belong to the session's vault",
+                announced.pack
+            )));
         }
         key_epoch::check(&self.view, session, first_epoch(head).unwrap_or(0))
     }

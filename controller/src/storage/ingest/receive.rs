@@ -101,10 +101,10 @@ impl Receiving {
             self.head.extend_from_slice(&frame[..frame.len().min(wanted)]);
             // Check the vault as early as possible, to avoid transferring another vault's pack.
             if self.head.len() >= HEADER_LEN && pack_vault(&self.head)? != self.vault {
-                return Err(Error::refused(
-                    ErrorKind::Denied,
-                    format!("pack {} does not belong to the session's vault", announced.pack),
-                ));
+                return Err(Error::denied(format!(
+                    "pack {} does not belong to the session's vault",
+                    announced.pack
+                )));
             }
         }
         self.tail.push(frame.clone());
@@ -176,7 +176,7 @@ fn decode_directory(tail: &TrailingFrames, announced: Announced) -> Result<PackD
 }
 
 fn refused(pack: PackId, reason: &str) -> Error {
-    Error::refused(ErrorKind::Invalid, format!("pack {pack} was rejected: {reason}"))
+    Error::invalid(format!("pack {pack} was rejected: {reason}"))
 }
 
 /// Hashes the first `len` bytes of a pack, which exclude the final hash, in batches on the blocking thread pool.

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::data::fixture::{Packer, VAULT, World, tree};
-use holdfast_core::HasKind as _;
+use holdfast_core::{ErrorKind, HasKind as _};
 use holdfast_store::{
     Area,
     fault::{Fault, Step},

@@ -10,7 +10,7 @@ use crate::{
     },
 };
 use bytes::Bytes;
-use holdfast_core::{ErrorKind, UnixMillis, limits};
+use holdfast_core::{UnixMillis, limits};
 use holdfast_net::catalog_copy::COPY_MAX;
 use holdfast_store::{Area, ObjectKind, Store, StoreError};
 use std::collections::HashSet;
@@ -136,7 +136,7 @@ impl Copier<'_> {
         let space = self.target.space().await?;
         if space.free < reserve_of(self.reserve, space.total).saturating_add(bytes.len() as u64) {
             let text = format!("the store's directory is full ({} MiB free)", space.free >> 20);
-            return Err(Error::refused(ErrorKind::NoSpace, text));
+            return Err(Error::no_space(text));
         }
         objects::write(self.target, kind, bytes.clone()).await?;
         let name = kind.into();

@@ -5,7 +5,7 @@ use crate::{
     error::{Error, Result},
     wire::invalid,
 };
-use holdfast_core::{ErrorKind, StoreId, shell};
+use holdfast_core::{StoreId, shell};
 use holdfast_store::{DirStore, MARKER, StoreError};
 use rustix::fs::{Access, StatVfsMountFlags, access, statvfs};
 use std::{io, path::Path};
@@ -50,7 +50,7 @@ pub(super) fn create_or_open(path: &Path, is_removable: bool, is_dry_run: bool) 
             "{} contains other files; a new store needs an empty directory",
             path.display()
         );
-        return Err(Error::refused(ErrorKind::Conflict, text));
+        return Err(Error::conflict(text));
     }
     writable?;
     if is_dry_run {

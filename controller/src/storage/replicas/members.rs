@@ -74,7 +74,7 @@ pub(crate) fn stream_sites(
              Add a controller there, remove the site from `after`, or stream asynchronously",
             policy.name
         );
-        return Err(Error::refused(ErrorKind::Invalid, text));
+        return Err(Error::invalid(text));
     }
     let required = |site: &&Name| policy.on_unavailable.is_wait() && primary.contains(*site);
     Ok(policy.after.iter().filter(required).cloned().collect())
@@ -105,7 +105,7 @@ fn waiting_error(view: &CatalogView, kind: ErrorKind, policy: &Policy, site: &Na
             "policy {} waits for site {site}, whose controllers are asynchronous; remove the site from `after`",
             policy.name
         );
-        return Error::refused(ErrorKind::Invalid, text);
+        return Error::invalid(text);
     }
     let text = format!(
         "policy {} is waiting for site {site}: no controller there holds all data; see `holdfastctl cluster members`",

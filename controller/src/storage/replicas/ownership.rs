@@ -22,7 +22,7 @@ use crate::{
     },
     error::{Error, Result},
 };
-use holdfast_core::{ErrorKind, Name, RequestId, StoreId};
+use holdfast_core::{Name, RequestId, StoreId};
 use holdfast_policy::StoreDocument;
 use holdfast_proto::v1;
 use holdfast_store::{Owner, OwnerStamp, Store};
@@ -85,7 +85,7 @@ impl StoreSet {
             let text = format!(
                 "{reason}, so copying and deletion are disabled; if no other cluster should use the store, run `holdfastctl store claim {name}`"
             );
-            return Err(Error::refused(ErrorKind::Conflict, text));
+            return Err(Error::conflict(text));
         }
         // If this catalog has watermarks but no stamp, it used the store before stamps existed. Any stamp in the file
         // then comes from a clone, so compare with a stamp that precedes all others.
@@ -192,10 +192,9 @@ impl StoreSet {
         }
         match self.replicas().iter().find(|replica| replica.id == id) {
             Some(replica) => replica.open().await.map(Some),
-            None => Err(Error::refused(
-                ErrorKind::NotFound,
-                format!("the controller has no store with ID {id}"),
-            )),
+            None => Err(Error::not_found(format!(
+                "the controller has no store with ID {id}"
+            ))),
         }
     }
 
@@ -243,7 +242,7 @@ fn refuse_export(replica: &Replica, owner: Owner) -> Result<()> {
         "the location holds an export, which is not used as a store; run `holdfastctl delete store {name}`, and read \
          the export with `holdfastctl recover`"
     );
-    Err(Error::refused(ErrorKind::Conflict, text))
+    Err(Error::conflict(text))
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use crate::{
     storage::primary::shares_bucket,
     wire::invalid,
 };
-use holdfast_core::{ClusterId, ErrorKind, StoreId};
+use holdfast_core::{ClusterId, StoreId};
 use holdfast_policy::StoreDocument;
 use holdfast_store::{BucketStore, CredentialSource, Store, StoreKind};
 use std::{path::PathBuf, sync::Arc};
@@ -66,10 +66,10 @@ impl StoreSet {
             return Ok(None);
         };
         let conflict = |reason: &str| {
-            Error::refused(
-                ErrorKind::Conflict,
-                format!("{} {reason}; choose an empty location", document.location),
-            )
+            Error::conflict(format!(
+                "{} {reason}; choose an empty location",
+                document.location
+            ))
         };
         if store.id() == self.primary.id() {
             return Err(conflict("is the primary store, or has its marker"));

@@ -17,7 +17,7 @@ use crate::{
     error::{Error, Result},
     wire::invalid,
 };
-use holdfast_core::{ErrorKind, SnapshotId, UnixMillis, VaultId};
+use holdfast_core::{SnapshotId, UnixMillis, VaultId};
 use holdfast_proto::v1;
 use std::sync::Arc;
 
@@ -95,12 +95,7 @@ impl StoreSet {
             .view()
             .snapshot(id)?
             .filter(|snapshot| snapshot.state == SnapshotState::Visible);
-        snapshot.ok_or_else(|| {
-            Error::refused(
-                ErrorKind::NotFound,
-                format!("snapshot {id} does not exist or is deleted"),
-            )
-        })
+        snapshot.ok_or_else(|| Error::not_found(format!("snapshot {id} does not exist or is deleted")))
     }
 
     async fn lock_vault(

@@ -193,10 +193,7 @@ impl StoreSet {
                     .await?
             };
             if let Some(reason) = obstacle {
-                return Err(Error::refused(
-                    ErrorKind::Conflict,
-                    format!("cannot prune store {name}: {reason}"),
-                ));
+                return Err(Error::conflict(format!("cannot prune store {name}: {reason}")));
             }
             let command = Command::Replica(ReplicaChange::Prune { name: name.clone() });
             self.catalog.propose(actor, None, command).await?;

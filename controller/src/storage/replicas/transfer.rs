@@ -258,8 +258,7 @@ impl<'a> Transfer<'a> {
             .capacity()
             .is_some_and(|capacity| used + len > capacity)
         {
-            return Err(Error::refused(
-                ErrorKind::NoSpace,
+            return Err(Error::no_space(
                 "the store has reached its `capacity`; raise it, or see `holdfastctl store prune`",
             ));
         }
@@ -268,10 +267,9 @@ impl<'a> Transfer<'a> {
             .map_err(|error| match error.kind() {
                 // Replace the generic advice to delete snapshots. That helps the primary store, but frees nothing in a
                 // store that is behind.
-                ErrorKind::NoSpace => Error::refused(
-                    ErrorKind::NoSpace,
-                    "the store is full; add space, or see `holdfastctl store prune`",
-                ),
+                ErrorKind::NoSpace => {
+                    Error::no_space("the store is full; add space, or see `holdfastctl store prune`")
+                }
                 _ => error,
             })?;
         self.replica
@@ -285,12 +283,7 @@ impl<'a> Transfer<'a> {
     /// an existing root.
     pub async fn write_uncommitted_root(&self, kind: ObjectKind, vault: VaultId, root: &Bytes) -> Result<()> {
         let (name, catalog) = (kind.into(), &self.sites.catalog);
-        let conflict = || {
-            Error::refused(
-                ErrorKind::Conflict,
-                "a different root with this ID already exists",
-            )
-        };
+        let conflict = || Error::conflict("a different root with this ID already exists");
         if Object::find(&catalog.view(), kind)?.is_some_and(|known| !known.is_intact(root)) {
             return Err(conflict());
         }

@@ -1,7 +1,7 @@
 //! Tests of stream tail files with restarts, interrupted writes, damage and copies between members.
 
 use super::*;
-use holdfast_core::{HasKind as _, StreamId, VaultId};
+use holdfast_core::{ErrorKind, HasKind as _, StreamId, VaultId};
 use holdfast_repo::tail::{TAIL_FRAME_OVERHEAD, TAIL_HEADER_LEN};
 use tempfile::TempDir;
 

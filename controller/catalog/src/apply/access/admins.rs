@@ -9,17 +9,13 @@ use crate::{
     model::Admin,
     query::Queries,
 };
-use holdfast_core::ErrorKind;
 
 /// Records a renewal, which invalidates the administrator's older certificates.
 pub(crate) fn renew<R: Read>(cx: &mut Context<'_, '_, R>, admin: &Admin) -> Outcome<()> {
     if let Some(known) = cx.txn.admin(&admin.name)?
         && known.incarnation > admin.incarnation
     {
-        return refuse(
-            ErrorKind::Denied,
-            format!("admin {} already has a newer certificate", admin.name),
-        );
+        return refuse::denied(format!("admin {} already has a newer certificate", admin.name));
     }
     let renewed = Admin {
         renewed_at: cx.now,

@@ -124,16 +124,14 @@ fn create_request<R: Read>(
     open_count: usize,
 ) -> Outcome<u64> {
     if open_count >= OPEN_MAX {
-        return refuse(
-            ErrorKind::TooLarge,
-            format!("you already have {OPEN_MAX} open requests for approval; see `holdfastctl approve`"),
-        );
+        return refuse::too_large(format!(
+            "you already have {OPEN_MAX} open requests for approval; see `holdfastctl approve`"
+        ));
     }
     if operation.details.len() > DETAILS_MAX {
-        return refuse(
-            ErrorKind::TooLarge,
-            format!("a request for approval must not exceed {DETAILS_MAX} bytes; split the operation"),
-        );
+        return refuse::too_large(format!(
+            "a request for approval must not exceed {DETAILS_MAX} bytes; split the operation"
+        ));
     }
     let now = cx.now;
     remove_where(cx, |approval| approval.expires_at <= now)?;
@@ -153,10 +151,9 @@ fn create_request<R: Read>(
 pub(super) fn decide<R: Read>(cx: &mut Context<'_, '_, R>, id: u64, approve: bool) -> Outcome {
     let (actor, now) = (&cx.proposal.actor, cx.now);
     let Some(mut approval) = cx.txn.approval(id)?.filter(|approval| now < approval.expires_at) else {
-        return refuse(
-            ErrorKind::NotFound,
-            format!("there is no open request {id}; it may have been used or rejected, or it has expired"),
-        );
+        return refuse::not_found(format!(
+            "there is no open request {id}; it may have been used or rejected, or it has expired"
+        ));
     };
     if !approve {
         cx.txn.delete(keys::approval(id));
@@ -175,10 +172,9 @@ pub(super) fn decide<R: Read>(cx: &mut Context<'_, '_, R>, id: u64, approve: boo
         } else {
             format!("{actor} is not an administrator of all vaults")
         };
-        return refuse(
-            ErrorKind::Denied,
-            format!("{reason}; ask another administrator to approve request {id}"),
-        );
+        return refuse::denied(format!(
+            "{reason}; ask another administrator to approve request {id}"
+        ));
     }
     if approval.approved_by.is_none() {
         approval.approved_by = Some(actor.clone());
@@ -252,8 +248,7 @@ fn check_second_person<R: Read>(cx: &Context<'_, '_, R>) -> Outcome<()> {
     {
         return Ok(());
     }
-    refuse(
-        ErrorKind::Conflict,
+    refuse::conflict(
         "approvals need two administrators with access to all vaults; first run: holdfastctl user create NAME \
          --role admin --out DIR",
     )

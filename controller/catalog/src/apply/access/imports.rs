@@ -15,7 +15,7 @@ use crate::{
     kv::Read,
     model::{Admin, Audit},
 };
-use holdfast_core::{ClusterId, ErrorKind, Name};
+use holdfast_core::{ClusterId, Name};
 
 /// How long the recovering administrator is exempt from approvals, unless `approve --enable` ends that earlier.
 const EXEMPTION_MS: u64 = 7 * 24 * 3600 * 1000;
@@ -79,7 +79,7 @@ pub(super) fn user<R: Read>(cx: &mut Context<'_, '_, R>, user: &User) -> Outcome
             == IMPORTED_USERS_MAX
     {
         let text = format!("user {name} exceeds the limit of {IMPORTED_USERS_MAX} imported users");
-        return refuse(ErrorKind::TooLarge, text);
+        return refuse::too_large(text);
     }
     // News about a known user is always that it was revoked, or replaced by another user with its name.
     let affected = [Some(user.incarnation), known.and_then(|known| known.reissued_as)];
@@ -127,10 +127,7 @@ pub(super) fn records<R: Read>(
     records: &[Audit],
 ) -> Outcome {
     if number == OWN_LOG || number > LOGS_MAX {
-        return refuse(
-            ErrorKind::TooLarge,
-            format!("at most {LOGS_MAX} audit logs can be imported"),
-        );
+        return refuse::too_large(format!("at most {LOGS_MAX} audit logs can be imported"));
     }
     let key = keys::key(keys::EARLIER_LOG, &[&number.to_be_bytes()]);
     let empty = AuditLog {
@@ -142,7 +139,7 @@ pub(super) fn records<R: Read>(
     let mut log = cx.txn.record(&key)?.unwrap_or(empty);
     for record in records {
         if let Err(broken) = log.head.push(record) {
-            return refuse(ErrorKind::Conflict, format!("audit log {number}: {broken}"));
+            return refuse::conflict(format!("audit log {number}: {broken}"));
         }
         log.last_at = record.at;
         cx.txn.put(record_key(number, record.sequence), record)?;

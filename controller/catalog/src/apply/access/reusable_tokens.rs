@@ -11,7 +11,7 @@ use crate::{
     query::Queries as _,
     reusable_tokens::{ReusableToken, ReusableTokenQueries as _, TokenChange, TokenVault},
 };
-use holdfast_core::{ErrorKind, Name, UnixMillis, VaultId, limits};
+use holdfast_core::{Name, UnixMillis, VaultId, limits};
 
 /// Maximum number of reusable tokens, including expired ones.
 const TOKENS_MAX: usize = 64;
@@ -52,10 +52,9 @@ pub(crate) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &TokenChange)
                 .into_iter()
                 .find(|token| token.name == *name)
             else {
-                return refuse(
-                    ErrorKind::NotFound,
-                    format!("there is no reusable token {name}; see: holdfastctl token list"),
-                );
+                return refuse::not_found(format!(
+                    "there is no reusable token {name}; see: holdfastctl token list"
+                ));
             };
             cx.txn.delete(keys::reusable_token(&token.auth_hash));
             Ok(Reply::Done)
@@ -89,43 +88,30 @@ fn create<R: Read>(
     ttl_ms: u64,
 ) -> Outcome {
     if ttl_ms == 0 || u128::from(ttl_ms) > limits::REUSABLE_TOKEN_TTL_MAX.as_millis() {
-        return refuse(
-            ErrorKind::Invalid,
-            "--ttl must be greater than zero and at most 365 days",
-        );
+        return refuse::invalid("--ttl must be greater than zero and at most 365 days");
     }
     if !(1..=limits::TOKEN_USES_MAX).contains(&uses) {
-        return refuse(
-            ErrorKind::Invalid,
-            format!("--uses must be between 1 and {}", limits::TOKEN_USES_MAX),
-        );
+        return refuse::invalid(format!("--uses must be between 1 and {}", limits::TOKEN_USES_MAX));
     }
     if name.as_str().len() > NAME_LEN_MAX {
-        return refuse(
-            ErrorKind::Invalid,
-            format!("the name of a reusable token must not exceed {NAME_LEN_MAX} characters"),
-        );
+        return refuse::invalid(format!(
+            "the name of a reusable token must not exceed {NAME_LEN_MAX} characters"
+        ));
     }
     let tokens = cx.txn.reusable_tokens()?;
     if let Some(other) = tokens
         .iter()
         .find(|token| token.name == *name || token.auth_hash == *auth_hash)
     {
-        return refuse(
-            ErrorKind::Conflict,
-            format!(
-                "reusable token {0} already exists; to replace it, first run: holdfastctl token revoke {0}",
-                other.name
-            ),
-        );
+        return refuse::conflict(format!(
+            "reusable token {0} already exists; to replace it, first run: holdfastctl token revoke {0}",
+            other.name
+        ));
     }
     if tokens.len() >= TOKENS_MAX {
-        return refuse(
-            ErrorKind::TooLarge,
-            format!(
-                "there are already {TOKENS_MAX} reusable tokens; revoke one: holdfastctl token revoke NAME"
-            ),
-        );
+        return refuse::too_large(format!(
+            "there are already {TOKENS_MAX} reusable tokens; revoke one: holdfastctl token revoke NAME"
+        ));
     }
     let expires_at = cx.now.saturating_add(ttl_ms);
     let token = ReusableToken {
@@ -144,7 +130,7 @@ fn create<R: Read>(
 fn find<R: Read>(cx: &Context<'_, '_, R>, name: &Name, auth_hash: &[u8; 32]) -> Outcome<ReusableToken> {
     match cx.txn.unexpired_reusable_token(auth_hash, cx.now)? {
         Some(token) if token.name == *name => Ok(token),
-        _ => refuse(ErrorKind::Unauthenticated, TOKEN_NOT_VALID),
+        _ => refuse::unauthenticated(TOKEN_NOT_VALID),
     }
 }
 
@@ -154,30 +140,21 @@ fn assign_vaults<R: Read>(
     vaults: &[TokenVault],
 ) -> Outcome {
     if token.vaults.is_some() {
-        return refuse(
-            ErrorKind::Conflict,
-            format!("reusable token {} already has its vaults", token.name),
-        );
+        return refuse::conflict(format!("reusable token {} already has its vaults", token.name));
     }
     if u32::try_from(vaults.len()) != Ok(token.uses) {
-        return refuse(
-            ErrorKind::Invalid,
-            "a reusable token needs one vault for each use",
-        );
+        return refuse::invalid("a reusable token needs one vault for each use");
     }
     let mut used = cx.txn.used_vaults()?;
     for TokenVault { id, wrapped_keys } in vaults {
         if wrapped_keys.len() > WRAPPED_KEYS_MAX {
-            return refuse(ErrorKind::TooLarge, "the wrapped vault keys are too long");
+            return refuse::too_large("the wrapped vault keys are too long");
         }
         if cx.txn.vault(*id)?.is_none() {
-            return refuse(ErrorKind::NotFound, format!("there is no vault {id}"));
+            return refuse::not_found(format!("there is no vault {id}"));
         }
         if !used.insert(*id) || cx.txn.vault_use(*id)?.packs > 0 {
-            return refuse(
-                ErrorKind::Conflict,
-                format!("vault {id} is in use; a reusable token needs new vaults"),
-            );
+            return refuse::conflict(format!("vault {id} is in use; a reusable token needs new vaults"));
         }
     }
     token.vaults = Some(vaults.to_vec());
@@ -206,21 +183,17 @@ fn join<R: Read>(
 ) -> Outcome {
     let prefix = format!("{}-", token.name);
     if agent.as_str().strip_prefix(&prefix).is_none_or(str::is_empty) {
-        return refuse(
-            ErrorKind::Denied,
-            format!("this token admits only names of the form {prefix}NAME, not {agent}"),
-        );
+        return refuse::denied(format!(
+            "this token admits only names of the form {prefix}NAME, not {agent}"
+        ));
     }
     check_name_is_new(cx, agent)?;
     let used = cx.txn.used_vaults()?;
     let Some(vault) = token.free_vaults(&used).next().cloned() else {
-        return refuse(
-            ErrorKind::Denied,
-            format!(
-                "reusable token {} has no uses left; ask an administrator to replace it",
-                token.name
-            ),
-        );
+        return refuse::denied(format!(
+            "reusable token {} has no uses left; ask an administrator to replace it",
+            token.name
+        ));
     };
     cx.txn.put(
         keys::agent(agent),
@@ -250,13 +223,10 @@ fn join<R: Read>(
 /// Refuses a name with which the new agent would inherit sources or backups.
 fn check_name_is_new<R: Read>(cx: &Context<'_, '_, R>, name: &Name) -> Outcome<()> {
     if cx.txn.agent(name)?.is_some() {
-        return refuse(
-            ErrorKind::Conflict,
-            format!(
-                "agent {name} already exists, and a reusable token never replaces an agent; for a rebuilt host, run: \
-                 holdfastctl token create {name} --replace"
-            ),
-        );
+        return refuse::conflict(format!(
+            "agent {name} already exists, and a reusable token never replaces an agent; for a rebuilt host, run: \
+             holdfastctl token create {name} --replace"
+        ));
     }
     let mut is_known = cx.txn.deleted_agent(name)?.is_some();
     // After a takeover, a source can list members that have not joined again.
@@ -264,13 +234,10 @@ fn check_name_is_new<R: Read>(cx: &Context<'_, '_, R>, name: &Name) -> Outcome<(
         is_known |= source?.is_served_by(name);
     }
     if is_known {
-        return refuse(
-            ErrorKind::Conflict,
-            format!(
-                "the name {name} belongs to an earlier agent; choose another name, or run: holdfastctl token create \
-                 {name} --vault VAULT"
-            ),
-        );
+        return refuse::conflict(format!(
+            "the name {name} belongs to an earlier agent; choose another name, or run: holdfastctl token create \
+             {name} --vault VAULT"
+        ));
     }
     Ok(())
 }

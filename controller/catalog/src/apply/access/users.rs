@@ -9,7 +9,7 @@ use crate::{
     keys,
     kv::Read,
 };
-use holdfast_core::{ErrorKind, Name, UnixMillis};
+use holdfast_core::{Name, UnixMillis};
 
 /// Maximum number of user records. All of them are read at once.
 const USERS_MAX: usize = 1000;
@@ -70,7 +70,7 @@ pub(crate) fn check_actor<R: Read>(cx: &Context<'_, '_, R>) -> Outcome<()> {
             .user_of(actor)?
             .is_none_or(|user| user.revoked_at.is_some())
     {
-        return refuse(ErrorKind::Denied, format!("{actor} has been revoked"));
+        return refuse::denied(format!("{actor} has been revoked"));
     }
     Ok(())
 }
@@ -85,12 +85,9 @@ fn create<R: Read>(
     let suspended = cx.txn.suspended_user(name, cx.now)?;
     match cx.txn.user(name)? {
         Some(old) if old.is_active(cx.now) || old.incarnation == incarnation => {
-            return refuse(
-                ErrorKind::Conflict,
-                format!(
-                    "user {name} already exists; choose another name, or first run: holdfastctl user revoke {name}"
-                ),
-            );
+            return refuse::conflict(format!(
+                "user {name} already exists; choose another name, or first run: holdfastctl user revoke {name}"
+            ));
         }
         Some(old) => remove(cx, &old)?,
         None => evict_if_full(cx)?,
@@ -138,10 +135,9 @@ fn evict_if_full<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<()> {
     let inactive = users.iter().filter(|user| !user.is_active(now));
     match inactive.min_by_key(|user| user.created_at) {
         Some(oldest) => remove(cx, oldest),
-        None => refuse(
-            ErrorKind::TooLarge,
-            format!("the limit of {USERS_MAX} active users has been reached; revoke unused ones"),
-        ),
+        None => refuse::too_large(format!(
+            "the limit of {USERS_MAX} active users has been reached; revoke unused ones"
+        )),
     }
 }
 
@@ -159,10 +155,7 @@ pub(super) fn revoke<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name) -> Outco
         }
     }
     let Some(mut user) = cx.txn.user(name)? else {
-        return refuse(
-            ErrorKind::NotFound,
-            format!("there is no user {name}; see `holdfastctl user list`"),
-        );
+        return refuse::not_found(format!("there is no user {name}; see `holdfastctl user list`"));
     };
     user.revoked_at.get_or_insert(cx.now);
     cx.txn.put(keys::user(name), &user)?;

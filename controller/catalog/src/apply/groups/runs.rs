@@ -15,7 +15,7 @@ use crate::{
     query::{Queries as _, groups::GroupQueries as _},
     split,
 };
-use holdfast_core::{ErrorKind, JobId, Name, SourceRef, UnixMillis};
+use holdfast_core::{JobId, Name, SourceRef, UnixMillis};
 
 /// A run without any snapshot is listed until this many newer runs exist.
 const EMPTY_RUNS_KEPT: usize = 50;
@@ -23,20 +23,14 @@ const EMPTY_RUNS_KEPT: usize = 50;
 /// Returns the group, and refuses if it has a run in progress.
 pub(super) fn find_idle_group<R: Read>(cx: &Context<'_, '_, R>, name: &Name) -> Outcome<Group> {
     match cx.txn.group(name)? {
-        None => refuse(
-            ErrorKind::NotFound,
-            format!("there is no group {name}; see `holdfastctl get groups`"),
-        ),
+        None => refuse::not_found(format!("there is no group {name}; see `holdfastctl get groups`")),
         Some(Group {
             active_run: Some(run),
             ..
-        }) => refuse(
-            ErrorKind::Conflict,
-            format!(
-                "run {} of group {name} is in progress; wait, or cancel its job (see `holdfastctl get jobs`)",
-                run.number
-            ),
-        ),
+        }) => refuse::conflict(format!(
+            "run {} of group {name} is in progress; wait, or cancel its job (see `holdfastctl get jobs`)",
+            run.number
+        )),
         Some(group) => Ok(group),
     }
 }
@@ -102,13 +96,10 @@ pub(super) fn queue<R: Read>(
 ) -> Outcome {
     let (group, mut run, index) = find_turn(cx, id, source)?;
     if run.members[index].job.is_some() {
-        return refuse(
-            ErrorKind::Conflict,
-            format!("the backup of {source} is already queued"),
-        );
+        return refuse::conflict(format!("the backup of {source} is already queued"));
     }
     let Reply::Job(mut job) = jobs::create(cx, job_id, &JobWork::Backup, source, agent)? else {
-        return refuse(ErrorKind::Internal, "unexpected reply when creating a job");
+        return refuse::internal("unexpected reply when creating a job");
     };
     job.requested_by = group.label();
     cx.txn.put(keys::job(job.id), &*job)?;
@@ -132,7 +123,7 @@ pub(super) fn give_up<R: Read>(
         .transpose()?
         .flatten();
     if job.as_ref().is_some_and(|job| job.state == JobState::Running) {
-        return refuse(ErrorKind::Conflict, format!("the backup of {source} is running"));
+        return refuse::conflict(format!("the backup of {source} is running"));
     }
     let reason = turns::truncate_error(reason);
     run.members[index].error = Some(reason.clone());
@@ -157,13 +148,10 @@ fn find_turn<R: Read>(
         Some((group, run, index)) if run.id() == *id && run.members[index].source == *source => {
             Ok((group, run, index))
         }
-        _ => refuse(
-            ErrorKind::Conflict,
-            format!(
-                "run {} of group {} is not waiting for {source}",
-                id.number, id.group
-            ),
-        ),
+        _ => refuse::conflict(format!(
+            "run {} of group {} is not waiting for {source}",
+            id.number, id.group
+        )),
     }
 }
 
@@ -186,7 +174,7 @@ pub(super) fn expire<R: Read>(
         .map(|group| cx.txn.group_settings_times(&group))
         .transpose()?;
     if current_times != Some(settings_times) {
-        return refuse(ErrorKind::Conflict, stale_message);
+        return refuse::conflict(stale_message);
     }
     let had_good_run = cx.txn.good_group_run(name, None)?.is_some();
     let mut expiring: Vec<Snapshot> = Vec::new();
@@ -194,7 +182,7 @@ pub(super) fn expire<R: Read>(
         let run = cx.txn.group_run(id)?;
         let Some(mut run) = run.filter(|run| run.group == *name && run.state != GroupRunState::Running)
         else {
-            return refuse(ErrorKind::Conflict, stale_message);
+            return refuse::conflict(stale_message);
         };
         run.is_expired = true;
         save(cx, &run)?;
@@ -208,13 +196,12 @@ pub(super) fn expire<R: Read>(
     }
     // The remaining snapshots belong to a source that the retention decision did not consider.
     if !expiring.is_empty() {
-        return refuse(ErrorKind::Conflict, stale_message);
+        return refuse::conflict(stale_message);
     }
     if had_good_run && cx.txn.good_group_run(name, None)?.is_none() {
-        return refuse(
-            ErrorKind::Conflict,
-            format!("retention never deletes the last good run of group {name}"),
-        );
+        return refuse::conflict(format!(
+            "retention never deletes the last good run of group {name}"
+        ));
     }
     Ok(Reply::Count(ids.len() as u64))
 }

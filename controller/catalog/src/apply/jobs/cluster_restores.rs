@@ -6,7 +6,7 @@ use crate::{
     model::{ClusterRestoreSpec, RecoverySpec, SnapshotState},
     query::Queries,
 };
-use holdfast_core::{ErrorKind, SnapshotId, SourceRef};
+use holdfast_core::{SnapshotId, SourceRef};
 
 /// Maximum length of each string in a recovery target, in bytes. Restore point names have at most 63.
 const TARGET_TEXT_MAX: usize = 128;
@@ -28,13 +28,10 @@ pub(super) fn check<R: Read>(
         || spec.target.len() > PATH_MAX
         || spec.action.len() > TARGET_TEXT_MAX;
     if is_too_large {
-        return refuse(
-            ErrorKind::TooLarge,
-            format!(
-                "a restore can relocate at most {TABLESPACES_MAX} tablespaces, and a path must not exceed \
-                 {PATH_MAX} bytes"
-            ),
-        );
+        return refuse::too_large(format!(
+            "a restore can relocate at most {TABLESPACES_MAX} tablespaces, and a path must not exceed \
+             {PATH_MAX} bytes"
+        ));
     }
     Ok(())
 }
@@ -50,10 +47,7 @@ pub(super) fn check_visible<R: Read>(
         .as_ref()
         .is_some_and(|s| s.state == SnapshotState::Visible && s.source == *source_name);
     if !is_visible {
-        return refuse(
-            ErrorKind::NotFound,
-            format!("there is no snapshot {id} of {source_name} to restore"),
-        );
+        return refuse::not_found(format!("there is no snapshot {id} of {source_name} to restore"));
     }
     Ok(())
 }
@@ -72,19 +66,15 @@ pub(super) fn check_backup<R: Read>(
         // If the source has no record, its kind is unknown and the request is allowed.
         .is_none_or(|source| source.postgres.is_some());
     if !is_postgres {
-        return refuse(
-            ErrorKind::Invalid,
-            format!("source {source_name} is not a PostgreSQL cluster"),
-        );
+        return refuse::invalid(format!("source {source_name} is not a PostgreSQL cluster"));
     }
     let texts = recovery
         .iter()
         .flat_map(|spec| [&spec.target, &spec.value, &spec.timeline]);
     if texts.into_iter().any(|text| text.len() > TARGET_TEXT_MAX) {
-        return refuse(
-            ErrorKind::TooLarge,
-            format!("a recovery target must not exceed {TARGET_TEXT_MAX} bytes"),
-        );
+        return refuse::too_large(format!(
+            "a recovery target must not exceed {TARGET_TEXT_MAX} bytes"
+        ));
     }
     Ok(())
 }

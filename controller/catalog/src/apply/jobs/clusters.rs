@@ -36,14 +36,11 @@ pub(super) fn check_no_other_backup<R: Read>(
         && let Some(other) = cx.txn.job(other)?
         && other.state == JobState::Running
     {
-        return refuse(
-            ErrorKind::Conflict,
-            format!(
-                "the PostgreSQL cluster {system_id} is being backed up as {} by job {1}; wait, or run: \
-                 holdfastctl job cancel {1}",
-                other.source, other.id
-            ),
-        );
+        return refuse::conflict(format!(
+            "the PostgreSQL cluster {system_id} is being backed up as {} by job {1}; wait, or run: \
+             holdfastctl job cancel {1}",
+            other.source, other.id
+        ));
     }
     Ok(())
 }
@@ -93,7 +90,7 @@ pub(crate) fn check_same_cluster<R: Read>(
              kind; give the new source another name"
         )
     };
-    refuse(kind, text)
+    refuse::with_kind(kind, text)
 }
 
 /// Returns the advice for a server that runs a different cluster than its source.

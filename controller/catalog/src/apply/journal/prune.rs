@@ -21,7 +21,7 @@ use crate::{
     query::Queries,
 };
 use holdfast_core::Generation;
-use holdfast_core::{ErrorKind, SnapshotId, SourceRef, StreamRange, VaultId};
+use holdfast_core::{SnapshotId, SourceRef, StreamRange, VaultId};
 
 /// Removes files from one generation of a source's journal, and replies with the number removed.
 ///
@@ -36,16 +36,13 @@ pub(crate) fn prune_files<R: Read>(
 ) -> Outcome {
     gc::check_batch(file_names.len())?;
     let Some(mut source) = cx.txn.source(name)? else {
-        return refuse(ErrorKind::NotFound, format!("there is no source {name}"));
+        return refuse::not_found(format!("there is no source {name}"));
     };
     // Also refuse during a backup, which needs all WAL that was archived since it began.
     if source.open_session.is_some() || cx.txn.history_hash(name)? != *expected_history_hash {
-        return refuse(
-            ErrorKind::Conflict,
-            format!(
-                "the snapshots of {name} changed after the retention decision was made; it will be recomputed"
-            ),
-        );
+        return refuse::conflict(format!(
+            "the snapshots of {name} changed after the retention decision was made; it will be recomputed"
+        ));
     }
     let file_kinds = FileKinds::of(cx, &source)?;
     // The current generation's journal is part of the source's record. Each generation that a journal reset has closed
@@ -58,7 +55,7 @@ pub(crate) fn prune_files<R: Read>(
         .filter(|journal| journal.generation() == generation);
     let closed_journal = closed_record.as_mut().map(|record| &mut record.journal);
     let Some(journal) = current_journal.or(closed_journal) else {
-        return refuse(ErrorKind::NotFound, format!("source {name} has no journal"));
+        return refuse::not_found(format!("source {name} has no journal"));
     };
     let mut removed = 0;
     for file_name in file_names {

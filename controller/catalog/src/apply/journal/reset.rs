@@ -10,26 +10,22 @@ use crate::{
     query::Queries,
 };
 use holdfast_core::Generation;
-use holdfast_core::{ErrorKind, SourceRef};
+use holdfast_core::SourceRef;
 
 /// Starts the next journal generation of a PostgreSQL source, and replies with its number.
 pub(crate) fn reset<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> Outcome {
     let Some(mut source) = cx.txn.source(name)? else {
-        return refuse(ErrorKind::NotFound, format!("there is no source {name}"));
+        return refuse::not_found(format!("there is no source {name}"));
     };
     if source.journal_mode().is_some() {
-        return refuse(
-            ErrorKind::Invalid,
-            format!(
-                "only the journal of a PostgreSQL source can be reset; {name} starts a new stream when it needs one"
-            ),
-        );
+        return refuse::invalid(format!(
+            "only the journal of a PostgreSQL source can be reset; {name} starts a new stream when it needs one"
+        ));
     }
     if !source.has_journal() {
-        return refuse(
-            ErrorKind::Invalid,
-            format!("source {name} has no journal to reset; it is not a PostgreSQL source"),
-        );
+        return refuse::invalid(format!(
+            "source {name} has no journal to reset; it is not a PostgreSQL source"
+        ));
     }
     if source.open_session.is_some() {
         let cancel = source
@@ -39,13 +35,12 @@ pub(crate) fn reset<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> O
             "source {name} is being backed up; wait{}",
             cancel.unwrap_or_default()
         );
-        return refuse(ErrorKind::Conflict, text);
+        return refuse::conflict(text);
     }
     let Some(next) = source.generation().next() else {
-        return refuse(
-            ErrorKind::TooLarge,
-            format!("the journal of {name} has been reset too many times; create a new source"),
-        );
+        return refuse::too_large(format!(
+            "the journal of {name} has been reset too many times; create a new source"
+        ));
     };
     advance(cx, &mut source, next)?;
     cx.txn.put(keys::source(name), &source)?;

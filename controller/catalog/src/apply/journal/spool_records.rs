@@ -41,17 +41,15 @@ pub(crate) fn open<R: Read>(
 ) -> Outcome {
     check_agent(cx, &spool)?;
     let Some(mut source) = cx.txn.source(name)? else {
-        return refuse(
-            ErrorKind::NotFound,
-            format!("there is no source {name}; create it first: holdfastctl apply -f FILE"),
-        );
+        return refuse::not_found(format!(
+            "there is no source {name}; create it first: holdfastctl apply -f FILE"
+        ));
     };
     sessions::check_serves(&source, spool.agent)?;
     if source.postgres.is_none() {
-        return refuse(
-            ErrorKind::Invalid,
-            format!("source {name} has no WAL archive; it is not a PostgreSQL source"),
-        );
+        return refuse::invalid(format!(
+            "source {name} has no WAL archive; it is not a PostgreSQL source"
+        ));
     }
     clusters::check_same_cluster(cx, &source, system_id, ErrorKind::Conflict)?;
     let mut journal = source.journal.take().unwrap_or_else(|| Journal::new(system_id));
@@ -73,13 +71,10 @@ pub(crate) fn open<R: Read>(
         .tails
         .retain(|record| !spool.has_same_host(record) && !spool.has_same_mark(record));
     if journal.tails.len() >= limits::JOURNAL_TAILS_MAX {
-        return refuse(
-            ErrorKind::TooLarge,
-            format!(
-                "more than {} spools of {name} are not drained",
-                limits::JOURNAL_TAILS_MAX
-            ),
-        );
+        return refuse::too_large(format!(
+            "more than {} spools of {name} are not drained",
+            limits::JOURNAL_TAILS_MAX
+        ));
     }
     journal.tails.push(SpoolRecord {
         agent: spool.agent.clone(),
@@ -119,15 +114,14 @@ pub(crate) fn give_up<R: Read>(
     marks: &[[u8; 16]],
 ) -> Outcome {
     let Some(mut source) = cx.txn.source(name)? else {
-        return refuse(ErrorKind::NotFound, format!("there is no source {name}"));
+        return refuse::not_found(format!("there is no source {name}"));
     };
     let is_lost = |record: &SpoolRecord| record.agent == *agent && marks.contains(&record.mark);
     let journal = source.journal.as_mut();
     let Some(journal) = journal.filter(|journal| journal.tails.iter().any(is_lost)) else {
-        return refuse(
-            ErrorKind::NotFound,
-            format!("agent {agent} has no spool with pending WAL of {name}: there is nothing to give up"),
-        );
+        return refuse::not_found(format!(
+            "agent {agent} has no spool with pending WAL of {name}: there is nothing to give up"
+        ));
     };
     journal.tails.retain(|record| !is_lost(record));
     cx.txn.put(keys::source(name), &source)?;
@@ -138,9 +132,9 @@ pub(crate) fn give_up<R: Read>(
 fn check_agent<R: Read>(cx: &Context<'_, '_, R>, spool: &SpoolId<'_>) -> Outcome<()> {
     match cx.txn.agent(spool.agent)? {
         Some(agent) if agent.incarnation == spool.incarnation => Ok(()),
-        _ => refuse(
-            ErrorKind::Denied,
-            format!("agent {} was deleted or replaced by a newer host", spool.agent),
-        ),
+        _ => refuse::denied(format!(
+            "agent {} was deleted or replaced by a newer host",
+            spool.agent
+        )),
     }
 }

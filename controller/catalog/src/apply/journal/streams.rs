@@ -12,7 +12,7 @@ use crate::{
     model::{Journal, JournalMode, SessionState, Source, SourceSpec},
     query::{Queries, groups::GroupQueries as _, ranges::RangeQueries as _},
 };
-use holdfast_core::{ErrorKind, SessionId, StreamRange, is_range_entry, limits};
+use holdfast_core::{SessionId, StreamRange, is_range_entry, limits};
 
 /// The kinds of files that a journal holds, which determine how its range entries are recorded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,7 +55,7 @@ impl FileKinds {
             (self == Self::Ranges || self.is_range(name)) && StreamRange::from_entry_name(name).is_none()
         };
         match names.find(is_invalid) {
-            Some(name) => refuse(ErrorKind::Invalid, format!("{name} is not a valid range entry")),
+            Some(name) => refuse::invalid(format!("{name} is not a valid range entry")),
             None => Ok(()),
         }
     }
@@ -94,10 +94,9 @@ pub(crate) fn check_change<R: Read>(
         journal_obstacle
     };
     match obstacle {
-        Some(obstacle) => refuse(
-            ErrorKind::Conflict,
-            format!("source {name} {obstacle}, so its kind cannot change; use another name"),
-        ),
+        Some(obstacle) => refuse::conflict(format!(
+            "source {name} {obstacle}, so its kind cannot change; use another name"
+        )),
         None => Ok(()),
     }
 }
@@ -111,7 +110,7 @@ pub(crate) fn check_backup(source: &Source) -> Outcome<()> {
     } else {
         return Ok(());
     };
-    refuse(ErrorKind::Invalid, format!("source {} {reason}", source.source))
+    refuse::invalid(format!("source {} {reason}", source.source))
 }
 
 /// Deletes a source that has streams and no snapshots. Agents stop following it at once. Its record is removed by a
@@ -122,7 +121,7 @@ pub(crate) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, source: &Source) -> O
     // The controller only completes an operator's deletion. If the source is not marked as deleted, that deletion was
     // undone.
     if cx.proposal.actor == Actor::System && !source.is_deleted() {
-        return refuse(ErrorKind::Conflict, format!("source {name} was applied again"));
+        return refuse::conflict(format!("source {name} was applied again"));
     }
     let sessions: Vec<SessionId> = source.journal.iter().flat_map(Journal::sessions).collect();
     for id in sessions {

@@ -83,10 +83,7 @@ pub(crate) fn track_objects<R: Read>(cx: &mut Context<'_, '_, R>, phase: Option<
         let active = roster.active;
         let holds_objects = |id| id == active || replication.holders.contains(&id);
         if !roster.has_min_copies(holds_objects) {
-            return refuse(
-                ErrorKind::Unavailable,
-                "too few in-sync controllers have stored the data; try again",
-            );
+            return refuse::unavailable("too few in-sync controllers have stored the data; try again");
         }
         for member in roster
             .members
@@ -113,12 +110,9 @@ pub(crate) fn check_name_is_free<R: Read>(cx: &Context<'_, '_, R>, name: &Name) 
         .roster()?
         .is_some_and(|roster| roster.named(name).is_some())
     {
-        return refuse(
-            ErrorKind::Conflict,
-            format!(
-                "controller {name} is already a member; choose another name, or first run: holdfastctl cluster remove {name}"
-            ),
-        );
+        return refuse::conflict(format!(
+            "controller {name} is already a member; choose another name, or first run: holdfastctl cluster remove {name}"
+        ));
     }
     Ok(())
 }
@@ -186,7 +180,7 @@ pub(crate) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &RosterChange
                 deleted_at: 0,
             }
         }
-        (None, _) => return refuse(ErrorKind::Conflict, "this cluster has only one controller"),
+        (None, _) => return refuse::conflict("this cluster has only one controller"),
     };
     cx.txn.put(vec![keys::ROSTER], &roster)?;
     Ok(Reply::Done)
@@ -241,7 +235,7 @@ fn update<R: Read>(cx: &mut Context<'_, '_, R>, roster: &mut Roster, change: &Ro
         }
         RosterChange::Activate { id } => {
             if !roster.is_in_sync(*id) || !roster.voters().contains(id) {
-                return refuse(ErrorKind::Conflict, format!("node {id} is not an in-sync voter"));
+                return refuse::conflict(format!("node {id} is not an in-sync voter"));
             }
             (roster.active, roster.tenure) = (*id, cx.index);
             advertise_active_first(cx, roster)?;
@@ -277,7 +271,7 @@ fn advertise_active_first<R: Read>(cx: &mut Context<'_, '_, R>, roster: &Roster)
 fn find_follower(roster: &mut Roster, id: u64) -> Outcome<&mut Member> {
     match roster.members.iter_mut().find(|member| member.peer.id == id) {
         Some(member) if id != roster.active => Ok(member),
-        _ => refuse(ErrorKind::Conflict, format!("node {id} is not a follower")),
+        _ => refuse::conflict(format!("node {id} is not a follower")),
     }
 }
 
@@ -291,35 +285,30 @@ fn add<R: Read>(
 ) -> Outcome<()> {
     check_name_is_free(cx, name)?;
     if is_witness && is_async {
-        return refuse(ErrorKind::Invalid, "a witness cannot be asynchronous");
+        return refuse::invalid("a witness cannot be asynchronous");
     }
     let mut applicants = cx.txn.applicants()?;
     let Some(peer) = applicants.named(name) else {
-        return refuse(ErrorKind::NotFound, format!("controller {name} has not joined"));
+        return refuse::not_found(format!("controller {name} has not joined"));
     };
     if roster.members.len() >= MEMBERS_MAX {
-        return refuse(
-            ErrorKind::TooLarge,
-            format!("a cluster has at most {MEMBERS_MAX} members; remove one first"),
-        );
+        return refuse::too_large(format!(
+            "a cluster has at most {MEMBERS_MAX} members; remove one first"
+        ));
     }
     let clashes = |other: &&Member| other.peer.address == peer.address || other.peer.key == peer.key;
     if let Some(Member { name: other, .. }) = roster.members.iter().find(clashes) {
-        return refuse(
-            ErrorKind::Conflict,
-            format!(
-                "member {other} has the same address or key; first run: holdfastctl cluster remove {other}"
-            ),
-        );
+        return refuse::conflict(format!(
+            "member {other} has the same address or key; first run: holdfastctl cluster remove {other}"
+        ));
     }
     if !is_witness {
         identity::add_address(cx, &peer.address)?;
         advertise_active_first(cx, roster)?;
     } else if let Some(Member { name: other, .. }) = roster.members.iter().find(|member| member.is_witness) {
-        return refuse(
-            ErrorKind::Conflict,
-            format!("a cluster has at most one witness; first run: holdfastctl cluster remove {other}"),
-        );
+        return refuse::conflict(format!(
+            "a cluster has at most one witness; first run: holdfastctl cluster remove {other}"
+        ));
     }
     roster.members.push(Member {
         is_witness,
@@ -340,7 +329,7 @@ fn set_addresses<R: Read>(
     let mut advertised = Vec::new();
     for (name, address) in changes {
         let Some(member) = roster.members.iter_mut().find(|member| member.name == *name) else {
-            return refuse(ErrorKind::NotFound, format!("there is no member {name}"));
+            return refuse::not_found(format!("there is no member {name}"));
         };
         let old = std::mem::replace(&mut member.peer.address, address.clone());
         if !member.is_witness {
@@ -351,10 +340,9 @@ fn set_addresses<R: Read>(
     for (name, address) in changes {
         let clashes = |other: &&Member| other.name != *name && other.peer.address == *address;
         if let Some(Member { name: other, .. }) = roster.members.iter().find(clashes) {
-            return refuse(
-                ErrorKind::Conflict,
-                format!("member {other} has the address {address}; change it in the same command"),
-            );
+            return refuse::conflict(format!(
+                "member {other} has the address {address}; change it in the same command"
+            ));
         }
     }
     for address in advertised {

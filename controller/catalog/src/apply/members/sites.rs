@@ -4,7 +4,7 @@ use crate::{
     apply::{Outcome, refuse},
     model::{Roster, SiteChange},
 };
-use holdfast_core::{ErrorKind, Name};
+use holdfast_core::Name;
 
 pub(super) fn change(roster: &mut Roster, change: &SiteChange) -> Outcome<()> {
     match change {
@@ -18,10 +18,9 @@ pub(super) fn change(roster: &mut Roster, change: &SiteChange) -> Outcome<()> {
         SiteChange::MinCopies { copies } => {
             let (min, max) = (roster.default_copies(), roster.data_voters());
             if copies.is_some_and(|copies| !(min..=max).contains(&copies)) {
-                return refuse(
-                    ErrorKind::Invalid,
-                    format!("with the current voters, the number of copies must be between {min} and {max}"),
-                );
+                return refuse::invalid(format!(
+                    "with the current voters, the number of copies must be between {min} and {max}"
+                ));
             }
             roster.required_copies = *copies;
             Ok(())
@@ -31,7 +30,7 @@ pub(super) fn change(roster: &mut Roster, change: &SiteChange) -> Outcome<()> {
 
 fn assign(roster: &mut Roster, name: &Name, site: &Name) -> Outcome<()> {
     let Some(member) = roster.members.iter_mut().find(|member| member.name == *name) else {
-        return refuse(ErrorKind::NotFound, format!("there is no member {name}"));
+        return refuse::not_found(format!("there is no member {name}"));
     };
     let previous = std::mem::replace(&mut member.site, site.clone());
     // If the previous site has lost its last store, treat the move as a rename: the new site becomes the preferred or
@@ -48,18 +47,14 @@ fn assign(roster: &mut Roster, name: &Name, site: &Name) -> Outcome<()> {
 
 fn prefer(roster: &mut Roster, site: &Name) -> Outcome<()> {
     if !roster.has_store_at(site) {
-        return refuse(
-            ErrorKind::NotFound,
-            format!("site {site} has no controller with a store; see `holdfastctl site list`"),
-        );
+        return refuse::not_found(format!(
+            "site {site} has no controller with a store; see `holdfastctl site list`"
+        ));
     }
     if roster.is_async_site(site) {
-        return refuse(
-            ErrorKind::Conflict,
-            format!(
-                "site {site} has only asynchronous controllers, which can lead only after a forced failover"
-            ),
-        );
+        return refuse::conflict(format!(
+            "site {site} has only asynchronous controllers, which can lead only after a forced failover"
+        ));
     }
     (roster.preferred_site, roster.return_after) = (site.clone(), 0);
     Ok(())

@@ -13,7 +13,7 @@ use crate::{
     query::Queries as _,
     split::{FormerMember, GENERATION_MAX, SEQUENCE_GAP, Split, SplitChange},
 };
-use holdfast_core::{ErrorKind, Name, StoreId};
+use holdfast_core::{Name, StoreId};
 
 pub(crate) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &SplitChange) -> Outcome {
     match change {
@@ -35,19 +35,16 @@ pub(crate) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &SplitChange)
 /// as former members.
 fn force<R: Read>(cx: &mut Context<'_, '_, R>, id: u64, generation: u64) -> Outcome<()> {
     let (Some(mut meta), Some(mut roster)) = (cx.txn.meta()?, cx.txn.roster()?) else {
-        return refuse(ErrorKind::Conflict, "this cluster has only one controller");
+        return refuse::conflict("this cluster has only one controller");
     };
     let Some(survivor) = roster.member(id).cloned() else {
-        return refuse(ErrorKind::Conflict, format!("node {id} is not a member"));
+        return refuse::conflict(format!("node {id} is not a member"));
     };
     if generation <= meta.generation || generation > GENERATION_MAX {
-        return refuse(
-            ErrorKind::Conflict,
-            format!(
-                "generation {generation} cannot follow generation {}",
-                meta.generation
-            ),
-        );
+        return refuse::conflict(format!(
+            "generation {generation} cannot follow generation {}",
+            meta.generation
+        ));
     }
     let sequence_gap = SEQUENCE_GAP * (generation - meta.generation);
     meta.generation = generation;
@@ -101,16 +98,12 @@ fn force<R: Read>(cx: &mut Context<'_, '_, R>, id: u64, generation: u64) -> Outc
 fn resolve<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, store: Option<StoreId>) -> Outcome<()> {
     let mut split = Split::read(&*cx.txn)?.unwrap_or_default();
     let Some(index) = split.former.iter().position(|member| member.name == *name) else {
-        return refuse(
-            ErrorKind::NotFound,
-            format!("{name} is not an unresolved former member"),
-        );
+        return refuse::not_found(format!("{name} is not an unresolved former member"));
     };
     if store.is_some_and(|store| split.imported.contains(&store)) {
-        return refuse(
-            ErrorKind::Conflict,
-            format!("this store was already imported for another member; specify the store of {name}"),
-        );
+        return refuse::conflict(format!(
+            "this store was already imported for another member; specify the store of {name}"
+        ));
     }
     split.former.remove(index);
     split.imported.extend(store);
@@ -126,7 +119,7 @@ fn resolve<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, store: Option<Stor
 fn reopen<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, store: StoreId) -> Outcome<()> {
     let was_forced = cx.txn.meta()?.is_some_and(|meta| meta.generation > 1);
     let Some(roster) = cx.txn.roster()?.filter(|_| was_forced) else {
-        return refuse(ErrorKind::Conflict, "no failover was forced in this cluster");
+        return refuse::conflict("no failover was forced in this cluster");
     };
     let mut split = Split::read(&*cx.txn)?.unwrap_or(Split {
         forced_at: cx.now,

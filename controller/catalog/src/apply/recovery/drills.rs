@@ -12,7 +12,7 @@ use crate::{
     query::Queries as _,
     recovery::RecoveryQueries as _,
 };
-use holdfast_core::{ErrorKind, JobId, Name};
+use holdfast_core::{JobId, Name};
 use holdfast_net::drill_report::Report;
 use holdfast_recovery::{Run, RunId, RunKind};
 use std::collections::BTreeSet;
@@ -46,7 +46,7 @@ fn start<R: Read>(cx: &mut Context<'_, '_, R>, run: &Run) -> Outcome {
                 "drill {} of plan {plan} has not finished; see `holdfastctl plan runs {plan}`",
                 open.run
             );
-            return refuse(ErrorKind::Conflict, text);
+            return refuse::conflict(text);
         }
         None => {}
     }
@@ -55,10 +55,7 @@ fn start<R: Read>(cx: &mut Context<'_, '_, R>, run: &Run) -> Outcome {
         .iter()
         .any(|run| run.kind == RunKind::Real && run.state.is_active())
     {
-        return refuse(
-            ErrorKind::Conflict,
-            format!("plan {plan} cannot be drilled while it is running"),
-        );
+        return refuse::conflict(format!("plan {plan} cannot be drilled while it is running"));
     }
     let agents: BTreeSet<Name> = run
         .steps
@@ -78,7 +75,7 @@ fn start<R: Read>(cx: &mut Context<'_, '_, R>, run: &Run) -> Outcome {
                 "agent {agent} has not cleaned up after the previous drill (job {}); check that it is running",
                 job.id
             );
-            return refuse(ErrorKind::Conflict, text);
+            return refuse::conflict(text);
         }
     }
     super::start(cx, run.clone())?;
@@ -108,10 +105,7 @@ fn clean_up<R: Read>(
 ) -> Outcome {
     let mut open = find(cx, plan, run)?;
     let Some(cleanup) = open.cleanup.iter_mut().find(|cleanup| cleanup.agent == *agent) else {
-        return refuse(
-            ErrorKind::NotFound,
-            format!("agent {agent} has no part in drill {run}"),
-        );
+        return refuse::not_found(format!("agent {agent} has no part in drill {run}"));
     };
     let previous = cleanup.job.map(|job| cx.txn.job(job)).transpose()?.flatten();
     if previous.is_some_and(|job| !job.state.is_over()) {
@@ -158,6 +152,6 @@ fn finish<R: Read>(cx: &mut Context<'_, '_, R>, plan: &Name, run: RunId, report:
 fn find<R: Read>(cx: &Context<'_, '_, R>, plan: &Name, run: RunId) -> Outcome<OpenDrill> {
     match cx.txn.open_drill(plan)? {
         Some(open) if open.run == run => Ok(open),
-        _ => refuse(ErrorKind::Conflict, format!("drill {run} is already closed")),
+        _ => refuse::conflict(format!("drill {run} is already closed")),
     }
 }

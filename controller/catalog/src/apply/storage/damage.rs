@@ -8,7 +8,7 @@ use crate::{
     model::{RootDamage, VaultUse},
     query::{PackDamage, Queries},
 };
-use holdfast_core::{ErrorKind, PackId, SnapshotId, SourceRef, VaultId, limits};
+use holdfast_core::{PackId, SnapshotId, SourceRef, VaultId, limits};
 
 /// Records the `damaged` packs, and clears the damage records of the `intact` ones.
 pub(crate) fn record_packs<R: Read>(
@@ -17,10 +17,10 @@ pub(crate) fn record_packs<R: Read>(
     intact: &[PackId],
 ) -> Outcome<()> {
     if damaged.len() + intact.len() > limits::LIST_PAGE {
-        return refuse(
-            ErrorKind::TooLarge,
-            format!("at most {} packs can be reported at once", limits::LIST_PAGE),
-        );
+        return refuse::too_large(format!(
+            "at most {} packs can be reported at once",
+            limits::LIST_PAGE
+        ));
     }
     for id in damaged {
         // Skip packs that were deleted or are already recorded as damaged. Commit checks have ignored them since that
@@ -57,10 +57,10 @@ pub(crate) fn record_roots<R: Read>(
     intact: &[(VaultId, SnapshotId)],
 ) -> Outcome {
     if damaged.len() + intact.len() > limits::LIST_PAGE {
-        return refuse(
-            ErrorKind::TooLarge,
-            format!("at most {} roots can be reported at once", limits::LIST_PAGE),
-        );
+        return refuse::too_large(format!(
+            "at most {} roots can be reported at once",
+            limits::LIST_PAGE
+        ));
     }
     for id in damaged {
         if let Some((source, damage)) = root_record(cx, *id)?

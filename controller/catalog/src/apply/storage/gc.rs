@@ -13,7 +13,7 @@ use crate::{
     model::{GcRun, SessionState, SnapshotState, VaultUse},
     query::{PackPlace, Queries},
 };
-use holdfast_core::{ErrorKind, PackId, SnapshotId, SourceRef, VaultId, count_of};
+use holdfast_core::{PackId, SnapshotId, SourceRef, VaultId, count_of};
 use std::collections::BTreeSet;
 
 /// Maximum number of packs or snapshots in one command. This bounds the log entry and the resulting database batch.
@@ -21,13 +21,10 @@ pub const GC_BATCH: usize = 1024;
 
 fn check_not_running<R: Read>(cx: &Context<'_, '_, R>) -> Outcome<()> {
     match cx.txn.gc_run()? {
-        Some(run) => refuse(
-            ErrorKind::Conflict,
-            format!(
-                "garbage collection is already running (since entry {})",
-                run.fence
-            ),
-        ),
+        Some(run) => refuse::conflict(format!(
+            "garbage collection is already running (since entry {})",
+            run.fence
+        )),
         None => Ok(()),
     }
 }
@@ -59,14 +56,11 @@ pub(crate) fn begin_exclusive<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
         .into_iter()
         .partition(|session| session.is_journal);
     if let Some(session) = backup_sessions.first() {
-        return refuse(
-            ErrorKind::Conflict,
-            format!(
-                "{} in progress, including {}; try again when no backup is running",
-                count_of(backup_sessions.len(), "backup"),
-                session.source
-            ),
-        );
+        return refuse::conflict(format!(
+            "{} in progress, including {}; try again when no backup is running",
+            count_of(backup_sessions.len(), "backup"),
+            session.source
+        ));
     }
     // Agents keep files until they are in a page, so they resend whatever these sessions had not yet committed.
     for session in journal_sessions {
@@ -79,8 +73,7 @@ pub(crate) fn begin_exclusive<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
 pub(crate) fn end<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64) -> Outcome {
     check_batch_and_fence(cx, fence, 0)?;
     if !cx.txn.condemned_packs()?.is_empty() {
-        return refuse(
-            ErrorKind::Conflict,
+        return refuse::conflict(
             "some packs are still marked for deletion; they must be kept or deleted first",
         );
     }
@@ -110,20 +103,14 @@ pub(crate) fn remove_snapshots<R: Read>(
             continue;
         };
         if snapshot.state != SnapshotState::Deleted {
-            return refuse(ErrorKind::Conflict, format!("snapshot {id} is not deleted"));
+            return refuse::conflict(format!("snapshot {id} is not deleted"));
         }
         snapshots::check_hold(cx, &snapshot)?;
         if parents_in_use.contains(id) {
-            return refuse(
-                ErrorKind::Conflict,
-                format!("a running backup depends on snapshot {id}"),
-            );
+            return refuse::conflict(format!("a running backup depends on snapshot {id}"));
         }
         if snapshot.undo_left(now, ignore_undo) > 0 {
-            return refuse(
-                ErrorKind::Conflict,
-                format!("snapshot {id} can still be undeleted"),
-            );
+            return refuse::conflict(format!("snapshot {id} can still be undeleted"));
         }
         cx.txn.delete(keys::snapshot(*id));
         crate::apply::groups::turns::unlink_snapshot(cx, *id)?;
@@ -260,10 +247,7 @@ pub(crate) fn delete_packs<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, pac
 /// Refuses a command with more than `GC_BATCH` items.
 pub(crate) fn check_batch(items: usize) -> Outcome<()> {
     if items > GC_BATCH {
-        return refuse(
-            ErrorKind::TooLarge,
-            format!("a command can contain at most {GC_BATCH} items"),
-        );
+        return refuse::too_large(format!("a command can contain at most {GC_BATCH} items"));
     }
     Ok(())
 }
@@ -277,7 +261,7 @@ pub(crate) fn check_batch_and_fence<R: Read>(
     check_batch(items)?;
     match cx.txn.gc_run()? {
         Some(run) if run.fence == fence => Ok(()),
-        Some(_) => refuse(ErrorKind::Fenced, "another garbage collection is running"),
-        None => refuse(ErrorKind::Fenced, "this garbage collection has finished"),
+        Some(_) => refuse::fenced("another garbage collection is running"),
+        None => refuse::fenced("this garbage collection has finished"),
     }
 }

@@ -11,7 +11,7 @@ use crate::{
     query::Queries as _,
     split::{Split, SplitChange},
 };
-use holdfast_core::{ErrorKind, PackId, SnapshotId, VaultId};
+use holdfast_core::{PackId, SnapshotId, VaultId};
 use holdfast_store::{BucketAddress, ObjectKind};
 
 const UNRESOLVED_FAILOVER: &str = "a forced failover has unresolved former members";
@@ -20,7 +20,7 @@ pub(crate) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &PrimaryChang
     let record = match (PrimaryBucket::read(&*cx.txn)?, change) {
         (_, PrimaryChange::Discard { fence, packs, roots }) => return discard(cx, *fence, packs, roots),
         (_, PrimaryChange::Adopt { .. }) if cx.txn.roster()?.is_some() => {
-            return refuse(ErrorKind::Conflict, "only a single controller can adopt a bucket");
+            return refuse::conflict("only a single controller can adopt a bucket");
         }
         (_, PrimaryChange::Adopt { address }) => new_record(address, Phase::Bucket, cx.index),
         (
@@ -33,7 +33,7 @@ pub(crate) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &PrimaryChang
             accepts_damage: *accepts_damage,
             ..move_to_bucket(cx, record, address)?
         },
-        (None, _) => return refuse(ErrorKind::Conflict, "the primary store is a directory"),
+        (None, _) => return refuse::conflict("the primary store is a directory"),
         (Some(mut record), PrimaryChange::MoveToDirectory { accepts_damage }) => {
             match record.phase {
                 Phase::Bucket => begin(&mut record, Phase::ToDirectory, cx.index),
@@ -93,15 +93,15 @@ fn move_to_bucket<R: Read>(
 ) -> Outcome<PrimaryBucket> {
     let Some(mut record) = record.filter(|record| record.phase != Phase::Directory) else {
         if Split::read(&*cx.txn)?.is_some() {
-            return refuse(ErrorKind::Conflict, UNRESOLVED_FAILOVER);
+            return refuse::conflict(UNRESOLVED_FAILOVER);
         }
         return Ok(new_record(address, Phase::ToBucket, cx.index));
     };
     if record.address.id != address.id {
-        return refuse(
-            ErrorKind::Conflict,
-            format!("the cluster already uses the bucket {}", record.address.location),
-        );
+        return refuse::conflict(format!(
+            "the cluster already uses the bucket {}",
+            record.address.location
+        ));
     }
     record.address.location.clone_from(&address.location);
     record.address.credentials.clone_from(&address.credentials);
@@ -128,7 +128,7 @@ fn finish<R: Read>(
         None
     };
     if let Some(obstacle) = obstacle {
-        return refuse(ErrorKind::Conflict, obstacle);
+        return refuse::conflict(obstacle);
     }
     if record.phase == Phase::ToBucket {
         begin(&mut record, Phase::Bucket, cx.index);
@@ -193,10 +193,7 @@ pub(crate) fn track_objects<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<Opt
             }
         }
         if revives {
-            return refuse(
-                ErrorKind::Conflict,
-                "the object was permanently deleted from the bucket",
-            );
+            return refuse::conflict("the object was permanently deleted from the bucket");
         }
     }
     let is_commit = matches!(
@@ -212,7 +209,7 @@ pub(crate) fn track_objects<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<Opt
         (DIRECTORY_HOLDER, BUCKET_HOLDER)
     };
     if !replication.holders.contains(&source) {
-        return refuse(ErrorKind::Unavailable, "the primary store has changed; try again");
+        return refuse::unavailable("the primary store has changed; try again");
     }
     if record.phase.is_migrating() && !replication.holders.contains(&target) {
         record.missed = cx.index;

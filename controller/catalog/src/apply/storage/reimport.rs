@@ -11,7 +11,7 @@ use crate::{
     query::Queries,
 };
 use holdfast_core::Generation;
-use holdfast_core::{ErrorKind, SessionId, SnapshotId};
+use holdfast_core::{SessionId, SnapshotId};
 
 pub(crate) fn import_packs<R: Read>(cx: &mut Context<'_, '_, R>, packs: &[RewrittenPack]) -> Outcome {
     gc::check_batch(packs.len())?;
@@ -28,26 +28,19 @@ pub(crate) fn import_snapshot<R: Read>(
         return Ok(Reply::Snapshot(Box::new(existing)));
     }
     if cx.txn.vault_use(snapshot.vault)?.last_loss_index > as_of_index {
-        return refuse(
-            ErrorKind::Conflict,
+        return refuse::conflict(
             "packs of this vault were deleted or found damaged since the check; restart the controller",
         );
     }
     let Some(mut source) = cx.txn.source(&snapshot.source)? else {
-        return refuse(
-            ErrorKind::NotFound,
-            format!("there is no source {}", snapshot.source),
-        );
+        return refuse::not_found(format!("there is no source {}", snapshot.source));
     };
     let sequence_key = keys::snapshot_by_source(&snapshot.source, snapshot.sequence);
     if cx.txn.record::<SnapshotId>(&sequence_key)?.is_some() {
-        return refuse(
-            ErrorKind::Conflict,
-            format!(
-                "snapshot {} cannot be imported, because another snapshot of {} already has number {}",
-                snapshot.id, snapshot.source, snapshot.sequence
-            ),
-        );
+        return refuse::conflict(format!(
+            "snapshot {} cannot be imported, because another snapshot of {} already has number {}",
+            snapshot.id, snapshot.source, snapshot.sequence
+        ));
     }
     // The catalog backup may have been taken while the snapshot's session was open.
     let open = cx.txn.open_sessions()?;

@@ -23,7 +23,7 @@ pub(crate) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &ReplicaChang
         ReplicaChange::Put { name, id, document } => return put(cx, name, *id, document),
         ReplicaChange::Delete { name } => {
             if cx.txn.get(&keys::replica(name))?.is_none() {
-                return refuse(ErrorKind::NotFound, format!("there is no store {name}"));
+                return refuse::not_found(format!("there is no store {name}"));
             }
             cx.txn.delete(keys::replica(name));
             forget_credentials(cx, name)?;
@@ -96,17 +96,13 @@ pub(crate) fn put<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, id: StoreId
         .iter()
         .find(|other| (other.id == id) != (other.name == *name))
     {
-        return refuse(
-            ErrorKind::Conflict,
-            format!("this location already contains store {}", other.name),
-        );
+        return refuse::conflict(format!("this location already contains store {}", other.name));
     }
     let previous = stores.iter().find(|record| record.id == id);
     if previous.is_none() && stores.len() >= REPLICAS_MAX {
-        return refuse(
-            ErrorKind::TooLarge,
-            format!("the limit of {REPLICAS_MAX} stores has been reached; delete one"),
-        );
+        return refuse::too_large(format!(
+            "the limit of {REPLICAS_MAX} stores has been reached; delete one"
+        ));
     }
     let record = ReplicaRecord {
         name: name.clone(),

@@ -8,7 +8,6 @@ use crate::{
     model::KeyChange,
     query::Queries as _,
 };
-use holdfast_core::ErrorKind;
 
 /// The error message for a step that was prepared for an epoch that is no longer current.
 pub const CONCURRENT_ROTATION: &str =
@@ -24,7 +23,7 @@ pub(crate) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &KeyChange) -
             ..
         } => {
             if cx.txn.key_objects(*vault)?.len() != *known_objects {
-                return refuse(ErrorKind::Conflict, CONCURRENT_ROTATION);
+                return refuse::conflict(CONCURRENT_ROTATION);
             }
             return identity::put_vault(cx, *vault, name, key_object);
         }

@@ -21,7 +21,7 @@ use crate::{
     split::Split,
 };
 use holdfast_core::Generation;
-use holdfast_core::{ErrorKind, Name, SourceRef, UnixMillis, VaultId, limits};
+use holdfast_core::{Name, SourceRef, UnixMillis, VaultId, limits};
 
 /// Imports a source and its agent. A source that already exists keeps its settings.
 ///
@@ -37,20 +37,14 @@ pub(crate) fn import_source<R: Read>(
 ) -> Outcome {
     let name = &imported.source;
     if cx.txn.vault(agent.vault)?.is_none() {
-        return refuse(
-            ErrorKind::NotFound,
-            format!("the vault of {name} was not taken over"),
-        );
+        return refuse::not_found(format!("the vault of {name} was not taken over"));
     }
     match cx.txn.agent(&agent.name)?.or(cx.txn.deleted_agent(&agent.name)?) {
         Some(existing) if existing.vault != agent.vault => {
-            return refuse(
-                ErrorKind::Conflict,
-                format!(
-                    "host {} has joined this cluster with a different vault from that of its old backups",
-                    agent.name
-                ),
-            );
+            return refuse::conflict(format!(
+                "host {} has joined this cluster with a different vault from that of its old backups",
+                agent.name
+            ));
         }
         Some(_) => {}
         None if is_agent_deleted => cx.txn.put(keys::agent_deleted(&agent.name), agent)?,
@@ -210,15 +204,15 @@ pub(crate) fn import_page<R: Read>(
         return Ok(Reply::Done);
     }
     let Some(mut source) = cx.txn.source(name)? else {
-        return refuse(ErrorKind::NotFound, format!("there is no source {name}"));
+        return refuse::not_found(format!("there is no source {name}"));
     };
     if new_page.files.len() > limits::JOURNAL_PAGE_FILES
         || !new_page.files.iter().all(|file| is_valid_file_name(&file.name))
     {
-        return refuse(
-            ErrorKind::Invalid,
-            format!("page {} of {name} contains data other than WAL", new_page.id),
-        );
+        return refuse::invalid(format!(
+            "page {} of {name} contains data other than WAL",
+            new_page.id
+        ));
     }
     let file_kinds = FileKinds::of(cx, &source)?;
     let generation = Generation::of_page(new_page.number);

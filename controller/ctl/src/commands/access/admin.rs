@@ -12,7 +12,7 @@ use crate::{
     cli::access::RenewArgs,
     cluster::bytes_of,
     context::Context,
-    error::{Result, fault, invalid, lift, lift_display},
+    error::{Result, denied, invalid, lift, lift_display, not_found},
     output,
     rows::VaultRow,
 };
@@ -40,11 +40,10 @@ pub(crate) async fn renew(dir: PathBuf, args: &RenewArgs) -> Result<()> {
         (Some(address), _) => vec![with_port(address).map_err(lift)?],
         (None, Some(context)) => context.addresses.clone(),
         (None, None) => {
-            return Err(fault(
-                ErrorKind::NotFound,
-                format!("no administrator context found in {}", dir.display()),
-            )
-            .with_hint("to recreate it, specify a controller with --address HOST:PORT"));
+            return Err(
+                not_found(format!("no administrator context found in {}", dir.display()))
+                    .with_hint("to recreate it, specify a controller with --address HOST:PORT"),
+            );
         }
     };
 
@@ -145,13 +144,10 @@ fn load_admin_context(dir: &Path) -> Result<Option<Context>> {
 
 fn check_same_cluster(kit: &RecoveryKit, context: &Context) -> Result<()> {
     if kit.cluster != context.cluster || kit.root.certificate() != &context.root {
-        return Err(fault(
-            ErrorKind::Denied,
-            format!(
-                "the recovery kit belongs to cluster {}, but the context belongs to cluster {}",
-                kit.cluster, context.cluster
-            ),
-        ));
+        return Err(denied(format!(
+            "the recovery kit belongs to cluster {}, but the context belongs to cluster {}",
+            kit.cluster, context.cluster
+        )));
     }
     Ok(())
 }

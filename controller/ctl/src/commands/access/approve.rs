@@ -4,10 +4,10 @@ use crate::{
     cli::ApproveArgs,
     cluster::{Cluster, Control, pages, request_id},
     effects,
-    error::{Result, fault},
+    error::{Result, not_found, unsupported},
     output::{self, Format, Row},
 };
-use holdfast_core::{ErrorKind, escape, escape_lines, message};
+use holdfast_core::{escape, escape_lines, message};
 use holdfast_proto::v1;
 use serde::Serialize;
 use serde_json::json;
@@ -25,7 +25,7 @@ pub(crate) async fn run(cluster: &Cluster, args: &ApproveArgs) -> Result<()> {
     let mut row = items.into_iter().find(|row| row.id == id).ok_or_else(|| {
         let text =
             format!("there is no open request {id}; it may have been used or rejected, or it has expired");
-        fault(ErrorKind::NotFound, text).with_hint("holdfastctl approve")
+        not_found(text).with_hint("holdfastctl approve")
     })?;
     if args.yes || args.reject {
         let request = v1::DecideApprovalRequest {
@@ -106,7 +106,7 @@ async fn set_rule(cluster: &Cluster, required: bool, reads: bool, format: Format
     // An older controller would ignore `reads` and change the whole rule.
     if reads && read_rule(cluster).await?.is_none() {
         let text = "this controller cannot require approval for reads";
-        return Err(fault(ErrorKind::Unsupported, text).with_hint("upgrade the controllers"));
+        return Err(unsupported(text).with_hint("upgrade the controllers"));
     }
     let request = v1::SetApprovalRuleRequest {
         request_id: request_id(),

@@ -15,12 +15,12 @@ use crate::{
     cli::{AuditArgs, AuditCommand, RestoreArgs},
     cluster::{Cluster, Control},
     commands::connect,
-    error::{Result, fault, invalid, io, lift},
+    error::{Result, conflict, findings, invalid, io, lift, unsupported},
     output::{self, Format, count_of},
     rows::AuditRow,
 };
 use file::{Export, Header};
-use holdfast_core::{ClusterId, ErrorKind, message};
+use holdfast_core::{ClusterId, message};
 use holdfast_net::{
     audit::{Break, Head, Record},
     audit_copy, durable, pem,
@@ -116,7 +116,7 @@ async fn export(source: &Source, number: u32, is_signed: bool, out: Option<&Path
     let (summary, log) = source.read(number).await?;
     if is_signed && summary.signature.is_none() {
         let text = "the controller did not sign the audit log";
-        return Err(fault(ErrorKind::Unsupported, text).with_hint("upgrade the controller, or omit --signed"));
+        return Err(unsupported(text).with_hint("upgrade the controller, or omit --signed"));
     }
     let header = Header::new(
         summary.cluster,
@@ -131,7 +131,7 @@ async fn export(source: &Source, number: u32, is_signed: bool, out: Option<&Path
     note_other_logs(number, source.logs().await?.len());
     match first_break {
         None => source.require_intact(),
-        Some(broken) => Err(fault(ErrorKind::Findings, format!("{}: {broken}", summary.name))),
+        Some(broken) => Err(findings(format!("{}: {broken}", summary.name))),
     }
 }
 
@@ -139,8 +139,7 @@ async fn export(source: &Source, number: u32, is_signed: bool, out: Option<&Path
 async fn export_to_file(header: &Header, log: Reader<'_>, path: &Path) -> Result<(u64, Option<Break>)> {
     if path.symlink_metadata().is_ok() {
         return Err(
-            fault(ErrorKind::Conflict, format!("{} already exists", path.display()))
-                .with_hint("choose another file for --out"),
+            conflict(format!("{} already exists", path.display())).with_hint("choose another file for --out")
         );
     }
     let write_error = || io(format!("write {}", path.display()));
@@ -190,7 +189,7 @@ fn verify_file(path: &Path, ca: Option<&Path>, earlier: Option<Export>) -> Resul
         .ok_or_else(|| invalid(format!("{} contains no certificate", ca.display())))?;
     let signature = export
         .signature()
-        .ok_or_else(|| fault(ErrorKind::Findings, format!("{} is not signed", export.name)))?;
+        .ok_or_else(|| findings(format!("{} is not signed", export.name)))?;
     verifier.finish(Some((signature, Fingerprint::of(root))))
 }
 
@@ -244,7 +243,7 @@ impl ChainVerifier {
         let name = &self.name;
         self.head
             .push(record)
-            .map_err(|broken| fault(ErrorKind::Findings, format!("{name}: {broken}")))?;
+            .map_err(|broken| findings(format!("{name}: {broken}")))?;
         if let Some(earlier) = &mut self.earlier
             && let Some(expected) = earlier.next_record()?
         {
@@ -253,7 +252,7 @@ impl ChainVerifier {
                     "the history was rewritten: record {} differs between {name} and {}",
                     record.sequence, earlier.name
                 );
-                return Err(fault(ErrorKind::Findings, text));
+                return Err(findings(text));
             }
             self.compared += 1;
         }
@@ -265,7 +264,7 @@ impl ChainVerifier {
         let name = &self.name;
         if self.head.sequence == 0 {
             // Every log starts with the record of `init`.
-            return Err(fault(ErrorKind::Findings, format!("{name} contains no records")));
+            return Err(findings(format!("{name} contains no records")));
         }
         if let Some(earlier) = &mut self.earlier
             && earlier.next_record()?.is_some()
@@ -275,17 +274,12 @@ impl ChainVerifier {
                  older of the two",
                 self.head.sequence, earlier.name
             );
-            return Err(fault(ErrorKind::Findings, text));
+            return Err(findings(text));
         }
         let signed_by = signature
             .map(|(signature, root)| audit_copy::verify_head(signature, root, self.cluster, self.head))
             .transpose()
-            .map_err(|error| {
-                fault(
-                    ErrorKind::Findings,
-                    format!("{name} has an invalid signature: {error}"),
-                )
-            })?;
+            .map_err(|error| findings(format!("{name} has an invalid signature: {error}")))?;
         Ok(VerificationReport {
             signed_by,
             cluster: self.cluster,

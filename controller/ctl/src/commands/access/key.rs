@@ -10,7 +10,7 @@ use crate::{
     cli::{KeyArgs, KeyCommand},
     cluster::{Cluster, Control, bytes_of, request_id, retry},
     commands::get,
-    error::{Result, fault, lift},
+    error::{Result, conflict, denied, fault, lift, not_found},
     output::{self, Format, count_of},
     rows::{AgentRow, VaultRow},
 };
@@ -78,7 +78,7 @@ async fn open_vault(cluster: &Cluster, name: &Name) -> Result<(VaultRow, VaultKe
         .find(|known| known != name)
     {
         let text = format!("the cluster reports vault {name}, but the keys belong to vault {other_name}");
-        return Err(fault(ErrorKind::Denied, text)
+        return Err(denied(text)
             .with_hint("the controller may be compromised; inspect its host before distributing any keys"));
     }
     let keys = context.current_keys(&vault)?;
@@ -93,9 +93,7 @@ async fn open_vault(cluster: &Cluster, name: &Name) -> Result<(VaultRow, VaultKe
 async fn find_vault(cluster: &Cluster, name: &Name) -> Result<VaultRow> {
     let vaults = retry(|| get::vaults(cluster)).await?;
     let found = vaults.into_iter().find(|vault| vault.name == name.as_str());
-    found.ok_or_else(|| {
-        fault(ErrorKind::NotFound, format!("vault {name} does not exist")).with_hint("holdfastctl get vaults")
-    })
+    found.ok_or_else(|| not_found(format!("vault {name} does not exist")).with_hint("holdfastctl get vaults"))
 }
 
 async fn agents_of(cluster: &Cluster, vault: &VaultRow) -> Result<Vec<AgentRow>> {
@@ -112,13 +110,10 @@ fn check_no_agent_is_ahead(agents: &[AgentRow], keys: &VaultKeys) -> Result<()> 
         .find(|agent| agent.keys.epoch > keys.current_epoch())
     {
         None => Ok(()),
-        Some(agent) => Err(fault(
-            ErrorKind::Conflict,
-            format!(
-                "agent {} already uses the newer key epoch {}",
-                agent.name, agent.keys.epoch
-            ),
-        )
+        Some(agent) => Err(conflict(format!(
+            "agent {} already uses the newer key epoch {}",
+            agent.name, agent.keys.epoch
+        ))
         .with_hint("holdfastctl key status")),
     }
 }

@@ -8,10 +8,10 @@ use crate::{
     cli::{OutputArgs, TokenArgs, TokenCommand},
     cluster::{Cluster, Control, bytes_of, request_id},
     commands::connect,
-    error::{Result, fault, invalid, lift},
+    error::{Result, conflict, invalid, lift},
     output::{self, Format},
 };
-use holdfast_core::{ErrorKind, Name, limits, message};
+use holdfast_core::{Name, limits, message};
 use holdfast_net::{Role, client::are_loopback, durable, pki::Fingerprint, token::JoinToken};
 use holdfast_proto::v1;
 use serde::Serialize;
@@ -38,8 +38,7 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, command: TokenCommand) -> R
 async fn create(cluster: &Cluster, args: &TokenArgs) -> Result<()> {
     if let Some(out) = args.out.as_deref().filter(|out| out.exists()) {
         return Err(
-            fault(ErrorKind::Conflict, format!("{} already exists", out.display()))
-                .with_hint("choose another file for --out"),
+            conflict(format!("{} already exists", out.display())).with_hint("choose another file for --out")
         );
     }
     let (token, vault) = match args.uses {

@@ -5,10 +5,10 @@ use crate::{
     cli::{CreateUserArgs, OutputArgs, UserCommand},
     cluster::{Cluster, Control, request_id},
     commands::{cluster::address, get},
-    error::{Result, fault, io, lift, lift_display},
+    error::{Result, conflict, denied, internal, io, lift, lift_display, not_found},
     output::{self, Format, Row},
 };
-use holdfast_core::{ErrorKind, Name, message};
+use holdfast_core::{Name, message};
 use holdfast_net::{Fault, durable, keys::TlsKey, pki::TlsIdentity};
 use holdfast_proto::v1;
 use holdfast_repo::VaultKeys;
@@ -37,16 +37,14 @@ async fn reissue(cluster: &Cluster, name: Name, out: PathBuf, output: OutputArgs
         .await?
         .users;
     let Some(user) = users.into_iter().rfind(|user| user.name == name.as_str()) else {
-        return Err(
-            fault(ErrorKind::NotFound, format!("there is no user {name}")).with_hint("holdfastctl user list")
-        );
+        return Err(not_found(format!("there is no user {name}")).with_hint("holdfastctl user list"));
     };
     if user.state != "suspended" {
         let text = format!(
             "user {name} is {}; credentials can be reissued only for a suspended user",
             user.state
         );
-        return Err(fault(ErrorKind::Conflict, text));
+        return Err(conflict(text));
     }
     let vaults = user
         .vaults
@@ -68,8 +66,7 @@ async fn reissue(cluster: &Cluster, name: Name, out: PathBuf, output: OutputArgs
 async fn create(cluster: &Cluster, args: &CreateUserArgs, reissue: bool) -> Result<()> {
     let (name, out) = (&args.name, args.out.display());
     if args.out.try_exists().map_err(io(format!("check {out}")))? {
-        return Err(fault(ErrorKind::Conflict, format!("{out} already exists"))
-            .with_hint("choose another directory for --out"));
+        return Err(conflict(format!("{out} already exists")).with_hint("choose another directory for --out"));
     }
     // Do the local steps that can fail first, so that a failure does not leave a user without credentials.
     let granted = if args.keys {
@@ -125,7 +122,7 @@ async fn permitted_keys(cluster: &Cluster, names: &[Name]) -> Result<Vec<(Name, 
                 "no user was created: cannot verify that {} is the ID of vault {name}",
                 vault.id
             );
-            return Err(fault(ErrorKind::Denied, text).with_hint("holdfastctl doctor"));
+            return Err(denied(text).with_hint("holdfastctl doctor"));
         }
         // With outdated keys, the user could not read new backups.
         let keys = cluster.context.current_keys(&vault).map_err(|fault| Fault {
@@ -192,7 +189,7 @@ async fn revoke(cluster: &Cluster, name: &Name, format: Format) -> Result<()> {
 }
 
 fn no_user() -> Fault {
-    fault(ErrorKind::Internal, "the controller's response contains no user")
+    internal("the controller's response contains no user")
 }
 
 /// A user in its stable JSON form.

@@ -6,9 +6,9 @@ use crate::{
     cluster::Cluster,
     commands::apply,
     document::{self, Document, SourceDocument},
-    error::{Result, fault, invalid},
+    error::{Result, conflict, invalid},
 };
-use holdfast_core::{ErrorKind, message};
+use holdfast_core::message;
 
 pub(crate) async fn create(cluster: &Cluster, args: &CreateBackupArgs) -> Result<()> {
     let (source, document) = (&args.source, source_document(args)?);
@@ -24,7 +24,7 @@ pub(crate) async fn create(cluster: &Cluster, args: &CreateBackupArgs) -> Result
         // Replacing the source's root directories would silently stop the backups of the current ones.
         Some(_) => {
             let text = format!("source {source} already exists with different settings");
-            return Err(fault(ErrorKind::Conflict, text).with_hint(format!(
+            return Err(conflict(text).with_hint(format!(
                 "choose another name, or delete the source first (its snapshots are retained): holdfastctl delete source {source}"
             )));
         }

@@ -3,7 +3,7 @@
 use super::job;
 use crate::{
     cluster::{Cluster, Control, request_id},
-    error::{Result, fault, lift_display},
+    error::{Result, fault, lift_display, not_found},
     output::{self, Format},
     rows::{GroupRow, GroupRunRow},
 };
@@ -132,7 +132,7 @@ async fn follow(cluster: &Cluster, name: &Name, number: u64) -> Result<GroupRunR
             let recent = recent_runs(cluster, name).await?;
             let Some(run) = recent.into_iter().find(|run| run.number == number) else {
                 let text = format!("run {number} of group {name} no longer exists");
-                return Err(fault(ErrorKind::NotFound, text));
+                return Err(not_found(text));
             };
             if run.state != group_run_state::RUNNING {
                 return Ok(run);

@@ -4,7 +4,7 @@ use super::run_notes;
 use crate::{
     cluster::{Cluster, Control, bytes_of, request_id},
     commands::{restore::on_agent, stores::verify::test_restore},
-    error::{Result, fault, invalid},
+    error::{Result, conflict, fault, invalid},
     output::{self, Format, bytes, count_of},
     progress::Progress,
     rows::JobRow,
@@ -40,10 +40,9 @@ pub(crate) async fn cancel(cluster: &Cluster, job: &str, format: Format) -> Resu
         job_state::CANCELLED => cancelled("cancelled", format!("job {job}: cancelled\n")),
         // Older controllers do not report the state.
         "" => cancelled("stopping", format!("job {job}: cancellation requested\n")),
-        state => Err(fault(
-            ErrorKind::Conflict,
-            format!("job {job} has already committed its snapshot; its state is {state}"),
-        )
+        state => Err(conflict(format!(
+            "job {job} has already committed its snapshot; its state is {state}"
+        ))
         .with_hint(format!("holdfastctl describe jobs {job}"))),
     }
 }

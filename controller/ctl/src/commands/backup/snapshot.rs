@@ -3,11 +3,11 @@
 use crate::{
     address::{At, lacks_zone, parse_at},
     cluster::{Cluster, Control, bytes_of, request_id},
-    error::{Result, fault, invalid},
+    error::{Result, invalid, not_found},
     output::{Format, report_as, short_time, time},
     selector::resolve_id,
 };
-use holdfast_core::{ErrorKind, SnapshotId, message};
+use holdfast_core::{SnapshotId, message};
 use holdfast_proto::v1;
 use serde::Serialize;
 
@@ -117,7 +117,7 @@ async fn resolve_snapshot(cluster: &Cluster, text: &str) -> Result<SnapshotId> {
         let found = cluster.snapshot(snapshot).await?;
         if found.source != source {
             let text = format!("snapshot {snapshot} belongs to {}, not to {source}", found.source);
-            return Err(fault(ErrorKind::NotFound, text));
+            return Err(not_found(text));
         }
     }
     Ok(snapshot)

@@ -11,7 +11,7 @@ use crate::{
     address::Address,
     cluster::Cluster,
     commands::data::Opener,
-    error::{Result, fault, lift},
+    error::{Result, fault, findings, lift},
     output::{self, Format, Row, count_of},
 };
 use holdfast_client::latest::Purpose;
@@ -194,10 +194,10 @@ pub(crate) async fn run(
     }
     match rows.len() {
         0 => Ok(()),
-        count => Err(fault(
-            ErrorKind::Findings,
-            format!("the snapshots differ in {}", count_of(count, "path")),
-        )),
+        count => Err(findings(format!(
+            "the snapshots differ in {}",
+            count_of(count, "path")
+        ))),
     }
 }
 

@@ -6,7 +6,7 @@ use crate::{
     cli::FindArgs,
     cluster::Cluster,
     commands::data::Opener,
-    error::{Result, fault},
+    error::{Result, fault, not_found},
     output::{self, Format, Row, count_of},
     rows::SnapshotRow,
 };
@@ -145,7 +145,7 @@ pub(crate) async fn run(cluster: &Cluster, args: &FindArgs) -> Result<()> {
         } else {
             "try a shorter part of the name, without a slash"
         };
-        return Err(fault(ErrorKind::NotFound, text).with_hint(hint));
+        return Err(not_found(text).with_hint(hint));
     }
     Ok(())
 }

@@ -9,7 +9,7 @@ use crate::{
     cli::FormerMemberArgs,
     cluster::{Cluster, bytes_of, retry},
     commands::{recover, stores::takeover},
-    error::{Result, fault, invalid, lift},
+    error::{Result, conflict, fault, invalid, lift},
     output::{self, count_of},
 };
 use futures::{StreamExt as _, TryStreamExt as _, future::join_all, stream};
@@ -77,7 +77,7 @@ pub(super) async fn resolve_former_members(cluster: &Cluster, args: &FormerMembe
         return Ok(Resolved::Nothing);
     }
     if !named.iter().any(|name| is_eligible(name)) {
-        return Err(fault(ErrorKind::Conflict, unresolved_message(&before.members)));
+        return Err(conflict(unresolved_message(&before.members)));
     }
     check_stopped(cluster, &before).await?;
     let lost: Vec<&str> = args
@@ -229,10 +229,10 @@ async fn check_stopped(cluster: &Cluster, former: &v1::ListFormerMembersResponse
     if running.is_empty() {
         return Ok(());
     }
-    Err(fault(
-        ErrorKind::Conflict,
-        format!("former members are still running: {}", running.join(", ")),
-    )
+    Err(conflict(format!(
+        "former members are still running: {}",
+        running.join(", ")
+    ))
     .with_hint("stop them (systemctl disable --now holdfast-controller), then repeat the command"))
 }
 

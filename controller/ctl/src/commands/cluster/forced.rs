@@ -7,7 +7,7 @@ use crate::{
     cluster::Cluster,
     commands::access::admin::issue,
     context::Context,
-    error::{Result, fault, invalid, io, lift, lift_display},
+    error::{Result, conflict, denied, fault, invalid, io, lift, lift_display},
     output::{self, count_of, short_time},
     prompt,
 };
@@ -75,7 +75,7 @@ pub(super) async fn fail_over(dir: PathBuf, site: &Name, args: &ForceArgs) -> Re
             "{} already serves generation {}, which is older than generation {highest_generation}",
             survivor.member, survivor.generation
         );
-        return Err(fault(ErrorKind::Conflict, text).with_hint(RETURN_HINT));
+        return Err(conflict(text).with_hint(RETURN_HINT));
     }
     if survivor.is_forced {
         message!("The failover to site {site} was already forced.");
@@ -113,10 +113,10 @@ pub(super) fn load_kit(context: &Context, path: Option<&PathBuf>) -> Result<Reco
     let path = path.ok_or_else(|| invalid("specify the recovery kit with --kit"))?;
     let kit = RecoveryKit::load(path).map_err(lift)?;
     if kit.root.certificate() != &context.root {
-        return Err(fault(
-            ErrorKind::Denied,
-            format!("{} is the recovery kit of another cluster", path.display()),
-        ));
+        return Err(denied(format!(
+            "{} is the recovery kit of another cluster",
+            path.display()
+        )));
     }
     Ok(kit)
 }
@@ -186,7 +186,7 @@ fn choose_survivor<'a>(
                 "a forced failover is refused: {} reports that {}",
                 preview.member, preview.obstacle
             );
-            return Err(fault(ErrorKind::Conflict, text).with_hint(format!(
+            return Err(conflict(text).with_hint(format!(
                 "fail over without loss: holdfastctl site failover {site}"
             )));
         } else if is_at_site {

@@ -9,7 +9,7 @@ use crate::{
         },
         stores::migrate,
     },
-    error::{Result, fault, invalid, lift},
+    error::{Result, invalid, lift, not_found},
 };
 use holdfast_core::{ErrorKind, Name, StoreId};
 use holdfast_net::{Fault, kit::RecoveryKit};
@@ -74,7 +74,7 @@ pub(super) async fn open(
         .map_err(lift)?;
     if keys.catalog_time().is_none() {
         let text = format!("{path} contains no catalog backup that this kit opens");
-        return Err(fault(ErrorKind::NotFound, text).with_hint(format!("specify the store of {name}")));
+        return Err(not_found(text).with_hint(format!("specify the store of {name}")));
     }
     if keys.catalog_generation() == Some(generation) {
         let text = format!("{path} is or was in use by the cluster after the failover");

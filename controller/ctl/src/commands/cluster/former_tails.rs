@@ -5,7 +5,7 @@
 
 use crate::{
     cluster::{Cluster, retry},
-    error::{Result, fault},
+    error::{Result, fault, findings},
     output,
 };
 use holdfast_core::{ErrorKind, Name, coalesce_ranges, limits, message};
@@ -71,7 +71,7 @@ pub(super) async fn check(cluster: &Cluster, name: &Name, path: &str, store: &dy
         "the backups of {name} were imported, but not its most recent stream data of {}",
         affected_sources.join(", ")
     );
-    Err(fault(ErrorKind::Findings, text).with_hint(format!(
+    Err(findings(text).with_hint(format!(
         "keep {path}, from which `holdfastctl recover --from {path} --kit FILE` restores that data. If the source still has it, \
          repeat this command when its stream has caught up. To continue without it: holdfastctl site failback --lost {name}"
     )))

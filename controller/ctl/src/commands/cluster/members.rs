@@ -7,7 +7,7 @@
 use crate::{
     cli::{AddMembersArgs, ClusterCommand},
     cluster::{Cluster, Control, bytes_of},
-    error::{Result, fault, lift},
+    error::{Result, conflict, denied, fault, lift},
     output,
     rows::MemberRow,
 };
@@ -100,10 +100,10 @@ async fn upgrade(cluster: &Cluster, format: output::Format) -> Result<()> {
 fn load_kit(cluster: &Cluster, path: &Path) -> Result<RecoveryKit> {
     let kit = RecoveryKit::load(path).map_err(lift)?;
     if kit.root.certificate() != &cluster.context.root {
-        return Err(fault(
-            ErrorKind::Denied,
-            format!("{} is the recovery kit of another cluster", path.display()),
-        ));
+        return Err(denied(format!(
+            "{} is the recovery kit of another cluster",
+            path.display()
+        )));
     }
     Ok(kit)
 }
@@ -126,9 +126,7 @@ async fn add(cluster: &Cluster, args: &AddMembersArgs) -> Result<()> {
     }) = members.iter().find(is_at_other_site)
     {
         let text = format!("controller {name} is already a member at site {current_site}");
-        return Err(
-            fault(ErrorKind::Conflict, text).with_hint(format!("holdfastctl site assign {name} {site}"))
-        );
+        return Err(conflict(text).with_hint(format!("holdfastctl site assign {name} {site}")));
     }
     let new_names = names
         .iter()
@@ -169,10 +167,9 @@ async fn add(cluster: &Cluster, args: &AddMembersArgs) -> Result<()> {
         .find(|member| args.is_async && names.contains(&member.name) && !member.is_async)
     {
         let name = &member.name;
-        return Err(fault(
-            ErrorKind::Conflict,
-            format!("controller {name} is a member, but not an asynchronous one"),
-        )
+        return Err(conflict(format!(
+            "controller {name} is a member, but not an asynchronous one"
+        ))
         .with_hint(format!(
             "run `holdfastctl cluster remove {name}` and `holdfastctl cluster upgrade`, and join it again"
         )));

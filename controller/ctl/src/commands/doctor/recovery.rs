@@ -3,10 +3,9 @@
 use super::{Checks, get};
 use crate::{
     cluster::Cluster,
-    error::{Result, fault, lift},
+    error::{Result, denied, lift},
     output::count_of,
 };
-use holdfast_core::ErrorKind;
 use holdfast_net::{
     kit::RecoveryKit,
     sealed::{self, SealedKind},
@@ -80,13 +79,10 @@ pub(super) async fn check_kit(cluster: &Cluster, path: &Path, checks: &mut Check
 async fn open_vaults(cluster: &Cluster, path: &Path) -> Result<usize> {
     let kit = RecoveryKit::load(path).map_err(lift)?;
     if kit.cluster != cluster.context.cluster {
-        return Err(fault(
-            ErrorKind::Denied,
-            format!(
-                "the kit belongs to another cluster, {} ({})",
-                kit.cluster_name, kit.cluster
-            ),
-        ));
+        return Err(denied(format!(
+            "the kit belongs to another cluster, {} ({})",
+            kit.cluster_name, kit.cluster
+        )));
     }
     let trusted = kit.trusted_signers().map_err(lift)?;
     let vaults = get::vaults(cluster).await?;
@@ -98,12 +94,7 @@ async fn open_vaults(cluster: &Cluster, path: &Path) -> Result<usize> {
             vault.id,
             SealedKind::VaultKeys,
         )
-        .map_err(|error| {
-            fault(
-                ErrorKind::Denied,
-                format!("the kit cannot decrypt vault {}: {error}", vault.name),
-            )
-        })?;
+        .map_err(|error| denied(format!("the kit cannot decrypt vault {}: {error}", vault.name)))?;
     }
     Ok(vaults.len())
 }

@@ -3,9 +3,9 @@
 use super::Layout;
 use crate::{
     cli::PrimaryStoreArgs,
-    error::{Result, fault, invalid, io, lift, lift_display},
+    error::{Result, conflict, invalid, io, lift, lift_display},
 };
-use holdfast_core::{ErrorKind, StoreId};
+use holdfast_core::StoreId;
 use holdfast_net::durable;
 use holdfast_store::{BucketAddress, BucketStore, Store as _};
 use zeroize::Zeroizing;
@@ -38,7 +38,7 @@ pub(super) async fn prepare(args: &PrimaryStoreArgs) -> Result<Option<PreparedBu
     let store = store.map_err(lift)?;
     if !args.take_over && store.is_used().await.map_err(lift)? {
         let text = format!("{location} is the store of another cluster");
-        return Err(fault(ErrorKind::Conflict, text).with_hint(
+        return Err(conflict(text).with_hint(
             "choose an empty prefix. If that cluster's controllers are lost, add --take-over, which stops them from \
              using the bucket",
         ));

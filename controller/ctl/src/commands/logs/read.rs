@@ -3,7 +3,7 @@
 //! A *gap* is a period from which lines may be missing.
 
 use crate::{
-    error::{Result, fault, lift},
+    error::{Result, lift, unsupported},
     output::short_time,
 };
 use holdfast_core::{ErrorKind, HasKind as _, StreamId, UnixMillis, message, now, unix_millis};
@@ -135,7 +135,7 @@ impl RangeReader<'_> {
         let query = self.query;
         let is_in_range = time <= query.until;
         for event in events(record) {
-            match event.map_err(|error| fault(ErrorKind::Unsupported, error.to_string()))? {
+            match event.map_err(|error| unsupported(error.to_string()))? {
                 Event::Data { log, bytes } if is_in_range && query.selects(log) => {
                     self.has_matched = true;
                     self.sink.data(log, time, bytes)?;

@@ -12,7 +12,7 @@ use crate::{
         backup::{self, group},
     },
     document::{self, Document},
-    error::{Result, fault, invalid, lift_display},
+    error::{Result, findings, invalid, lift_display, not_found},
     output::{self, Format},
     recovery,
     rows::SourceRow,
@@ -90,7 +90,7 @@ pub(super) async fn run(cluster: &Cluster, args: &ProtectPlanArgs) -> Result<()>
             "{} was backed up, but not from the recovered data on agent {}",
             data.source, data.agent
         );
-        return Err(fault(ErrorKind::Findings, text).with_hint(
+        return Err(findings(text).with_hint(
             "check that its section in agent.toml describes the recovered server, then repeat this command",
         ));
     }
@@ -164,17 +164,13 @@ async fn fetch_moved_sources(cluster: &Cluster, plan: &Name) -> Result<Vec<Moved
         .await?
         .into_iter()
         .find(|row| row.name == plan.as_str());
-    let row = row.ok_or_else(|| {
-        fault(
-            ErrorKind::NotFound,
-            format!("there is no plan {plan}; see `holdfastctl get plans`"),
-        )
-    })?;
+    let row =
+        row.ok_or_else(|| not_found(format!("there is no plan {plan}; see `holdfastctl get plans`")))?;
     if row.recovered.is_empty() {
         let text = format!(
             "plan {plan} has no finished run that recovered data and was neither undone nor dismissed"
         );
-        return Err(fault(ErrorKind::NotFound, text).with_hint(format!("holdfastctl plan runs {plan}")));
+        return Err(not_found(text).with_hint(format!("holdfastctl plan runs {plan}")));
     }
     let mut moved = Vec::<MovedSource>::new();
     for data in row.recovered {
@@ -185,7 +181,7 @@ async fn fetch_moved_sources(cluster: &Cluster, plan: &Name) -> Result<Vec<Moved
                 "cannot derive a source for the data of step {} on agent {}",
                 data.step, data.agent
             );
-            return Err(fault(ErrorKind::NotFound, text)
+            return Err(not_found(text)
                 .with_hint("run `holdfast-agent protect` for it on that agent, or apply a source, then repeat this command"));
         };
         // Sources from several hosts may get the same new name, so append a number to duplicates.

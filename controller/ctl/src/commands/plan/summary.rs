@@ -4,7 +4,7 @@
 //! target for each.
 
 use crate::{
-    error::{Result, fault},
+    error::{Result, fault, findings},
     output::{self, Format},
     recovery::{RunReport, duration},
 };
@@ -40,19 +40,16 @@ pub(super) fn print(report: &RunReport, format: Format) -> Result<()> {
 pub(super) fn outcome(report: &RunReport) -> Result<()> {
     let RunReport { id, plan, reason, .. } = report;
     match report.state {
-        RunState::Succeeded if report.rto_met == Some(false) || report.rpo_met == Some(false) => Err(fault(
-            ErrorKind::Findings,
-            format!("plan {plan} succeeded, but missed a target"),
-        )),
-        RunState::Succeeded if is_rpo_unknown(report) => Err(fault(
-            ErrorKind::Findings,
-            format!("plan {plan} succeeded, but its RPO could not be measured, so the target may be missed"),
-        )),
+        RunState::Succeeded if report.rto_met == Some(false) || report.rpo_met == Some(false) => {
+            Err(findings(format!("plan {plan} succeeded, but missed a target")))
+        }
+        RunState::Succeeded if is_rpo_unknown(report) => Err(findings(format!(
+            "plan {plan} succeeded, but its RPO could not be measured, so the target may be missed"
+        ))),
         RunState::Succeeded | RunState::Undone | RunState::Running | RunState::Waiting => Ok(()),
-        RunState::Failed if !report.is_executed() => Err(fault(
-            ErrorKind::Findings,
-            format!("plan {plan} is not ready to run: {reason}"),
-        )),
+        RunState::Failed if !report.is_executed() => {
+            Err(findings(format!("plan {plan} is not ready to run: {reason}")))
+        }
         RunState::Stopped => {
             let reason = short_reason(report);
             Err(fault(ErrorKind::Io, format!("run {id} is stopped: {reason}")).with_hint(next_step(report)))

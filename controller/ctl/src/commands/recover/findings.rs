@@ -3,10 +3,10 @@
 //! A *refused* object is in the store but cannot be used. *Gaps* are backups, or parts of them, that the store lacks.
 
 use crate::{
-    error::{Result, fault},
+    error::{Result, fault, findings},
     output::{count_of, short_time},
 };
-use holdfast_core::{ErrorKind, SnapshotId, SourceRef, message};
+use holdfast_core::{SnapshotId, SourceRef, message};
 use holdfast_net::Fault;
 use holdfast_restore::{Cause, Gaps, OfflineRepository, Refused, Snapshot};
 use holdfast_store::ObjectName;
@@ -141,5 +141,5 @@ pub(in super::super) fn require_complete_store(refused: &[Refused], gaps: &Gaps)
     if parts.is_empty() {
         return Ok(());
     }
-    Err(fault(ErrorKind::Findings, parts.join("; ")).with_hint(most_urgent.hint()))
+    Err(findings(parts.join("; ")).with_hint(most_urgent.hint()))
 }

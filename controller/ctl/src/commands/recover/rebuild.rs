@@ -10,7 +10,7 @@ use super::{
 use crate::{
     cli::{InitArgs, RecoverArgs},
     commands::init::{self, Layout},
-    error::{Result, fault, invalid, lift, lift_display},
+    error::{Result, fault, invalid, lift, lift_display, not_found},
     output::{bytes, count_of},
 };
 use holdfast_core::{ErrorKind, StoreId, limits, message, shell};
@@ -63,10 +63,7 @@ pub(crate) async fn run(config_dir: PathBuf, args: &RecoverArgs) -> Result<()> {
         .map_err(lift)?;
     findings::warn_refused(repository.refused());
     if repository.vaults().next().is_none() {
-        return Err(fault(
-            ErrorKind::NotFound,
-            "this kit opens none of the keys in the store",
-        ));
+        return Err(not_found("this kit opens none of the keys in the store"));
     }
     let store_path = layout.store()?;
     let damaged_count = copy_store(

@@ -2,9 +2,8 @@
 
 use crate::{
     commands::cluster::address::REMOTE_ACCESS_HINT,
-    error::{Result, fault, invalid, lift},
+    error::{Result, conflict, invalid, lift},
 };
-use holdfast_core::ErrorKind;
 use holdfast_net::{address::with_port, client::are_loopback};
 use serde::Deserialize;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -50,7 +49,7 @@ pub(super) fn plan(config: &str, requested: &str) -> Result<Opening> {
             "the controller listens on port {}, and its agents would lose it on another",
             current.port()
         );
-        return Err(fault(ErrorKind::Conflict, text).with_hint(format!("use --address {address}")));
+        return Err(conflict(text).with_hint(format!("use --address {address}")));
     }
     let target = address.parse::<SocketAddr>().ok();
     if target.is_some_and(|target| target.ip().is_unspecified()) {
@@ -78,6 +77,7 @@ pub(super) fn plan(config: &str, requested: &str) -> Result<Opening> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use holdfast_core::ErrorKind;
 
     const CONFIG: &str = "# listen = 'x'\n[node]\nid = 1\nlisten = '127.0.0.1:7000' # mine\n";
 

@@ -8,11 +8,11 @@ use crate::{
         policy::set_given,
     },
     document::Document,
-    error::{Result, fault, invalid, lift, lift_display},
+    error::{Result, conflict, invalid, lift, lift_display, not_found},
     output::count_of,
     prompt,
 };
-use holdfast_core::{ErrorKind, Name, SourceRef, message};
+use holdfast_core::{Name, SourceRef, message};
 use holdfast_net::durable;
 use holdfast_policy::{Policy, STANDARD, STORED_CREDENTIALS, StoreDocument};
 use holdfast_store::StoreKind;
@@ -97,10 +97,7 @@ pub(super) async fn add(cluster: &Cluster, args: &AddStoreArgs) -> Result<()> {
 
 pub(super) async fn replace_credentials(cluster: &Cluster, args: &StoreCredentialsArgs) -> Result<()> {
     let Some(mut store) = find(cluster, &args.name).await? else {
-        return Err(
-            fault(ErrorKind::NotFound, format!("there is no store {}", args.name))
-                .with_hint("holdfastctl get stores"),
-        );
+        return Err(not_found(format!("there is no store {}", args.name)).with_hint("holdfastctl get stores"));
     };
     set_given(&mut store, json!({"location": args.location}));
     if !has_credentials(&args.bucket) {
@@ -130,7 +127,7 @@ fn document(args: &AddStoreArgs, existing: Option<Value>) -> Result<Value> {
         != Some(args.location.trim_end_matches('/'))
     {
         let text = format!("store {name} already exists at {}", store["location"]);
-        return Err(fault(ErrorKind::Conflict, text).with_hint("choose another name"));
+        return Err(conflict(text).with_hint("choose another name"));
     }
     let given = json!({
         "site": args.site,

@@ -13,7 +13,7 @@ use crate::{
         get,
         recover::{self, findings},
     },
-    error::{Result, fault, invalid, lift, lift_display},
+    error::{Result, fault, invalid, lift, lift_display, not_found},
     output::{self, count_of},
     rows::VaultRow,
 };
@@ -62,10 +62,7 @@ pub(crate) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
     // Even `--accept-loss` does not permit an import without keys or with unreadable objects.
     if has_no_keys || has_unreadable_objects {
         findings::require_complete_store(repository.refused(), &gaps)?;
-        return Err(fault(
-            ErrorKind::NotFound,
-            "the store has no keys, so there is nothing to import",
-        ));
+        return Err(not_found("the store has no keys, so there is nothing to import"));
     }
     if !args.accept_loss {
         findings::require_complete_store(&[], &gaps).map_err(|fault| fault.with_hint("nothing was imported; complete the store from another copy, or use --accept-loss to discard the missing snapshots and their holds"))?;

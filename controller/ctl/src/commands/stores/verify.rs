@@ -7,7 +7,7 @@ pub(crate) mod test_restore;
 use crate::{
     cluster::Cluster,
     commands::{apply, data::Opener, get},
-    error::{Result, fault, lift},
+    error::{Result, denied, fault, lift, not_found},
     output::{self, Format, bytes, count_of},
     progress::Ticker,
     rows::{SnapshotRow, id},
@@ -122,8 +122,7 @@ fn exit_result(report: &Report, is_one_source: bool) -> Result<()> {
         finding.object.starts_with("store ") && finding.problem.starts_with("cannot check")
     };
     match report.findings_count {
-        0 if is_one_source && !report.without_keys.is_empty() => Err(fault(
-            ErrorKind::Denied,
+        0 if is_one_source && !report.without_keys.is_empty() => Err(denied(
             "the source was not verified, because this user has no keys for its vault",
         )
         .with_hint("`holdfastctl verify` without a source checks the stores and needs no keys")),
@@ -322,12 +321,7 @@ async fn verify_journals(
     let _ticker = Ticker::start("verify WAL", Arc::clone(&progress));
     for row in sources {
         let vault = vault_by_agent.get(row.name.agent.as_str()).copied();
-        let vault = vault.ok_or_else(|| {
-            fault(
-                ErrorKind::NotFound,
-                format!("agent {} does not exist", row.name.agent),
-            )
-        })?;
+        let vault = vault.ok_or_else(|| not_found(format!("agent {} does not exist", row.name.agent)))?;
         if lacks_keys(cluster, vault) {
             report.without_keys.insert(row.name.to_string());
             continue;

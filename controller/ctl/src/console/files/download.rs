@@ -8,13 +8,13 @@ use super::{
     super::{failure::Reply, page::Page},
     location::{self, Location},
 };
-use crate::error::{fault, invalid, lift};
+use crate::error::{conflict, invalid, lift};
 use axum::{body::Body, extract::Query, http::header, response::IntoResponse as _};
 use bytes::Bytes;
 use flate2::{Compression, write::GzEncoder};
 use futures::{StreamExt as _, stream};
 use holdfast_client::data::Opener;
-use holdfast_core::{ErrorKind, message};
+use holdfast_core::message;
 use holdfast_net::Fault;
 use holdfast_repo::EntryKind;
 use holdfast_restore::{Snapshot, names, shown};
@@ -79,11 +79,8 @@ pub(super) async fn directory(page: Page, Query(location): Query<Location>) -> R
 
 async fn open(page: &Page, location: &Location) -> Result<(Snapshot, SemaphorePermit<'static>), Fault> {
     let permit = DOWNLOADS.try_acquire().map_err(|_| {
-        fault(
-            ErrorKind::Conflict,
-            format!("{DOWNLOADS_MAX} downloads are already running."),
-        )
-        .with_hint("Wait for one to finish, or cancel one in the browser.")
+        conflict(format!("{DOWNLOADS_MAX} downloads are already running."))
+            .with_hint("Wait for one to finish, or cancel one in the browser.")
     })?;
     let cluster = page.cluster().for_request();
     let row = location.resolve(&cluster).await?;

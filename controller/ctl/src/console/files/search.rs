@@ -6,7 +6,7 @@ use super::{
 };
 use crate::{
     cluster::Cluster,
-    error::{Result, fault, invalid},
+    error::{Result, internal, invalid, not_found},
     rows::SnapshotRow,
 };
 use axum::extract::Query;
@@ -14,7 +14,6 @@ use holdfast_client::{
     data::Opener,
     search::{Matches, search},
 };
-use holdfast_core::ErrorKind;
 use holdfast_restore::{
     find::{self, Version},
     shown,
@@ -130,10 +129,7 @@ async fn run(page: &Page, location: &Location, query: find::Query) -> Result<Sea
     let skipped = (page_number as usize - 1).saturating_mul(SNAPSHOTS_PER_PAGE);
     let rows: Vec<SnapshotRow> = all.into_iter().skip(skipped).take(SNAPSHOTS_PER_PAGE).collect();
     let Some(newest) = rows.first() else {
-        return Err(fault(
-            ErrorKind::NotFound,
-            format!("{source} has no snapshots to search."),
-        ));
+        return Err(not_found(format!("{source} has no snapshots to search.")));
     };
     location::require_keys(&cluster, newest).await?;
     let permit = SEARCHES.acquire().await;
@@ -143,7 +139,7 @@ async fn run(page: &Page, location: &Location, query: find::Query) -> Result<Sea
         search_rows(&cluster, rows, &query, page_number, total).await
     });
     task.await
-        .map_err(|error| fault(ErrorKind::Internal, format!("the search failed: {error}")))?
+        .map_err(|error| internal(format!("the search failed: {error}")))?
 }
 
 async fn search_rows(

@@ -5,7 +5,7 @@ use crate::{
     cli::UndoArgs,
     cluster::Cluster,
     commands::undo::{self, Prepared},
-    error::{Result, fault},
+    error::{Result, conflict, internal, not_found},
 };
 use holdfast_core::{ErrorKind, message};
 use holdfast_dump::undo::Outcome;
@@ -68,7 +68,7 @@ impl Runs {
     ) -> Result<usize> {
         let mut runs = self.0.lock();
         if runs.values().any(|run| run.is_working) {
-            let busy = fault(ErrorKind::Conflict, "Another undo or its preview is running.");
+            let busy = conflict("Another undo or its preview is running.");
             return Err(busy.with_hint("Wait until it has finished, or cancel it."));
         }
         runs.values_mut().for_each(Run::expire);
@@ -103,10 +103,7 @@ impl Runs {
         let mut runs = self.0.lock();
         let run = find(&mut runs, id)?;
         let Some(prepared) = run.prepared.take() else {
-            let refusal = fault(
-                ErrorKind::Conflict,
-                "This preview cannot be confirmed, or has been already.",
-            );
+            let refusal = conflict("This preview cannot be confirmed, or has been already.");
             return Err(refusal.with_hint("Go back and reload the page to see its state."));
         };
         (run.state, run.result, run.is_working) = ("running", context! {}, true);
@@ -141,9 +138,7 @@ impl Runs {
         let shared = Arc::clone(&cluster);
         let task = tokio::task::spawn_blocking(move || runtime.block_on(work(shared.as_ref())));
         tokio::spawn(async move {
-            let done = task
-                .await
-                .map_err(|error| fault(ErrorKind::Internal, error.to_string()));
+            let done = task.await.map_err(|error| internal(error.to_string()));
             let (state, result, prepared) = done.and_then(|done| done).unwrap_or_else(|fault| {
                 (
                     "failed",
@@ -209,7 +204,7 @@ impl Runs {
 }
 
 fn find(runs: &mut BTreeMap<usize, Run>, id: usize) -> Result<&mut Run> {
-    let missing = || fault(ErrorKind::NotFound, "The console no longer has this undo.");
+    let missing = || not_found("The console no longer has this undo.");
     runs.get_mut(&id).ok_or_else(missing)
 }
 

@@ -1,10 +1,10 @@
 //! The file format of an audit export: a header line, then one line per record, each a JSON object.
 
 use crate::{
-    error::{Result, fault, io},
+    error::{Result, findings, io},
     output::time,
 };
-use holdfast_core::{ClusterId, ErrorKind};
+use holdfast_core::ClusterId;
 use holdfast_net::{
     Fault,
     audit::{Head, Record},
@@ -114,7 +114,7 @@ impl Export {
         let header = serde_json::from_slice::<Header>(&read_line(&mut reader, &name)?).ok();
         let Some(header) = header.filter(|header| header.format == FORMAT) else {
             let text = format!("{name} does not start with the header of an audit export in format {FORMAT}");
-            return Err(fault(ErrorKind::Findings, text));
+            return Err(findings(text));
         };
         Ok(Self {
             name,
@@ -163,7 +163,7 @@ impl Export {
     }
 
     fn finding(&self, text: String) -> Fault {
-        fault(ErrorKind::Findings, format!("{}: {text}", self.name))
+        findings(format!("{}: {text}", self.name))
     }
 }
 

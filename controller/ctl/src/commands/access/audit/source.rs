@@ -9,9 +9,8 @@ use crate::{
     cli::AuditStoreArgs,
     cluster::Cluster,
     commands::{connect, recover},
-    error::{Result, fault, lift},
+    error::{Result, lift, not_found},
 };
-use holdfast_core::ErrorKind;
 use holdfast_net::{audit::Record, kit::RecoveryKit, pki::Fingerprint};
 use std::path::PathBuf;
 
@@ -42,8 +41,9 @@ impl Source {
         if audit.logs.is_empty() {
             audit.require_intact()?;
             let text = format!("the store has no audit log of cluster {}", audit.kit().cluster);
-            return Err(fault(ErrorKind::NotFound, text)
-                .with_hint("check the kit; audit logs are copied from cluster level 4"));
+            return Err(
+                not_found(text).with_hint("check the kit; audit logs are copied from cluster level 4")
+            );
         }
         Ok(Self::Store(Box::new(audit)))
     }

@@ -4,7 +4,7 @@
 //! has several logs after a takeover, and after a rollback or a forced failover made a log diverge.
 
 use super::summary::Summary;
-use crate::error::{Result, fault, lift, lift_display};
+use crate::error::{Result, fault, findings, lift, lift_display};
 use holdfast_core::{ErrorKind, HasKind as _, count_of, limits, message};
 use holdfast_net::{
     audit::Head,
@@ -81,7 +81,7 @@ impl StoredAudit {
             "the store's copy of the audit log and the users has {}",
             count_of(self.problems.len(), "problem")
         );
-        Err(fault(ErrorKind::Findings, text).with_hint("repeat the command with another store"))
+        Err(findings(text).with_hint("repeat the command with another store"))
     }
 
     pub(super) fn kit(&self) -> &RecoveryKit {

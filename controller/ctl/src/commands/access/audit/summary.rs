@@ -1,10 +1,10 @@
 //! Descriptions of whole audit logs.
 
 use crate::{
-    error::fault,
+    error::not_found,
     output::{self, Row},
 };
-use holdfast_core::{ClusterId, ErrorKind, UnixMillis};
+use holdfast_core::{ClusterId, UnixMillis};
 use holdfast_net::{Fault, audit::Head};
 use serde::Serialize;
 
@@ -22,7 +22,7 @@ pub(super) struct Summary {
 }
 
 pub(super) fn unknown_log(number: u32) -> Fault {
-    fault(ErrorKind::NotFound, format!("there is no audit log {number}")).with_hint("holdfastctl audit logs")
+    not_found(format!("there is no audit log {number}")).with_hint("holdfastctl audit logs")
 }
 
 /// A log in its stable JSON form.

@@ -9,11 +9,11 @@ use crate::{
     cli::TokenArgs,
     cluster::{Cluster, Control, bytes_of, request_id},
     commands::get,
-    error::{Result, fault, lift_display},
+    error::{Result, denied, internal, lift_display},
     keyring::VaultNotes,
     rows::{AgentRow, VaultRow},
 };
-use holdfast_core::{ErrorKind, Name, VaultId, message};
+use holdfast_core::{Name, VaultId, message};
 use holdfast_proto::v1;
 use holdfast_repo::VaultKeys;
 
@@ -141,10 +141,8 @@ fn check(reported: &ReportedVault<'_>, agent: &Name, notes: &VaultNotes) -> Resu
         ),
         _ => return Ok(()),
     };
-    Err(
-        fault(ErrorKind::Denied, format!("no token was created: {reason}"))
-            .with_hint("the controller may be compromised; inspect its host before distributing any keys"),
-    )
+    Err(denied(format!("no token was created: {reason}"))
+        .with_hint("the controller may be compromised; inspect its host before distributing any keys"))
 }
 
 /// Creates a vault. If this machine has keys for a vault of this name that the cluster has lost, they are reused.
@@ -156,7 +154,7 @@ pub(super) async fn create_vault(cluster: &Cluster, name: &Name) -> Result<Vault
     let keys = match lost.map(|(id, _)| context.keys(*id)).transpose()?.flatten() {
         Some(keys) => keys,
         None => VaultKeys::generate(VaultId::generate())
-            .map_err(|e| fault(ErrorKind::Internal, format!("generate vault keys: {e}")))?,
+            .map_err(|e| internal(format!("generate vault keys: {e}")))?,
     };
     // Save the keys locally before registering the vault, so that a vault never exists without its keys.
     context.keep_keys(&keys)?;

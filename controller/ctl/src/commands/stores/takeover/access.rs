@@ -1,10 +1,9 @@
 //! Reports the users, approval rules, audit logs and drill reports that a takeover imported.
 
 use crate::{
-    error::{Result, fault},
+    error::{Result, findings},
     output::{self, count_of},
 };
-use holdfast_core::ErrorKind;
 use holdfast_proto::v1;
 use serde::Serialize;
 
@@ -52,8 +51,7 @@ impl Report {
             "the users, approval rules and audit log were not imported completely: {}",
             self.skipped.join("; ")
         );
-        Err(fault(ErrorKind::Findings, text)
-            .with_hint("the backups were imported; fix the cause, then repeat the command"))
+        Err(findings(text).with_hint("the backups were imported; fix the cause, then repeat the command"))
     }
 
     pub(super) fn text(&self) -> String {

@@ -5,7 +5,7 @@ use crate::{
     address::Address,
     cluster::{Cluster, Control, bytes_of, job_id, request_id},
     commands::backup::job,
-    error::{Result, fault},
+    error::{Result, fault, internal},
     output::{self, Format, count_of},
     rows::{CheckFinding, JobRow},
 };
@@ -67,7 +67,7 @@ pub(in crate::commands) fn finish(job: JobRow, format: Format) -> Result<()> {
     }
     job::outcome(&job)?;
     let Some(report) = &job.test else {
-        return Err(fault(ErrorKind::Internal, "the agent reported no test result"));
+        return Err(internal("the agent reported no test result"));
     };
     for (name, reason) in report.not_run() {
         message!("warning: {name} was skipped or did not finish: {reason}");
