@@ -34,12 +34,12 @@ use crate::{
     error::{Error, Refusal, Result},
     kv::{Read, Txn},
     level,
-    model::{GroupChange, ReplicaChange, RosterChange},
+    model::{Agent, GroupChange, Job, ReplicaChange, RosterChange, Source},
     primary::PrimaryChange,
     query::Queries,
 };
 use access::{admins, approvals, audit, reusable_tokens, tokens, users};
-use holdfast_core::UnixMillis;
+use holdfast_core::{JobId, Name, SourceRef, UnixMillis};
 use jobs::history;
 use journal::{prune, reset, spool_records};
 use members::{roster, split};
@@ -59,6 +59,32 @@ struct Context<'t, 'b, R: Read> {
     /// The catalog time of the entry.
     now: UnixMillis,
     proposal: &'t Proposal,
+}
+
+impl<R: Read> Context<'_, '_, R> {
+    /// Returns the agent, or refuses the command if it does not exist.
+    fn existing_agent(&self, name: &Name) -> Outcome<Agent> {
+        match self.txn.agent(name)? {
+            Some(agent) => Ok(agent),
+            None => refuse::not_found(format!("there is no agent {name}")),
+        }
+    }
+
+    /// Returns the source, or refuses the command if it does not exist.
+    fn existing_source(&self, name: &SourceRef) -> Outcome<Source> {
+        match self.txn.source(name)? {
+            Some(source) => Ok(source),
+            None => refuse::not_found(format!("there is no source {name}")),
+        }
+    }
+
+    /// Returns the job, or refuses the command if it does not exist.
+    fn existing_job(&self, id: JobId) -> Outcome<Job> {
+        match self.txn.job(id)? {
+            Some(job) => Ok(job),
+            None => refuse::not_found(format!("there is no job {id}")),
+        }
+    }
 }
 
 /// Why a command was not executed: the catalog refused it, or the state could not be read.

@@ -111,6 +111,12 @@ impl Control {
         Ok(snapshot)
     }
 
+    /// Proposes a command for a client. `request_id` is the optional ID that makes a retry idempotent.
+    async fn propose(&self, actor: Actor, request_id: &[u8], command: Command) -> Result<Reply> {
+        let request_id = request_id_of(request_id)?;
+        self.catalog.propose(actor, request_id, command).await
+    }
+
     async fn put_vault(&self, actor: Actor, request: v1::PutVaultRequest) -> Result<v1::PutVaultResponse> {
         let v1::PutVaultRequest {
             request_id,
@@ -130,9 +136,7 @@ impl Control {
             name,
             key_object: key_object.into(),
         };
-        self.catalog
-            .propose(actor, request_id_of(&request_id)?, command)
-            .await?;
+        self.propose(actor, &request_id, command).await?;
         Ok(v1::PutVaultResponse {})
     }
 
@@ -180,11 +184,7 @@ impl Control {
             ttl_ms,
             replace,
         };
-        match self
-            .catalog
-            .propose(actor, request_id_of(&request_id)?, command)
-            .await?
-        {
+        match self.propose(actor, &request_id, command).await? {
             Reply::Token { expires_at } => Ok(v1::CreateTokenResponse { expires_at }),
             other => Err(unexpected(&other)),
         }
@@ -216,9 +216,7 @@ impl Control {
             keep_until,
             is_chosen: is_explicit,
         };
-        self.catalog
-            .propose(actor, request_id_of(&request_id)?, command)
-            .await?;
+        self.propose(actor, &request_id, command).await?;
         Ok(v1::DeleteAgentResponse {
             kept_until: keep_until,
         })
@@ -229,17 +227,12 @@ impl Control {
         actor: Actor,
         request: v1::DeleteSnapshotRequest,
     ) -> Result<v1::DeleteSnapshotResponse> {
-        let v1::DeleteSnapshotRequest { request_id, snapshot } = request;
         let undo_ms = limits::UNDO_PERIOD_MS;
         let command = Command::DeleteSnapshot {
-            snapshot: self.snapshot_for(&actor, &snapshot)?,
+            snapshot: self.snapshot_for(&actor, &request.snapshot)?,
             undo_ms,
         };
-        match self
-            .catalog
-            .propose(actor, request_id_of(&request_id)?, command)
-            .await?
-        {
+        match self.propose(actor, &request.request_id, command).await? {
             Reply::Deleted { undo_until } => Ok(v1::DeleteSnapshotResponse { undo_until }),
             other => Err(unexpected(&other)),
         }
@@ -250,13 +243,10 @@ impl Control {
         actor: Actor,
         request: v1::UndeleteSnapshotRequest,
     ) -> Result<v1::UndeleteSnapshotResponse> {
-        let v1::UndeleteSnapshotRequest { request_id, snapshot } = request;
         let command = Command::UndeleteSnapshot {
-            snapshot: self.snapshot_for(&actor, &snapshot)?,
+            snapshot: self.snapshot_for(&actor, &request.snapshot)?,
         };
-        self.catalog
-            .propose(actor, request_id_of(&request_id)?, command)
-            .await?;
+        self.propose(actor, &request.request_id, command).await?;
         Ok(v1::UndeleteSnapshotResponse {})
     }
 
@@ -266,13 +256,8 @@ impl Control {
         actor: Actor,
         request: v1::GiveUpTailRequest,
     ) -> Result<v1::GiveUpTailResponse> {
-        let v1::GiveUpTailRequest {
-            request_id,
-            source,
-            agent,
-        } = request;
-        let source = self.source_for(&actor, source.as_ref())?;
-        let agent = self.agent_for(&actor, &agent)?;
+        let source = self.source_for(&actor, request.source.as_ref())?;
+        let agent = self.agent_for(&actor, &request.agent)?;
         let view = self.catalog.read().await?;
         let spool_marks = spools::lost_spool_marks(&view, &*self.fleet, &source, &agent).await?;
         let command = Command::GiveUpTails {
@@ -280,9 +265,7 @@ impl Control {
             agent,
             marks: spool_marks,
         };
-        self.catalog
-            .propose(actor, request_id_of(&request_id)?, command)
-            .await?;
+        self.propose(actor, &request.request_id, command).await?;
         Ok(v1::GiveUpTailResponse {})
     }
 

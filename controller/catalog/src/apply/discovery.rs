@@ -5,7 +5,6 @@ use crate::{
     command::Reply,
     discovery::{DiscoveryChange, DiscoveryQueries as _, ignored_key},
     kv::Read,
-    query::Queries as _,
 };
 use holdfast_core::Name;
 
@@ -14,9 +13,7 @@ const IGNORED_MAX: usize = 512;
 
 pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &DiscoveryChange) -> Outcome {
     let (DiscoveryChange::Ignore { agent, item } | DiscoveryChange::Unignore { agent, item }) = change;
-    if cx.txn.agent(agent)?.is_none() {
-        return refuse::not_found(format!("there is no agent {agent}"));
-    }
+    cx.existing_agent(agent)?;
     let ignored = cx.txn.ignored_items(agent)?;
     match (change, ignored.contains(item)) {
         (DiscoveryChange::Ignore { .. }, false) if ignored.len() >= IGNORED_MAX => {

@@ -318,9 +318,7 @@ pub(super) fn end_sessions_of<R: Read>(
 /// Records the version and allowed paths that an agent announces. Its keys are recorded the first time, and must not
 /// change afterwards.
 pub(super) fn hello<R: Read>(cx: &mut Context<'_, '_, R>, hello: Hello<'_>) -> Outcome {
-    let Some(mut agent) = cx.txn.agent(hello.agent)? else {
-        return refuse::not_found(format!("there is no agent {}", hello.agent));
-    };
+    let mut agent = cx.existing_agent(hello.agent)?;
     if agent.incarnation != hello.incarnation {
         return refuse::denied(format!("agent {} was replaced by a newer host", hello.agent));
     }

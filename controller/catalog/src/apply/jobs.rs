@@ -51,14 +51,10 @@ pub(super) fn create<R: Read>(
     if cx.txn.job(id)?.is_some() {
         return refuse::conflict(format!("job {id} already exists"));
     }
-    if cx.txn.agent(agent)?.is_none() {
-        return refuse::not_found(format!("there is no agent {agent}"));
-    }
+    cx.existing_agent(agent)?;
     check_work(cx, work, source_name, agent)?;
     if *work == JobWork::Backup {
-        let Some(mut source) = cx.txn.source(source_name)? else {
-            return refuse::not_found(format!("there is no source {source_name}"));
-        };
+        let mut source = cx.existing_source(source_name)?;
         sessions::check_serves(&source, agent)?;
         streams::check_backup(&source)?;
         // A source has at most one unfinished backup.
@@ -111,9 +107,7 @@ fn check_work<R: Read>(
     match work {
         JobWork::Backup => {}
         JobWork::Check => {
-            let Some(source) = cx.txn.source(source_name)? else {
-                return refuse::not_found(format!("there is no source {source_name}"));
-            };
+            let source = cx.existing_source(source_name)?;
             if source.files.is_some() {
                 return refuse::invalid(format!(
                     "source {source_name} is a file source, which has no server to check"
@@ -372,9 +366,7 @@ fn retry_backup<R: Read>(cx: &mut Context<'_, '_, R>, mut job: Job, reason: &str
 }
 
 pub(super) fn cancel<R: Read>(cx: &mut Context<'_, '_, R>, id: JobId) -> Outcome {
-    let Some(job) = cx.txn.job(id)? else {
-        return refuse::not_found(format!("there is no job {id}"));
-    };
+    let job = cx.existing_job(id)?;
     if job.state.is_over() {
         return refuse::conflict(format!("job {id} has already finished: {}", job.state.as_str()));
     }
@@ -449,9 +441,7 @@ fn committed_outcome<R: Read>(cx: &Context<'_, '_, R>, job: &Job) -> Outcome<Opt
 
 /// Returns the job, and refuses if `attempt` is not its current attempt.
 fn find_attempt<R: Read>(cx: &Context<'_, '_, R>, id: JobId, attempt: u32) -> Outcome<Job> {
-    let Some(job) = cx.txn.job(id)? else {
-        return refuse::not_found(format!("there is no job {id}"));
-    };
+    let job = cx.existing_job(id)?;
     if job.attempt != attempt {
         return refuse::conflict(format!("job {id} is at attempt {}, not {attempt}", job.attempt));
     }

@@ -301,9 +301,7 @@ fn update_baselines<R: Read>(
 /// Accepts the unusual changes in a source's recent backups as its real state. Replies with the number of warnings
 /// cleared.
 pub(super) fn accept<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> Outcome {
-    let Some(source) = cx.txn.source(name)? else {
-        return refuse::not_found(format!("there is no source {name}"));
-    };
+    let source = cx.existing_source(name)?;
     let (incidents, suspect_since) = anomalies::accept(cx, name)?;
     let losses = shortfalls::update(cx, name, |shortfall| {
         let count = shortfall.losses.len();

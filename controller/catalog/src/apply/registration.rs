@@ -20,7 +20,7 @@ const SOURCES_MAX: usize = 64;
 pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &RegistrationChange) -> Outcome {
     match change {
         RegistrationChange::Permit { agent, is_allowed } => {
-            let incarnation = existing_agent(cx, agent)?.incarnation;
+            let incarnation = cx.existing_agent(agent)?.incarnation;
             if *is_allowed {
                 cx.txn.put(keys::protect_permission(agent), &incarnation)?;
             } else {
@@ -263,15 +263,8 @@ fn check_owner<R: Read>(cx: &Context<'_, '_, R>, name: &SourceRef) -> Outcome<()
 }
 
 fn check_permission<R: Read>(cx: &Context<'_, '_, R>, agent: &Name) -> Outcome<()> {
-    if cx.txn.may_register(&existing_agent(cx, agent)?)? {
+    if cx.txn.may_register(&cx.existing_agent(agent)?)? {
         return Ok(());
     }
     refuse::denied(crate::registration::not_permitted(agent))
-}
-
-fn existing_agent<R: Read>(cx: &Context<'_, '_, R>, name: &Name) -> Outcome<Agent> {
-    match cx.txn.agent(name)? {
-        Some(agent) => Ok(agent),
-        None => refuse::not_found(format!("there is no agent {name}")),
-    }
 }

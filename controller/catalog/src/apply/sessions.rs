@@ -61,13 +61,9 @@ pub(super) fn check_serves(source: &Source, agent: &Name) -> Outcome<()> {
 /// Opens a backup session for a running job, and reserves the sequence number of its snapshot.
 pub(super) fn open<R: Read>(cx: &mut Context<'_, '_, R>, request: NewSession<'_>) -> Outcome {
     let vault = check_may_open(cx, request.agent, request.incarnation)?;
-    let Some(mut source) = cx.txn.source(request.source)? else {
-        return refuse::not_found(format!("there is no source {}", request.source));
-    };
+    let mut source = cx.existing_source(request.source)?;
     check_serves(&source, request.agent)?;
-    let Some(mut job) = cx.txn.job(request.job)? else {
-        return refuse::not_found(format!("there is no job {}", request.job));
-    };
+    let mut job = cx.existing_job(request.job)?;
     if job.work != JobWork::Backup || job.source != *request.source || job.agent != *request.agent {
         return refuse::denied(format!(
             "job {} is not a backup of {} by {}",

@@ -220,9 +220,7 @@ fn end_sessions_of_former_members<R: Read>(cx: &mut Context<'_, '_, R>, source: 
 
 /// Deletes a source. Refused while it has data or active work, because its snapshots would become unaddressable.
 pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> Outcome {
-    let Some(source) = cx.txn.source(name)? else {
-        return refuse::not_found(format!("there is no source {name}"));
-    };
+    let source = cx.existing_source(name)?;
     if let Some(group) = cx.txn.group_of(name)? {
         return refuse::conflict(format!(
             "source {name} is a member of group {}; remove it from the group first",

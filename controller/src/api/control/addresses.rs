@@ -1,6 +1,6 @@
 //! Adds and removes the controller addresses that are advertised to agents and clients.
 
-use super::{Control, request_id_of};
+use super::Control;
 use crate::{
     blocking::blocking,
     catalog::{Actor, Command, Queries as _},
@@ -17,18 +17,11 @@ impl Control {
         actor: Actor,
         request: v1::PutAddressRequest,
     ) -> Result<v1::PutAddressResponse> {
-        let v1::PutAddressRequest {
-            request_id,
-            address,
-            remove,
-        } = request;
         let command = Command::PutAddress {
-            address: with_port(&address).map_err(invalid)?,
-            remove,
+            address: with_port(&request.address).map_err(invalid)?,
+            remove: request.remove,
         };
-        self.catalog
-            .propose(actor, request_id_of(&request_id)?, command)
-            .await?;
+        self.propose(actor, &request.request_id, command).await?;
         let member = Arc::clone(&self.health.member);
         blocking(move || {
             member.update_certificate();

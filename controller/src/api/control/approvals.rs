@@ -3,7 +3,7 @@
 use super::{
     Control,
     lists::{after_of, fit_page, next_of},
-    request_id_of, unexpected,
+    unexpected,
 };
 use crate::{
     catalog::{
@@ -77,9 +77,7 @@ impl Control {
             approve: request.approve,
             summary: approval.map_or_else(|| "unknown".into(), |approval| approval.summary()),
         });
-        self.catalog
-            .propose(actor, request_id_of(&request.request_id)?, command)
-            .await?;
+        self.propose(actor, &request.request_id, command).await?;
         Ok(v1::DecideApprovalResponse {})
     }
 
@@ -88,20 +86,13 @@ impl Control {
         actor: Actor,
         request: v1::SetApprovalRuleRequest,
     ) -> Result<v1::SetApprovalRuleResponse> {
-        let v1::SetApprovalRuleRequest {
-            request_id,
-            required,
-            reads,
-        } = request;
-        let command = match reads {
+        let command = match request.reads {
             Some(required) => Command::Audit(AuditChange::SetReadRule { required }),
-            None => Command::Access(AccessChange::SetRule { required }),
+            None => Command::Access(AccessChange::SetRule {
+                required: request.required,
+            }),
         };
-        match self
-            .catalog
-            .propose(actor, request_id_of(&request_id)?, command)
-            .await?
-        {
+        match self.propose(actor, &request.request_id, command).await? {
             Reply::Put { changed, .. } => Ok(v1::SetApprovalRuleResponse { changed }),
             other => Err(unexpected(&other)),
         }

@@ -119,9 +119,7 @@ impl Control {
         }
         if !request.dry_run {
             let command = Command::Settings(SettingsChange::DeleteChannel { name });
-            self.catalog
-                .propose(actor, request_id_of(&request.request_id)?, command)
-                .await?;
+            self.propose(actor, &request.request_id, command).await?;
         }
         Ok(v1::DeleteChannelResponse {})
     }

@@ -3,7 +3,7 @@
 use super::{
     Control,
     lists::{after_of, fit_page, limit_of, next_of},
-    name_of, request_id_of, unexpected,
+    name_of, unexpected,
 };
 use crate::{
     catalog::{
@@ -34,14 +34,13 @@ impl Control {
         actor: Actor,
         request: v1::PutGroupRequest,
     ) -> Result<v1::PutGroupResponse> {
-        let v1::PutGroupRequest { request_id, document } = request;
-        let spec = spec_of(document)?;
+        let spec = spec_of(request.document)?;
         let view = self.catalog.read().await?;
         if let Some(obstacle) = group_obstacle(&view, &Policies::read(&view)?, &spec)? {
             return Err(invalid(format!("group {}: {obstacle}", spec.name)));
         }
         match self
-            .change_group(actor, &request_id, GroupChange::Put(spec))
+            .change_group(actor, &request.request_id, GroupChange::Put(spec))
             .await?
         {
             Reply::Put { created, changed } => Ok(v1::PutGroupResponse { created, changed }),
@@ -155,9 +154,7 @@ impl Control {
     }
 
     async fn change_group(&self, actor: Actor, request: &[u8], change: GroupChange) -> Result<Reply> {
-        self.catalog
-            .propose(actor, request_id_of(request)?, Command::Group(change))
-            .await
+        self.propose(actor, request, Command::Group(change)).await
     }
 }
 

@@ -25,23 +25,15 @@ impl Control {
         actor: Actor,
         request: v1::RunBackupRequest,
     ) -> Result<v1::RunBackupResponse> {
-        let v1::RunBackupRequest {
-            request_id,
-            source,
-            agent,
-        } = request;
-        let source = self.source_for(&actor, source.as_ref())?;
-        let agent = match agent.as_str() {
+        let source = self.source_for(&actor, request.source.as_ref())?;
+        let agent = match request.agent.as_str() {
             "" => self.backup_agent(&source).await?,
             named => self.agent_for(&actor, named)?,
         };
-        let command = Command::CreateJob {
-            job: JobId::generate(),
-            work: JobWork::Backup,
-            source,
-            agent: agent.clone(),
-        };
-        let mut job = self.create_job(actor.clone(), &request_id, command).await?;
+        let command = new_job(JobWork::Backup, source, agent.clone());
+        let mut job = self
+            .create_job(actor.clone(), &request.request_id, command)
+            .await?;
         // If a scheduled backup was already waiting, the catalog returns that job. Move it if it is assigned to another
         // of the source's agents.
         if job.agent != agent {
@@ -86,16 +78,10 @@ impl Control {
         actor: Actor,
         request: v1::RunCheckRequest,
     ) -> Result<v1::RunCheckResponse> {
-        let v1::RunCheckRequest { request_id, source } = request;
-        let source = self.source_for(&actor, source.as_ref())?;
+        let source = self.source_for(&actor, request.source.as_ref())?;
         let agent = self.agent_for_check(&source).await?;
-        let command = Command::CreateJob {
-            job: JobId::generate(),
-            work: JobWork::Check,
-            source,
-            agent,
-        };
-        let job = self.create_job(actor, &request_id, command).await?;
+        let command = new_job(JobWork::Check, source, agent);
+        let job = self.create_job(actor, &request.request_id, command).await?;
         Ok(v1::RunCheckResponse {
             job: job.id.as_bytes().to_vec().into(),
         })
@@ -124,12 +110,7 @@ impl Control {
         let snapshot = self.visible_snapshot(&actor, snapshot).await?;
         self.require_keys(&agent, &snapshot, "restore to this host instead")
             .await?;
-        let command = Command::CreateJob {
-            job: JobId::generate(),
-            work,
-            source: snapshot.source,
-            agent,
-        };
+        let command = new_job(work, snapshot.source, agent);
         let job = self.create_job(actor, &request_id, command).await?;
         Ok(v1::RunRestoreResponse {
             job: job.id.as_bytes().to_vec().into(),
@@ -141,13 +122,8 @@ impl Control {
         actor: Actor,
         request: v1::RunClusterRestoreRequest,
     ) -> Result<v1::RunClusterRestoreResponse> {
-        let v1::RunClusterRestoreRequest {
-            request_id,
-            agent,
-            restore,
-        } = request;
-        let spec = cluster_restore_spec(restore)?;
-        let agent = self.agent_for(&actor, &agent)?;
+        let spec = cluster_restore_spec(request.restore)?;
+        let agent = self.agent_for(&actor, &request.agent)?;
         let snapshot = self.visible_snapshot(&actor, spec.snapshot).await?;
         self.require_keys(
             &agent,
@@ -155,13 +131,8 @@ impl Control {
             "choose an agent in that vault (holdfastctl get agents), restore to this host",
         )
         .await?;
-        let command = Command::CreateJob {
-            job: JobId::generate(),
-            work: JobWork::RestoreCluster(spec),
-            source: snapshot.source,
-            agent,
-        };
-        let job = self.create_job(actor, &request_id, command).await?;
+        let command = new_job(JobWork::RestoreCluster(spec), snapshot.source, agent);
+        let job = self.create_job(actor, &request.request_id, command).await?;
         Ok(v1::RunClusterRestoreResponse {
             job: job.id.as_bytes().to_vec().into(),
         })
@@ -172,15 +143,9 @@ impl Control {
         actor: Actor,
         request: v1::RunTestRestoreRequest,
     ) -> Result<v1::RunTestRestoreResponse> {
-        let v1::RunTestRestoreRequest {
-            request_id,
-            snapshot,
-            agent,
-            recovery,
-        } = request;
-        let spec = test_restore_spec(&snapshot, recovery)?;
+        let spec = test_restore_spec(&request.snapshot, request.recovery)?;
         let snapshot = self.visible_snapshot(&actor, spec.snapshot).await?;
-        let agent = match agent.as_str() {
+        let agent = match request.agent.as_str() {
             "" => self.agent_for_check(&snapshot.source).await?,
             named => self.agent_for(&actor, named)?,
         };
@@ -190,13 +155,8 @@ impl Control {
             "choose an agent in that vault (holdfastctl get agents)",
         )
         .await?;
-        let command = Command::CreateJob {
-            job: JobId::generate(),
-            work: JobWork::TestRestore(spec),
-            source: snapshot.source,
-            agent,
-        };
-        let job = self.create_job(actor, &request_id, command).await?;
+        let command = new_job(JobWork::TestRestore(spec), snapshot.source, agent);
+        let job = self.create_job(actor, &request.request_id, command).await?;
         Ok(v1::RunTestRestoreResponse {
             job: job.id.as_bytes().to_vec().into(),
         })
@@ -244,15 +204,10 @@ impl Control {
         actor: Actor,
         request: v1::CancelJobRequest,
     ) -> Result<v1::CancelJobResponse> {
-        let v1::CancelJobRequest { request_id, job } = request;
-        let job = id(&job)?;
+        let job = id(&request.job)?;
         self.scope(&actor)?.check_job(job)?;
         let command = Command::CancelJob { job };
-        match self
-            .catalog
-            .propose(actor, request_id_of(&request_id)?, command)
-            .await?
-        {
+        match self.propose(actor, &request.request_id, command).await? {
             Reply::Job(job) => {
                 self.fleet.job_cancelled(job.id, &job.agent);
                 Ok(v1::CancelJobResponse {
@@ -287,6 +242,15 @@ impl Control {
             Some((item, watch))
         })
         .boxed())
+    }
+}
+
+fn new_job(work: JobWork, source: SourceRef, agent: Name) -> Command {
+    Command::CreateJob {
+        job: JobId::generate(),
+        work,
+        source,
+        agent,
     }
 }
 

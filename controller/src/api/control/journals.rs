@@ -3,7 +3,6 @@
 use super::{
     Control,
     lists::{after_of, limit_of, next_of},
-    request_id_of,
 };
 use crate::{
     catalog::{Actor, Command, Queries as _, Reply, model::ClosedJournal, query::ranges::RangeQueries as _},
@@ -78,11 +77,8 @@ impl Control {
         request: v1::ResetJournalRequest,
     ) -> Result<v1::ResetJournalResponse> {
         let source = self.source_for(&actor, request.source.as_ref())?;
-        let (id, command) = (
-            request_id_of(&request.request_id)?,
-            Command::ResetJournal { source },
-        );
-        match self.catalog.propose(actor, id, command).await? {
+        let command = Command::ResetJournal { source };
+        match self.propose(actor, &request.request_id, command).await? {
             Reply::Count(generation) => Ok(v1::ResetJournalResponse { generation }),
             other => Err(Error::Internal(format!(
                 "unexpected reply to a journal reset: {other:?}"

@@ -3,7 +3,7 @@
 use super::{
     Control,
     lists::{after_of, fit_page, next_of},
-    name_of, request_id_of, unexpected,
+    name_of, unexpected,
 };
 use crate::{
     catalog::{
@@ -47,20 +47,12 @@ impl Control {
         actor: Actor,
         request: v1::HoldSnapshotRequest,
     ) -> Result<v1::HoldSnapshotResponse> {
-        let v1::HoldSnapshotRequest {
-            request_id,
-            snapshot,
-            reason,
-            until,
-        } = request;
         let command = Command::HoldSnapshot {
-            snapshot: self.snapshot_for(&actor, &snapshot)?,
-            reason,
-            until,
+            snapshot: self.snapshot_for(&actor, &request.snapshot)?,
+            reason: request.reason,
+            until: request.until,
         };
-        self.catalog
-            .propose(actor, request_id_of(&request_id)?, command)
-            .await?;
+        self.propose(actor, &request.request_id, command).await?;
         Ok(v1::HoldSnapshotResponse {})
     }
 
@@ -69,22 +61,13 @@ impl Control {
         actor: Actor,
         request: v1::PutPolicyRequest,
     ) -> Result<v1::PutPolicyResponse> {
-        let v1::PutPolicyRequest {
-            request_id,
-            name,
-            document,
-        } = request;
-        let policy = self.check_policy(&name, &document, &[]).await?;
+        let policy = self.check_policy(&request.name, &request.document, &[]).await?;
         let command = Command::PutPolicy {
             name: policy.name,
-            document,
+            document: request.document,
             time_zone: policy.time_zone.unwrap_or(default_zone(&self.catalog.view())?),
         };
-        match self
-            .catalog
-            .propose(actor, request_id_of(&request_id)?, command)
-            .await?
-        {
+        match self.propose(actor, &request.request_id, command).await? {
             Reply::Put { created, changed } => Ok(v1::PutPolicyResponse { created, changed }),
             other => Err(unexpected(&other)),
         }
@@ -142,13 +125,10 @@ impl Control {
         actor: Actor,
         request: v1::DeletePolicyRequest,
     ) -> Result<v1::DeletePolicyResponse> {
-        let v1::DeletePolicyRequest { request_id, name } = request;
         let command = Command::DeletePolicy {
-            name: name_of(&name)?,
+            name: name_of(&request.name)?,
         };
-        self.catalog
-            .propose(actor, request_id_of(&request_id)?, command)
-            .await?;
+        self.propose(actor, &request.request_id, command).await?;
         Ok(v1::DeletePolicyResponse {})
     }
 
@@ -296,10 +276,8 @@ impl Control {
         actor: Actor,
         request: v1::ResumeRetentionRequest,
     ) -> Result<v1::ResumeRetentionResponse> {
-        let request = request_id_of(&request.request_id)?;
         match self
-            .catalog
-            .propose(actor, request, Command::ResumeRetention)
+            .propose(actor, &request.request_id, Command::ResumeRetention)
             .await?
         {
             Reply::Count(count) => Ok(v1::ResumeRetentionResponse {
@@ -314,15 +292,10 @@ impl Control {
         actor: Actor,
         request: v1::AcceptChangeRequest,
     ) -> Result<v1::AcceptChangeResponse> {
-        let v1::AcceptChangeRequest { request_id, source } = request;
         let command = Command::AcceptChange {
-            source: self.source_for(&actor, source.as_ref())?,
+            source: self.source_for(&actor, request.source.as_ref())?,
         };
-        match self
-            .catalog
-            .propose(actor, request_id_of(&request_id)?, command)
-            .await?
-        {
+        match self.propose(actor, &request.request_id, command).await? {
             Reply::Count(count) => Ok(v1::AcceptChangeResponse {
                 was_in_doubt: count > 0,
             }),

@@ -4,7 +4,7 @@
 use super::{
     Control,
     lists::{after_of, fit_page, next_of},
-    name_of, request_id_of, unexpected,
+    name_of, unexpected,
 };
 use crate::{
     catalog::{
@@ -291,9 +291,7 @@ impl Control {
         request_id: &[u8],
         change: RecoveryChange,
     ) -> Result<Reply> {
-        self.catalog
-            .propose(actor, request_id_of(request_id)?, Command::Recovery(change))
-            .await
+        self.propose(actor, request_id, Command::Recovery(change)).await
     }
 
     pub(super) fn plan_check_context<'a>(&'a self, view: &'a CatalogView) -> PlanCheckContext<'a> {

@@ -1,6 +1,6 @@
 //! Creates, lists and revokes reusable join tokens.
 
-use super::{Control, name_of, request_id_of, unexpected};
+use super::{Control, name_of, unexpected};
 use crate::{
     catalog::{
         Actor, Command, Reply,
@@ -99,8 +99,7 @@ impl Control {
     }
 
     async fn change_token(&self, actor: Actor, request_id: &[u8], change: TokenChange) -> Result<Reply> {
-        self.catalog
-            .propose(actor, request_id_of(request_id)?, Command::ReusableToken(change))
+        self.propose(actor, request_id, Command::ReusableToken(change))
             .await
     }
 }

@@ -3,7 +3,7 @@
 //! A new key object is committed to the catalog first, so that only one of several concurrent rotations ever reaches a store. Agents
 //! receive the key only after it was read back from the primary store.
 
-use super::{Control, name_of, request_id_of, vaults};
+use super::{Control, name_of, vaults};
 use crate::{
     catalog::{
         Actor, CatalogView, Command, Queries as _,
@@ -69,8 +69,7 @@ impl Control {
                 key_object: request.key_object.into(),
                 known_objects: known.len(),
             };
-            self.catalog
-                .propose(actor, request_id_of(&request.request_id)?, Command::Keys(change))
+            self.propose(actor, &request.request_id, Command::Keys(change))
                 .await?;
         }
         self.maintenance.store_key_objects(vault).await?;
@@ -107,8 +106,7 @@ impl Control {
                 epoch,
                 grants,
             };
-            self.catalog
-                .propose(actor, request_id_of(&request.request_id)?, Command::Keys(change))
+            self.propose(actor, &request.request_id, Command::Keys(change))
                 .await?;
         }
         Ok(v1::DistributeKeysResponse {

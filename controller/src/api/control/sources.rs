@@ -1,6 +1,6 @@
 //! Creates, changes and deletes sources.
 
-use super::{Control, policies, request_id_of, unexpected};
+use super::{Control, policies, unexpected};
 use crate::{
     catalog::{Actor, Command, Queries as _, Reply, model::JobState},
     error::Result,
@@ -56,11 +56,7 @@ impl Control {
                 }
             }
         };
-        match self
-            .catalog
-            .propose(actor, request_id_of(&request_id)?, command)
-            .await?
-        {
+        match self.propose(actor, &request_id, command).await? {
             Reply::Put { created, changed } => {
                 if changed {
                     self.send_changed_limits(&source)?;
@@ -96,15 +92,10 @@ impl Control {
         actor: Actor,
         request: v1::DeleteSourceRequest,
     ) -> Result<v1::DeleteSourceResponse> {
-        let v1::DeleteSourceRequest { request_id, r#ref } = request;
         let command = Command::DeleteSource {
-            source: self.source_for(&actor, r#ref.as_ref())?,
+            source: self.source_for(&actor, request.r#ref.as_ref())?,
         };
-        let kept_until = match self
-            .catalog
-            .propose(actor, request_id_of(&request_id)?, command)
-            .await?
-        {
+        let kept_until = match self.propose(actor, &request.request_id, command).await? {
             Reply::Deleted { undo_until } => undo_until,
             _ => 0,
         };

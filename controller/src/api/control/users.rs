@@ -1,6 +1,6 @@
 //! The calls behind `holdfastctl user`.
 
-use super::{Control, name_of, renewal::known_admins, request_id_of, unexpected};
+use super::{Control, name_of, renewal::known_admins, unexpected};
 use crate::{
     catalog::{
         Actor, CatalogView, Command, Queries as _, Reply,
@@ -113,12 +113,7 @@ impl Control {
     }
 
     async fn change_user(&self, actor: Actor, request_id: &[u8], change: AccessChange) -> Result<User> {
-        let request = request_id_of(request_id)?;
-        match self
-            .catalog
-            .propose(actor, request, Command::Access(change))
-            .await?
-        {
+        match self.propose(actor, request_id, Command::Access(change)).await? {
             Reply::User(user) => Ok(*user),
             other => Err(unexpected(&other)),
         }

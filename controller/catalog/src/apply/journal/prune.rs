@@ -35,9 +35,7 @@ pub(crate) fn prune_files<R: Read>(
     expected_history_hash: &[u8; 32],
 ) -> Outcome {
     gc::check_batch(file_names.len())?;
-    let Some(mut source) = cx.txn.source(name)? else {
-        return refuse::not_found(format!("there is no source {name}"));
-    };
+    let mut source = cx.existing_source(name)?;
     // Also refuse during a backup, which needs all WAL that was archived since it began.
     if source.open_session.is_some() || cx.txn.history_hash(name)? != *expected_history_hash {
         return refuse::conflict(format!(

@@ -7,16 +7,13 @@ use crate::{
     keys,
     kv::Read,
     model::{ClosedJournal, Journal, SessionState, Source},
-    query::Queries,
 };
 use holdfast_core::Generation;
 use holdfast_core::SourceRef;
 
 /// Starts the next journal generation of a PostgreSQL source, and replies with its number.
 pub(crate) fn reset<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> Outcome {
-    let Some(mut source) = cx.txn.source(name)? else {
-        return refuse::not_found(format!("there is no source {name}"));
-    };
+    let mut source = cx.existing_source(name)?;
     if source.journal_mode().is_some() {
         return refuse::invalid(format!(
             "only the journal of a PostgreSQL source can be reset; {name} starts a new stream when it needs one"

@@ -113,9 +113,7 @@ pub(crate) fn give_up<R: Read>(
     agent: &Name,
     marks: &[[u8; 16]],
 ) -> Outcome {
-    let Some(mut source) = cx.txn.source(name)? else {
-        return refuse::not_found(format!("there is no source {name}"));
-    };
+    let mut source = cx.existing_source(name)?;
     let is_lost = |record: &SpoolRecord| record.agent == *agent && marks.contains(&record.mark);
     let journal = source.journal.as_mut();
     let Some(journal) = journal.filter(|journal| journal.tails.iter().any(is_lost)) else {

@@ -32,9 +32,7 @@ pub(crate) fn import_snapshot<R: Read>(
             "packs of this vault were deleted or found damaged since the check; restart the controller",
         );
     }
-    let Some(mut source) = cx.txn.source(&snapshot.source)? else {
-        return refuse::not_found(format!("there is no source {}", snapshot.source));
-    };
+    let mut source = cx.existing_source(&snapshot.source)?;
     let sequence_key = keys::snapshot_by_source(&snapshot.source, snapshot.sequence);
     if cx.txn.record::<SnapshotId>(&sequence_key)?.is_some() {
         return refuse::conflict(format!(

@@ -203,9 +203,7 @@ pub(crate) fn import_page<R: Read>(
     if cx.txn.journal_page(new_page.id)?.is_some() {
         return Ok(Reply::Done);
     }
-    let Some(mut source) = cx.txn.source(name)? else {
-        return refuse::not_found(format!("there is no source {name}"));
-    };
+    let mut source = cx.existing_source(name)?;
     if new_page.files.len() > limits::JOURNAL_PAGE_FILES
         || !new_page.files.iter().all(|file| is_valid_file_name(&file.name))
     {
