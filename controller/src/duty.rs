@@ -62,6 +62,12 @@ impl Next {
             done: Some(summary.into()),
         }
     }
+
+    /// The result of a step that did `action`, such as "deleted", to each of `objects`. It was idle if there are none.
+    pub(crate) fn did_each(pause: Duration, action: &str, objects: &[String]) -> Self {
+        let done = (!objects.is_empty()).then(|| format!("{action} {}", objects.join(", ")));
+        Self { pause, done }
+    }
 }
 
 /// A handle to the catalog that is valid for one term of leadership. Only the supervisor creates one.

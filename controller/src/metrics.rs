@@ -40,12 +40,21 @@ struct Gauge {
 
 impl Gauge {
     fn unlabelled(name: &'static str, help: &'static str, value: u64) -> Self {
-        Self {
-            name,
-            help,
-            values: vec![(Vec::new(), value)],
-        }
+        gauge(name, help, [(Vec::new(), value)])
     }
+}
+
+fn gauge(name: &'static str, help: &'static str, values: impl IntoIterator<Item = (Labels, u64)>) -> Gauge {
+    let values = values.into_iter().collect();
+    Gauge { name, help, values }
+}
+
+fn source_label(source: &impl ToString) -> Labels {
+    vec![("source", source.to_string())]
+}
+
+fn store_labels(site: &str, store: &str) -> Labels {
+    vec![("site", site.into()), ("store", store.into())]
 }
 
 struct Gauges {
@@ -124,7 +133,7 @@ fn source_gauges(view: &CatalogView, now: UnixMillis) -> Result<[Gauge; 5]> {
     let mut anomalies = Vec::new();
     for source in paged(|after, limit| view.sources(after, limit)) {
         let source = &source?;
-        let labels = vec![("source", source.source.to_string())];
+        let labels = source_label(&source.source);
         snapshots.push((labels.clone(), source.snapshots));
         anomalies.push((
             labels.clone(),
@@ -141,7 +150,6 @@ fn source_gauges(view: &CatalogView, now: UnixMillis) -> Result<[Gauge; 5]> {
             overdue.push((labels, at.saturating_sub(since) / 1000));
         }
     }
-    let gauge = |name, help, values| Gauge { name, help, values };
     Ok([
         gauge(
             "source_snapshot_timestamp_seconds",
@@ -171,18 +179,11 @@ fn source_gauges(view: &CatalogView, now: UnixMillis) -> Result<[Gauge; 5]> {
 fn health_gauges(report: &Report) -> Vec<Gauge> {
     let per_store = |value: fn(&holdfast_proto::v1::StoreStatus) -> u64| {
         let stores = report.stores.iter();
-        let labelled = stores.map(|store| {
-            let labels = vec![("site", store.site.clone()), ("store", store.location.clone())];
-            (labels, value(store))
-        });
-        labelled.collect::<Vec<_>>()
+        stores.map(move |store| (store_labels(&store.site, &store.location), value(store)))
     };
-    let gauge = |name, help, values| Gauge { name, help, values };
     let per_journal = |value: fn(&holdfast_proto::v1::Recoverable) -> u64| {
         let journals = report.recoverable.iter();
-        journals
-            .map(|journal| (vec![("source", journal.source.clone())], value(journal)))
-            .collect::<Vec<_>>()
+        journals.map(move |journal| (source_label(&journal.source), value(journal)))
     };
     let broken = report.concerns.iter().filter(|concern| concern.is_broken).count();
     let states = report.sources.iter().flat_map(|(source, health)| {
@@ -198,7 +199,7 @@ fn health_gauges(report: &Report) -> Vec<Gauge> {
         gauge(
             "source_state",
             "1 for the current protection state of a source",
-            states.collect(),
+            states,
         ),
         Gauge::unlabelled(
             "problems",
@@ -249,17 +250,9 @@ fn secondary_store_gauges(report: &Report) -> Vec<Gauge> {
         return Vec::new();
     }
     let gauge = |name, help, value: fn(&holdfast_proto::v1::CopyStatus) -> u64| {
-        let values = report.copies.iter().map(|copy| {
-            (
-                vec![("site", copy.site.clone()), ("store", copy.name.clone())],
-                value(copy),
-            )
-        });
-        Gauge {
-            name,
-            help,
-            values: values.collect(),
-        }
+        let copies = report.copies.iter();
+        let values = copies.map(|copy| (store_labels(&copy.site, &copy.name), value(copy)));
+        gauge(name, help, values)
     };
     vec![
         gauge("copy_up", "1 while a secondary store accepts copies", |copy| {

@@ -123,13 +123,10 @@ impl Duty for AutomaticTests {
             }
         }
         let started: Vec<String> = started.into_values().collect();
-        Ok(if started.is_empty() {
-            Next::idle(POLL_INTERVAL)
-        } else {
-            Next::did(
-                POLL_INTERVAL,
-                format!("started test restores of {}", started.join(", ")),
-            )
-        })
+        Ok(Next::did_each(
+            POLL_INTERVAL,
+            "started test restores of",
+            &started,
+        ))
     }
 }

@@ -88,13 +88,10 @@ impl Duty for BaseBackups {
                 Err(error) => return Err(error),
             }
         }
-        Ok(if started_sources.is_empty() {
-            Next::idle(POLL_INTERVAL)
-        } else {
-            Next::did(
-                POLL_INTERVAL,
-                format!("started the backup of {}", started_sources.join(", ")),
-            )
-        })
+        Ok(Next::did_each(
+            POLL_INTERVAL,
+            "started the backup of",
+            &started_sources,
+        ))
     }
 }

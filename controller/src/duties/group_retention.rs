@@ -77,10 +77,6 @@ impl Duty for GroupExpiry {
                 Err(error) => return Err(error),
             }
         }
-        Ok(if expired.is_empty() {
-            Next::idle(POLL_INTERVAL)
-        } else {
-            Next::did(POLL_INTERVAL, format!("deleted {}", expired.join(", ")))
-        })
+        Ok(Next::did_each(POLL_INTERVAL, "deleted", &expired))
     }
 }

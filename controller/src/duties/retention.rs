@@ -112,11 +112,7 @@ impl Duty for Retention {
                 self.last_applied.insert(name, (state, now));
             }
         }
-        Ok(if deleted.is_empty() {
-            Next::idle(POLL_INTERVAL)
-        } else {
-            Next::did(POLL_INTERVAL, format!("deleted {}", deleted.join(", ")))
-        })
+        Ok(Next::did_each(POLL_INTERVAL, "deleted", &deleted))
     }
 }
 

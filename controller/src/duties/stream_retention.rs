@@ -59,11 +59,7 @@ impl Duty for StreamRetention {
                 Err(error) => return Err(error),
             }
         }
-        Ok(if deleted.is_empty() {
-            Next::idle(POLL_INTERVAL)
-        } else {
-            Next::did(POLL_INTERVAL, format!("deleted {}", deleted.join(", ")))
-        })
+        Ok(Next::did_each(POLL_INTERVAL, "deleted", &deleted))
     }
 }
 

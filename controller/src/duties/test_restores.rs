@@ -86,14 +86,11 @@ impl Duty for TestRestores {
                 Err(error) => return Err(error),
             }
         }
-        Ok(if started.is_empty() {
-            Next::idle(POLL_INTERVAL)
-        } else {
-            Next::did(
-                POLL_INTERVAL,
-                format!("started test restores of {}", started.join(", ")),
-            )
-        })
+        Ok(Next::did_each(
+            POLL_INTERVAL,
+            "started test restores of",
+            &started,
+        ))
     }
 }
 

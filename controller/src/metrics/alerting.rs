@@ -1,6 +1,6 @@
 //! Gauges for alert rules: test restores, running backups, severities and free space.
 
-use super::{Gauge, Labels};
+use super::{Gauge, gauge, source_label, store_labels};
 use crate::{
     catalog::model::{Job, JobState, JobWork},
     health::{Report, proof::TestState},
@@ -9,22 +9,6 @@ use holdfast_core::{SourceRef, UnixMillis};
 use holdfast_notify::Severity;
 use holdfast_proto::v1::CopyStatus;
 use std::collections::BTreeMap;
-
-fn gauge(name: &'static str, help: &'static str, values: impl Iterator<Item = (Labels, u64)>) -> Gauge {
-    Gauge {
-        name,
-        help,
-        values: values.collect(),
-    }
-}
-
-fn source_label(source: &SourceRef) -> Labels {
-    vec![("source", source.to_string())]
-}
-
-fn store_labels(site: &str, store: &str) -> Labels {
-    vec![("site", site.into()), ("store", store.into())]
-}
 
 pub(super) fn source_gauges(report: &Report, active_jobs: &[Job], now: UnixMillis) -> [Gauge; 3] {
     let running: BTreeMap<&SourceRef, u64> = active_jobs

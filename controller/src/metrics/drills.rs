@@ -9,11 +9,7 @@ pub(super) fn gauges(statuses: &[PlanDrillStatus], now: UnixMillis) -> [Gauge; 5
     let gauge = |name, help, value: &dyn Fn(&PlanDrillStatus) -> Option<u64>| {
         let labelled =
             |status: &PlanDrillStatus| Some((vec![("plan", status.plan.name.to_string())], value(status)?));
-        Gauge {
-            name,
-            help,
-            values: statuses.iter().filter_map(labelled).collect(),
-        }
+        super::gauge(name, help, statuses.iter().filter_map(labelled))
     };
     [
         gauge(

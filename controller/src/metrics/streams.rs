@@ -1,16 +1,12 @@
 //! The metrics of sources whose changes an agent records as a stream.
 
-use super::Gauge;
+use super::{Gauge, source_label};
 use holdfast_proto::v1::SourceStream;
 
 pub(super) fn gauges(streams: &[SourceStream]) -> [Gauge; 4] {
     let gauge = |name, help, value: fn(&SourceStream) -> u64| {
-        let labelled = |stream: &SourceStream| (vec![("source", stream.source.clone())], value(stream));
-        Gauge {
-            name,
-            help,
-            values: streams.iter().map(labelled).collect(),
-        }
+        let labelled = |stream: &SourceStream| (source_label(&stream.source), value(stream));
+        super::gauge(name, help, streams.iter().map(labelled))
     };
     [
         gauge(
