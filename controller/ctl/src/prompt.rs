@@ -17,13 +17,20 @@ pub(crate) fn is_interactive() -> bool {
     stdin().is_terminal() && stderr().is_terminal()
 }
 
-/// Asks a question whose default answer is no.
-pub(crate) fn confirm(question: &str) -> bool {
-    write!(stderr(), "{question} [y/N] ").is_ok() && read_consent().unwrap_or(false)
+/// Asks a question whose default answer is no, on standard error.
+pub(crate) async fn confirm(question: &str) -> bool {
+    write!(stderr(), "{question} [y/N] ").is_ok() && consent().await.unwrap_or(false)
 }
 
-/// Reads the answer to a question whose default answer is no. Blocks until a line is entered.
-pub(crate) fn read_consent() -> std::io::Result<bool> {
+/// Waits for the answer to a question whose default answer is no. Dropping the future abandons the question.
+pub(crate) async fn consent() -> std::io::Result<bool> {
+    let (answer, answered) = tokio::sync::oneshot::channel();
+    // Use a plain thread, because the runtime would wait for its own blocking threads after Ctrl-C.
+    std::thread::spawn(move || answer.send(read_consent()));
+    answered.await.map_err(std::io::Error::other)?
+}
+
+fn read_consent() -> std::io::Result<bool> {
     let mut line = String::new();
     stdin().lock().take(INPUT_MAX).read_line(&mut line)?;
     Ok(matches!(line.trim().to_lowercase().as_str(), "y" | "yes"))

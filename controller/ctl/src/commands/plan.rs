@@ -78,11 +78,8 @@ pub(crate) async fn run(cluster: &Cluster, command: PlanCommand) -> Result<()> {
             wait_and_report(cluster, &control(cluster, request).await?, args.follow).await
         }
         PlanCommand::Undo { run, yes, follow } => {
-            confirm(
-                &format!("Run the undo steps of {run}?"),
-                yes,
-                follow.output.output,
-            )?;
+            let question = format!("Run the undo steps of {run}?");
+            confirm(&question, yes, follow.output.output).await?;
             wait_and_report(
                 cluster,
                 &control(cluster, control_request(run, "undo")).await?,
@@ -159,7 +156,7 @@ async fn run_plan(cluster: &Cluster, args: RunPlanArgs) -> Result<()> {
         "Run plan {}? It executes commands and restores on your hosts.",
         args.plan
     );
-    confirm(&question, args.yes || args.dry_run, args.follow.output.output)?;
+    confirm(&question, args.yes || args.dry_run, args.follow.output.output).await?;
     let request = v1::StartRecoveryRunRequest {
         // In the protocol, 0 selects the newest state, so a requested time of 0 is sent as 1.
         at: at.map_or(0, |at| at.max(1)),
@@ -215,14 +212,14 @@ async fn wait_and_report(cluster: &Cluster, id: &str, args: FollowArgs) -> Resul
 }
 
 /// Asks for confirmation, but only in an interactive session.
-fn confirm(question: &str, is_confirmed: bool, format: Format) -> Result<()> {
+async fn confirm(question: &str, is_confirmed: bool, format: Format) -> Result<()> {
     let is_interactive =
         matches!(format, Format::Table | Format::Wide) && stdin().is_terminal() && stdout().is_terminal();
     if is_confirmed || !is_interactive {
         return Ok(());
     }
     output::report(&format!("{} [y/N] ", holdfast_core::escape(question)));
-    if prompt::read_consent().map_err(io("read the answer"))? {
+    if prompt::consent().await.map_err(io("read the answer"))? {
         return Ok(());
     }
     Err(fault(ErrorKind::Interrupted, "cancelled; nothing was changed"))

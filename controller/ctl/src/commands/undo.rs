@@ -23,10 +23,7 @@ use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
-use tokio::{
-    signal::unix::{SignalKind, signal},
-    sync::oneshot,
-};
+use tokio::signal::unix::{SignalKind, signal};
 
 /// Interval between checks for a signal while the question is open.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -206,12 +203,10 @@ fn cancel_on_signals(args: &UndoArgs) -> Result<()> {
 }
 
 async fn confirm(args: &UndoArgs) -> bool {
-    let (answer, mut answered) = oneshot::channel();
-    // Use a plain thread, because the runtime would wait for its own blocking threads after Ctrl-C.
-    std::thread::spawn(move || answer.send(prompt::confirm("Undo these changes?")));
+    let mut answered = std::pin::pin!(prompt::confirm("Undo these changes?"));
     while !args.cancel.load(Relaxed) {
         if let Ok(answer) = tokio::time::timeout(CANCEL_POLL_INTERVAL, &mut answered).await {
-            return answer == Ok(true);
+            return answer;
         }
     }
     false

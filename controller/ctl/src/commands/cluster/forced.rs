@@ -131,8 +131,7 @@ pub(super) async fn confirm(yes: bool, question: &str) -> Result<()> {
             .with_hint("repeat the command with --yes"));
     }
     message!("{question} [y/N]");
-    let answer = tokio::task::spawn_blocking(prompt::read_consent).await;
-    if answer.map_err(lift_display)?.map_err(io("read the answer"))? {
+    if prompt::consent().await.map_err(io("read the answer"))? {
         return Ok(());
     }
     Err(fault(ErrorKind::Interrupted, "nothing was changed"))

@@ -4,20 +4,18 @@
 //! A new cluster member starts as a Raft *learner*, which has no vote. The leader may promote it to a *voter* once it
 //! is in sync.
 
+use super::forced;
 use crate::{
     cli::{AddMembersArgs, ClusterCommand},
     cluster::{Cluster, Control, bytes_of},
-    error::{Result, conflict, denied, fault, lift},
+    error::{Result, conflict, fault, lift},
     output,
     rows::MemberRow,
 };
 use holdfast_core::{ErrorKind, message};
 use holdfast_net::kit::RecoveryKit;
 use holdfast_proto::v1;
-use std::{
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{path::PathBuf, time::Duration};
 use tokio::time::{Instant, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -97,22 +95,11 @@ async fn upgrade(cluster: &Cluster, format: output::Format) -> Result<()> {
     })
 }
 
-fn load_kit(cluster: &Cluster, path: &Path) -> Result<RecoveryKit> {
-    let kit = RecoveryKit::load(path).map_err(lift)?;
-    if kit.root.certificate() != &cluster.context.root {
-        return Err(denied(format!(
-            "{} is the recovery kit of another cluster",
-            path.display()
-        )));
-    }
-    Ok(kit)
-}
-
 async fn add(cluster: &Cluster, args: &AddMembersArgs) -> Result<()> {
     let kit = args
         .kit
-        .as_deref()
-        .map(|path| load_kit(cluster, path))
+        .as_ref()
+        .map(|path| forced::load_kit(&cluster.context, Some(path)))
         .transpose()?;
     let names: Vec<String> = args.names.iter().map(ToString::to_string).collect();
     let members = cluster.members().await?;

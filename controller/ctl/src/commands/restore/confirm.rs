@@ -141,11 +141,8 @@ pub(super) async fn approve(plan: &Plan, origin: &Origin, args: &FilesArgs, form
         return true;
     }
     output::report("Continue? [y/N] ");
-    let (answer, answered) = oneshot::channel();
-    // Use a plain thread, because the runtime would wait for its own blocking threads after Ctrl-C.
-    std::thread::spawn(move || answer.send(prompt::read_consent().unwrap_or(false)));
     tokio::select! {
-        answer = answered => answer == Ok(true),
+        answer = prompt::consent() => answer.unwrap_or(false),
         _ = tokio::signal::ctrl_c() => false,
     }
 }

@@ -67,7 +67,8 @@ pub(super) async fn add(cluster: &Cluster, args: &AddStoreArgs) -> Result<()> {
             "Copy {} and future ones to this store? This adds site {site} to {}.",
             count_of(plan.sources, "existing source"),
             titles.join(", ")
-        ));
+        ))
+        .await;
         // The policies may have changed while the question was open.
         plan = copy_plan(cluster, &site).await?;
     }
