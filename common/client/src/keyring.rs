@@ -244,12 +244,11 @@ impl Context {
         if !self.is_user() {
             return Ok(());
         }
-        let text = format!(
+        Err(denied(format!(
             "{} cannot create keys for vault {vault}, because the recovery kit would not trust them",
             self.tls.identity().actor()
-        );
-        Err(denied(text)
-            .with_hint("use an existing vault, or run this command as the administrator that `init` created"))
+        ))
+        .with_hint("use an existing vault, or run this command as the administrator that `init` created"))
     }
 
     /// Creates a vault's key object, encrypted to the recovery kit and to this context, and signed by this context.

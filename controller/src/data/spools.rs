@@ -67,10 +67,9 @@ pub(crate) async fn lost_spool_marks(
         .filter(|mark| reported_mark != Some(&mark[..]));
     let lost: Vec<[u8; 16]> = lost.collect();
     if lost.is_empty() {
-        let text = format!(
+        return Err(Error::conflict(format!(
             "agent {agent} is connected and has that spool; it uploads the pending WAL automatically"
-        );
-        return Err(Error::conflict(text));
+        )));
     }
     Ok(lost)
 }

@@ -316,13 +316,12 @@ impl Appender {
         let (tail, deadline) = (&self.writer.tail, Instant::now() + FULL_TAIL_TIMEOUT);
         while !tail.has_space_for(frames) {
             if Instant::now() >= deadline {
-                let text = format!(
+                return Err(Error::no_space(format!(
                     "the stream tail of {} is full ({} MiB), because its frames are not being stored in journal pages; see the \
                      agent's log",
                     tail.id.source,
                     tail.bytes() >> 20
-                );
-                return Err(Error::no_space(text));
+                )));
             }
             tails.wake.notify_one();
             sleep(FULL_TAIL_POLL_INTERVAL).await;

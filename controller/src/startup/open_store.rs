@@ -28,11 +28,10 @@ pub fn replace_store(path: &Path) -> Result<()> {
     }
     let is_empty = DirStore::is_unused(path)? || (path.join(MARKER).exists() && has_no_packs(path));
     if !is_empty {
-        let text = format!(
+        return Err(Error::conflict(format!(
             "{} is not empty; mount an empty disk at the path of the lost store",
             path.display()
-        );
-        return Err(Error::conflict(text));
+        )));
     }
     durable::write(&path.join(REPLACE_FILE), b"", durable::PRIVATE_FILE).map_err(from_net_error)
 }

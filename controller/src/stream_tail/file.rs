@@ -438,11 +438,10 @@ impl TailLog {
         if free >= (reserve_of(reserve.configured, total) / reserve.divisor).saturating_add(len) {
             return Ok(());
         }
-        let text = format!(
+        Err(Error::no_space(format!(
             "the store is full ({} MiB free); add space, or delete snapshots and run `holdfastctl gc`",
             free >> 20
-        );
-        Err(Error::no_space(text))
+        )))
     }
 }
 

@@ -243,11 +243,10 @@ fn decide<R: Read>(cx: &mut Context<'_, '_, R>, id: RunId, decision: &Decision) 
             let heads = cx.txn.recovery_runs(&run.plan.name)?;
             let newest = heads.iter().find(|head| head.kind == RunKind::Real);
             if let Some(newer) = newest.filter(|head| head.id != id) {
-                let text = format!(
+                return refuse::conflict(format!(
                     "run {id} cannot be undone, because run {} started after it",
                     newer.id
-                );
-                return refuse::conflict(text);
+                ));
             }
         }
         Decision::Approve { .. }

@@ -106,10 +106,9 @@ impl Control {
         request: v1::AddMemberRequest,
     ) -> Result<v1::AddMemberResponse> {
         if !self.maintenance.unknown_roots().vaults.is_empty() {
-            let text = format!(
+            return Err(Error::conflict(format!(
                 "the store holds backups of an earlier controller, which new members would not copy; first {TAKEOVER_HINT}"
-            );
-            return Err(Error::conflict(text));
+            )));
         }
         let (this, name) = (self.clone(), name_of(&request.name)?);
         let site = (!request.site.is_empty())

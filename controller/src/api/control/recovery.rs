@@ -176,8 +176,10 @@ impl Control {
         // because the plan must still count as ready after a failback.
         match repetition::finding(&view, &run, repeat || kind == RunKind::Check)? {
             Some(finding) if finding.is_blocking && kind == RunKind::Real => {
-                let text = format!("plan {} was not started: {finding}", run.plan.name);
-                return Err(Error::conflict(text));
+                return Err(Error::conflict(format!(
+                    "plan {} was not started: {finding}",
+                    run.plan.name
+                )));
             }
             Some(finding) if !repeat => run.add_finding(finding),
             _ => {}

@@ -173,21 +173,19 @@ pub(crate) fn check_not_retired(member: &LocalMember) -> Result<()> {
         return Ok(());
     }
     if member.is_superseded() && member.is_witness() {
-        let text = format!(
+        return Err(Error::denied(format!(
             "witness {} is no longer a member, because a failover was forced. Disable this service, or move its identity and \
              data directories away and join again with a new token",
             member.name
-        );
-        return Err(Error::denied(text));
+        )));
     }
     if member.is_superseded() {
-        let text = format!(
+        return Err(Error::denied(format!(
             "controller {0} is no longer a member, because a failover was forced to another one. Disable this service and \
              keep its store, which may hold the only copy of recent backups. Import it with: holdfastctl site failback \
              --import {0}=STORE --kit FILE",
             member.name
-        );
-        return Err(Error::denied(text));
+        )));
     }
     Err(Error::denied(format!(
         "controller {} is no longer a member: it was removed, or its disk was rolled back. Disable this service, or move its \

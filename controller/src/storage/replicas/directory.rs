@@ -46,11 +46,10 @@ pub(super) fn create_or_open(path: &Path, is_removable: bool, is_dry_run: bool) 
     }
     // Checked first, so that nobody is advised to change the owner of a directory that is in use.
     if matches!(DirStore::is_unused(path), Ok(false)) {
-        let text = format!(
+        return Err(Error::conflict(format!(
             "{} contains other files; a new store needs an empty directory",
             path.display()
-        );
-        return Err(Error::conflict(text));
+        )));
     }
     writable?;
     if is_dry_run {

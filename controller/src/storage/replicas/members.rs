@@ -69,12 +69,11 @@ pub(crate) fn stream_sites(
         .iter()
         .find(|site| is_synchronous && !primary.contains(*site))
     {
-        let text = format!(
+        return Err(Error::invalid(format!(
             "{source} cannot be streamed synchronously: policy {} acknowledges only after site {site}, which has no controller. \
              Add a controller there, remove the site from `after`, or stream asynchronously",
             policy.name
-        );
-        return Err(Error::invalid(text));
+        )));
     }
     let required = |site: &&Name| policy.on_unavailable.is_wait() && primary.contains(*site);
     Ok(policy.after.iter().filter(required).cloned().collect())
@@ -101,11 +100,10 @@ fn lagging_site(view: &CatalogView, policy: &Policy, is_root_stored: bool) -> Re
 
 fn waiting_error(view: &CatalogView, kind: ErrorKind, policy: &Policy, site: &Name) -> Error {
     if matches!(view.roster(), Ok(Some(roster)) if roster.is_async_site(site)) {
-        let text = format!(
+        return Error::invalid(format!(
             "policy {} waits for site {site}, whose controllers are asynchronous; remove the site from `after`",
             policy.name
-        );
-        return Error::invalid(text);
+        ));
     }
     let text = format!(
         "policy {} is waiting for site {site}: no controller there holds all data; see `holdfastctl cluster members`",

@@ -82,10 +82,9 @@ impl StoreSet {
                 }
                 Owner::Nobody | Owner::Damaged => "the owner file is corrupt".into(),
             };
-            let text = format!(
+            return Err(Error::conflict(format!(
                 "{reason}, so copying and deletion are disabled; if no other cluster should use the store, run `holdfastctl store claim {name}`"
-            );
-            return Err(Error::conflict(text));
+            )));
         }
         // If this catalog has watermarks but no stamp, it used the store before stamps existed. Any stamp in the file
         // then comes from a clone, so compare with a stamp that precedes all others.
@@ -238,11 +237,10 @@ fn refuse_export(replica: &Replica, owner: Owner) -> Result<()> {
         return Ok(());
     }
     let name = &replica.document.name;
-    let text = format!(
+    Err(Error::conflict(format!(
         "the location holds an export, which is not used as a store; run `holdfastctl delete store {name}`, and read \
          the export with `holdfastctl recover`"
-    );
-    Err(Error::conflict(text))
+    )))
 }
 
 #[cfg(test)]

@@ -28,11 +28,10 @@ pub(crate) fn reset<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> O
         let cancel = source
             .active_job
             .map(|job| format!(", or run: holdfastctl job cancel {job}"));
-        let text = format!(
+        return refuse::conflict(format!(
             "source {name} is being backed up; wait{}",
             cancel.unwrap_or_default()
-        );
-        return refuse::conflict(text);
+        ));
     }
     let Some(next) = source.generation().next() else {
         return refuse::too_large(format!(

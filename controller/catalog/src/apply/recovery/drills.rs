@@ -42,11 +42,10 @@ fn start<R: Read>(cx: &mut Context<'_, '_, R>, run: &Run) -> Outcome {
         // A repeated request.
         Some(open) if open.run == run.id => return Ok(Reply::Done),
         Some(open) => {
-            let text = format!(
+            return refuse::conflict(format!(
                 "drill {} of plan {plan} has not finished; see `holdfastctl plan runs {plan}`",
                 open.run
-            );
-            return refuse::conflict(text);
+            ));
         }
         None => {}
     }
@@ -71,11 +70,10 @@ fn start<R: Read>(cx: &mut Context<'_, '_, R>, run: &Run) -> Outcome {
             .iter()
             .find(|job| job.work == cleanup)
         {
-            let text = format!(
+            return refuse::conflict(format!(
                 "agent {agent} has not cleaned up after the previous drill (job {}); check that it is running",
                 job.id
-            );
-            return refuse::conflict(text);
+            ));
         }
     }
     super::start(cx, run.clone())?;

@@ -248,11 +248,10 @@ impl ChainVerifier {
             && let Some(expected) = earlier.next_record()?
         {
             if expected != *record {
-                let text = format!(
+                return Err(findings(format!(
                     "the history was rewritten: record {} differs between {name} and {}",
                     record.sequence, earlier.name
-                );
-                return Err(findings(text));
+                )));
             }
             self.compared += 1;
         }
@@ -269,12 +268,11 @@ impl ChainVerifier {
         if let Some(earlier) = &mut self.earlier
             && earlier.next_record()?.is_some()
         {
-            let text = format!(
+            return Err(findings(format!(
                 "{name} ends at record {}, but {} has later records: the log was truncated or rolled back, or is the \
                  older of the two",
                 self.head.sequence, earlier.name
-            );
-            return Err(findings(text));
+            )));
         }
         let signed_by = signature
             .map(|(signature, root)| audit_copy::verify_head(signature, root, self.cluster, self.head))

@@ -131,8 +131,9 @@ async fn follow(cluster: &Cluster, name: &Name, number: u64) -> Result<GroupRunR
         loop {
             let recent = recent_runs(cluster, name).await?;
             let Some(run) = recent.into_iter().find(|run| run.number == number) else {
-                let text = format!("run {number} of group {name} no longer exists");
-                return Err(not_found(text));
+                return Err(not_found(format!(
+                    "run {number} of group {name} no longer exists"
+                )));
             };
             if run.state != group_run_state::RUNNING {
                 return Ok(run);
