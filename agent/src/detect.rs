@@ -5,6 +5,7 @@
 //! that resembles a server, so the results are untrusted input. All functions block.
 
 mod bounded;
+mod databases;
 mod file_systems;
 mod git;
 mod mounts;
@@ -14,6 +15,7 @@ mod redis;
 mod sockets;
 
 pub(crate) use bounded::{bytes as first_bytes, text as small_text, with_timeout};
+pub(crate) use databases::{Database, find_database};
 pub(crate) use file_systems::has_other_files;
 pub use file_systems::{FileSystem, file_systems};
 pub use git::{GitServer, git};

@@ -2,12 +2,11 @@
 
 use super::{Host, attempt, endpoint::is_same_path};
 use crate::{
-    detect::FOUND_MAX,
+    detect::{Database, FOUND_MAX, find_database},
     error::{AgentError, Result},
     sources::volumes::{
         client::{Container, Engine, USUAL_SOCKETS, Volume},
-        directory::{self, Database},
-        mounts,
+        directory, mounts,
         selector::is_selected,
         usage,
     },
@@ -142,7 +141,7 @@ fn scan(runtime: &Handle, socket: &Path) -> Result<(Vec<Found>, Vec<Container>)>
             .cloned()
             .collect();
         (!volume.is_anonymous() || !users.is_empty()).then(|| Found {
-            content: directory::locate(&volume, pid).map(|dir| directory::find_database(&dir)),
+            content: directory::locate(&volume, pid).map(|dir| find_database(&dir)),
             volume,
             users,
         })

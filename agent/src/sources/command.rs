@@ -5,6 +5,7 @@
 mod output;
 
 use super::{
+    hooks::finding,
     interface::{Capture, SourceKind},
     writer::SnapshotWriter,
 };
@@ -75,15 +76,6 @@ impl SourceKind for Command {
             .chain(lacks_scratch)
             .collect())
     }
-}
-
-/// Returns a finding if the command cannot be started.
-pub(super) fn finding(invocation: &Invocation) -> Option<CheckFinding> {
-    Some(CheckFinding {
-        what: "command".into(),
-        why: invocation.check().err()?.message,
-        fix: "correct agent.toml and reload the agent".into(),
-    })
 }
 
 /// One run of a source's backup command.

@@ -3,7 +3,6 @@
 //! A marker file exists from before the pre-hook until after the post-hook. If the agent or the post-hook is killed in
 //! between, the agent runs the post-hook at its next start.
 
-use super::command::finding;
 use crate::{
     blocking::blocking,
     config::{
@@ -242,4 +241,13 @@ async fn run(hook: Option<Invocation>, cancel: Arc<AtomicBool>, was_killed: Arc<
         Ok(process.wait()?)
     })
     .await
+}
+
+/// Returns a finding if the command cannot be started.
+pub(super) fn finding(invocation: &Invocation) -> Option<CheckFinding> {
+    Some(CheckFinding {
+        what: "command".into(),
+        why: invocation.check().err()?.message,
+        fix: "correct agent.toml and reload the agent".into(),
+    })
 }

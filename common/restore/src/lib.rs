@@ -44,6 +44,7 @@ mod target_dir;
 mod testing;
 #[cfg(test)]
 mod tests;
+mod time;
 pub mod undo;
 
 pub use allowed::AllowedTargets;
@@ -71,9 +72,13 @@ pub use read::{
     verify::{Verifier, VerifyReport},
 };
 pub use report::{OwnerInDoubt, Problems, RestoreReport};
+pub use time::exact_time;
 
 /// Result with [`RestoreError`].
 pub type Result<T, E = RestoreError> = std::result::Result<T, E>;
 
 /// The environment variable that Holdfast's container image sets.
 pub const CONTAINER_VARIABLE: &str = "HOLDFAST_IN_CONTAINER";
+
+/// The tree by which a physical PostgreSQL snapshot is recognised, because it records no kind.
+pub const POSTGRES_DATA_TREE: &str = "/postgresql/data";

@@ -2,14 +2,11 @@
 
 use crate::{
     blocking::blocking,
+    detect::{Database, find_database},
     engine::Outcome,
     error::Result,
     selection::Selection,
-    sources::{
-        hooks::section_of,
-        volumes::directory::{Database, find_database},
-        writer::SnapshotWriter,
-    },
+    sources::{hooks::section_of, writer::SnapshotWriter},
 };
 use holdfast_core::count_of;
 use holdfast_restore::shown;

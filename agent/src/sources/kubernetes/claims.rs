@@ -4,17 +4,14 @@ use super::directory::{Directory, check_readable, locate};
 use crate::{
     blocking::blocking,
     config::default_scratch,
-    detect::mounts_of,
+    detect::{find_database, mounts_of},
     engine::Outcome,
     error::{AgentError, Result},
     job_context::JobContext,
     selection::Selection,
     sources::{
         SnapshotWriter, files, suspended,
-        volumes::{
-            directory::find_database,
-            pending::{Entry, Pending},
-        },
+        volumes::pending::{Entry, Pending},
     },
 };
 use holdfast_core::{ErrorKind, HasKind as _, UnixMillis, count_of, escape};

@@ -1,4 +1,4 @@
-//! Checks that this process can reach the content of a volume, and recognises databases in it. All functions block.
+//! Checks that this process can reach the content of a volume. All functions block.
 
 use super::client::{Volume, failure};
 use crate::{
@@ -8,52 +8,9 @@ use crate::{
 use holdfast_core::{ErrorKind, escape};
 use holdfast_restore::volumes::is_name;
 use std::{
-    collections::VecDeque,
     fs,
     path::{Path, PathBuf},
 };
-
-/// Maximum number of directories of a volume that are searched for a database, from the top.
-const SEARCHED_DIRS_MAX: usize = 64;
-/// Maximum number of entries that are read in each of them.
-const SEARCHED_ENTRIES_MAX: usize = 256;
-/// The PostgreSQL image keeps its data up to two levels below the top of the volume.
-const SEARCH_DEPTH: usize = 2;
-/// Files that identify a data directory.
-const MARKERS: [(&str, Database); 6] = [
-    ("PG_VERSION", Database::Postgres),
-    ("dump.rdb", Database::Redis),
-    ("appendonlydir", Database::Redis),
-    ("appendonly.aof", Database::Redis),
-    ("ibdata1", Database::Other("MySQL or MariaDB")),
-    ("WiredTiger", Database::Other("MongoDB")),
-];
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Database {
-    Postgres,
-    Redis,
-    Other(&'static str),
-}
-
-impl Database {
-    pub fn product(self) -> &'static str {
-        match self {
-            Self::Postgres => "PostgreSQL",
-            Self::Redis => "Redis or Valkey",
-            Self::Other(product) => product,
-        }
-    }
-
-    /// The source that suits this database better than a copy of its files.
-    pub fn better_source(self) -> &'static str {
-        match self {
-            Self::Postgres => "a PostgreSQL source with `method: replication` or a mapped `data_directory`",
-            Self::Redis => "a Redis source",
-            Self::Other(_) => "a command source that dumps it",
-        }
-    }
-}
 
 /// Returns the resolved path of a volume's content. `engine_pid` is the process behind the engine's socket.
 pub(crate) fn locate(volume: &Volume, engine_pid: Option<i32>) -> Result<PathBuf> {
@@ -110,27 +67,6 @@ fn is_same_dir(path: &Path, own: &Mounts, engine: &Mounts) -> bool {
 pub(crate) fn is_empty(dir: &Path) -> Result<bool> {
     let mut entries = fs::read_dir(dir).map_err(crate::error::AgentError::io("list", dir))?;
     Ok(entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == "lost+found")))
-}
-
-/// Finds the data directory of a database near the top of a volume. Symbolic links are not followed.
-pub(crate) fn find_database(top: &Path) -> Option<(Database, PathBuf)> {
-    let mut pending = VecDeque::from([(top.to_owned(), 0)]);
-    for _ in 0..SEARCHED_DIRS_MAX {
-        let (dir, depth) = pending.pop_front()?;
-        if let Some((_, database)) = MARKERS
-            .iter()
-            .find(|(name, _)| dir.join(name).symlink_metadata().is_ok())
-        {
-            return Some((*database, dir));
-        }
-        let entries = fs::read_dir(&dir).into_iter().flatten().flatten();
-        for entry in entries.take(SEARCHED_ENTRIES_MAX) {
-            if depth < SEARCH_DEPTH && entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-                pending.push_back((entry.path(), depth + 1));
-            }
-        }
-    }
-    None
 }
 
 /// Whether this process runs in the container with this ID. The engines mount files from a directory of that name.

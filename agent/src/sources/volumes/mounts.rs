@@ -2,13 +2,13 @@
 
 use super::{
     client::{Container, Mount, Volume},
-    directory::{self, Database},
+    directory,
     selector::{is_in_project, is_selected},
 };
 use crate::{
     config::volumes::VolumesConfig,
     coverage::{HostSources, Root, is_repository},
-    detect::{self, Mounts, has_other_files},
+    detect::{self, Database, Mounts, find_database, has_other_files},
 };
 use holdfast_core::{escape, shell};
 use holdfast_restore::volumes::{KIND, Settings};
@@ -211,7 +211,7 @@ impl Known {
         };
         if has_other_files(&path, &self.mounts, &mut is_known) {
             cover.sources.clear();
-            cover.database = directory::find_database(&path).map(|(database, _)| database);
+            cover.database = find_database(&path).map(|(database, _)| database);
         }
         Some(cover)
     }

@@ -2,13 +2,19 @@
 
 use super::{
     client::{Container, Engine, Volume, failure},
-    directory::{self, Database},
+    directory,
     mounts::{self, OtherMount},
     selector,
     suspension::Suspension,
     usage,
 };
-use crate::{blocking::blocking, config::volumes::VolumesConfig, coverage::HostSources, error::Result};
+use crate::{
+    blocking::blocking,
+    config::volumes::VolumesConfig,
+    coverage::HostSources,
+    detect::{Database, find_database},
+    error::Result,
+};
 use holdfast_core::{ErrorKind, count_of};
 use std::{
     os::unix::fs::MetadataExt as _,
@@ -179,7 +185,7 @@ fn inspect(
             );
             return Err(failure(ErrorKind::Denied, text));
         }
-        databases.push(directory::find_database(&dir).map(|(database, _)| database));
+        databases.push(find_database(&dir).map(|(database, _)| database));
         dirs.push(dir);
     }
     Ok((dirs, databases))

@@ -4,7 +4,7 @@ use super::{
     EventId,
     listing::{Entry, Filter, Listing},
 };
-use crate::{RestoreError, Result, Snapshot, redis::exact_time};
+use crate::{RestoreError, Result, Snapshot, exact_time};
 use holdfast_core::{ErrorKind, HasKind as _, UnixMillis};
 use serde::Serialize;
 use std::{collections::BTreeMap, time::Instant};

@@ -14,8 +14,8 @@ use super::{
 use crate::{
     BlobOpener, Journal, RestoreError, Result, Snapshot,
     error::postgres::PostgresError,
+    exact_time,
     postgres::{Backup, DATA, TABLESPACES, WAL},
-    redis::exact_time,
 };
 use holdfast_core::{UnixMillis, limits::PG_HISTORY_MAX};
 use holdfast_postgres::{

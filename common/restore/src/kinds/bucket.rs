@@ -6,13 +6,11 @@
 mod objects;
 mod record;
 mod restore;
-mod settings;
 mod upload;
 
-pub use holdfast_bucket_spec::{KIND, Settings};
+pub use holdfast_bucket_spec::{BucketConfig, KIND, Settings};
 pub use record::Record;
 pub use restore::{BucketRestorer, Existing, Options};
-pub use settings::BucketConfig;
 
 use holdfast_core::ErrorKind;
 use holdfast_store::objects::ObjectError;

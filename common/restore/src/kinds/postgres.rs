@@ -68,7 +68,7 @@ use crate::{AllowedTargets, RestoreOptions, Result, Snapshot, read::verify::Canc
 use std::{ffi::OsString, path::PathBuf, sync::Arc};
 
 /// The path of the data directory's tree.
-pub const DATA: &str = "/postgresql/data";
+pub const DATA: &str = crate::POSTGRES_DATA_TREE;
 /// The parent path of the tablespace trees, each of which is named by its OID.
 pub const TABLESPACES: &str = "/postgresql/tablespaces";
 /// The path of the tree with WAL segments and timeline histories.

@@ -13,8 +13,9 @@ mod trial;
 pub mod undo;
 mod written;
 
+pub use crate::exact_time;
 pub use holdfast_redis::KIND;
-pub use increment::{RECOVERED_UNTIL, ReplayOptions, exact_time, position_of};
+pub use increment::{RECOVERED_UNTIL, ReplayOptions, position_of};
 pub use keys::KeySelection;
 pub use modules::{MODULES_REMEDY, module_problem};
 pub use program::{Program, installed_programs};

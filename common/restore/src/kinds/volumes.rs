@@ -3,7 +3,7 @@
 //! A snapshot has one tree `/volumes/NAME` for each volume, and the file `/volumes.json`. It is restored as plain files,
 //! or by an agent into volumes.
 
-pub use holdfast_volumes_spec::{KIND, Settings};
+pub use holdfast_volumes_spec::{KIND, Settings, is_name};
 
 use crate::{RestoreError, Result, Snapshot};
 use serde::{Deserialize, Serialize};
@@ -102,13 +102,4 @@ impl Manifest {
 #[must_use]
 pub fn tree_path(name: &str) -> String {
     format!("/volumes/{name}")
-}
-
-/// Whether the engines accept `text` as the name of a volume or a container. Such a name is safe in paths and commands.
-#[must_use]
-pub fn is_name(text: &str) -> bool {
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
-    text.len() <= NAME_LEN_MAX
-        && text.starts_with(|first: char| first.is_ascii_alphanumeric())
-        && text.bytes().all(is_allowed)
 }

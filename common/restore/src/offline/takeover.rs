@@ -2,7 +2,7 @@
 //! keys.
 
 use super::{OfflineRepository, RecoveredVault};
-use crate::{ChunkReader, Result, StoreSource, journal_content, kinds::postgres::DATA, read::file_segments};
+use crate::{ChunkReader, POSTGRES_DATA_TREE, Result, StoreSource, journal_content, read::file_segments};
 use holdfast_core::{ChunkId, Name, VaultId};
 use holdfast_proto::v1;
 use holdfast_repo::{Content, EntryKind, Segment, VaultKeys};
@@ -41,7 +41,10 @@ impl OfflineRepository {
                     .get(&clear.snapshot)
                     .map(|hash| hash.to_vec().into())
                     .unwrap_or_default(),
-                is_postgres: clear.is_journal || trees.iter().any(|tree| tree.path == DATA.as_bytes()),
+                is_postgres: clear.is_journal
+                    || trees
+                        .iter()
+                        .any(|tree| tree.path == POSTGRES_DATA_TREE.as_bytes()),
                 kind: root.sealed.source_kind().map(Name::to_string).unwrap_or_default(),
                 ..v1::FoundRoot::default()
             };

@@ -3,7 +3,7 @@
 //! A *base* is a snapshot with a position in the stored replication stream, from which replay can start.
 
 use crate::{
-    RestoreError, Result, Snapshot, StreamError, StreamReader,
+    RestoreError, Result, Snapshot, StreamError, StreamReader, exact_time,
     restorer::{Report, RestoreJob},
 };
 use holdfast_core::{ErrorKind, HasKind as _, StreamPosition, StreamRange, UnixMillis, count_of};
@@ -63,14 +63,6 @@ pub async fn position_of(snapshot: &Snapshot) -> Result<Option<Position>> {
             Ok(Manifest::parse(&bytes.unwrap_or_default())?.position().cloned())
         })
         .await
-}
-
-/// A time with milliseconds, in a form that `--at` accepts.
-#[must_use]
-pub fn exact_time(time: UnixMillis) -> String {
-    let millis = i64::try_from(time).ok();
-    let parsed = millis.and_then(|millis| jiff::Timestamp::from_millisecond(millis).ok());
-    parsed.map_or_else(|| time.to_string(), |at| format!("{at:.3}"))
 }
 
 /// The commands that follow a snapshot, after checking that the stored stream continues from it.

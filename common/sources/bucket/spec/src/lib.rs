@@ -1,9 +1,11 @@
 //! The settings and the descriptor of the source kind `bucket`.
 
 mod restore;
+mod section;
 mod settings;
 mod snapshots;
 
+pub use section::BucketConfig;
 pub use settings::{Settings, check_prefixes};
 
 /// The name of the kind.

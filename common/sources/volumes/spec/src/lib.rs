@@ -16,3 +16,12 @@ pub static DESCRIPTOR: holdfast_kind::Descriptor = holdfast_kind::Descriptor {
     snapshots: snapshots::SNAPSHOTS,
     restore: restore::RESTORE,
 };
+
+/// Whether the engines accept `text` as the name of a volume or a container. Such a name is safe in paths and commands.
+#[must_use]
+pub fn is_name(text: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
+    text.len() <= NAME_LEN_MAX
+        && text.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && text.bytes().all(is_allowed)
+}
