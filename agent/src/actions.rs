@@ -16,11 +16,11 @@ pub use crate::compat::in_actions::*;
 pub(crate) use ledger::record_start;
 pub(crate) use monitor::Standbys;
 
-use crate::{
+use crate::sources;
+use holdfast_engine::{
     config::actions,
     error::{AgentError, Result},
     job_context::{JobContext, Phase},
-    sources,
 };
 use holdfast_proto::v1::{ActionWork, JobResult, action_work::Action};
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! Implements `run --check`: tests whether the agent would start with this configuration, on this host and as the
 //! current user. It changes nothing.
 
-use crate::{
+use holdfast_engine::{
     config::Config,
     error::Result,
     state::{Layout, State},

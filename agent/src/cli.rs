@@ -2,9 +2,7 @@
 
 use crate::{
     check::check as check_startup,
-    config::{Config, DEFAULT_SOCKET, STATE_DIR, drop_in},
     daemon,
-    error::{AgentError, Result},
     install_unit::Units,
     jobs,
     join::{Join, join_as, remove_token},
@@ -13,11 +11,15 @@ use crate::{
         instant::{self, InstantCommand},
         service::RestoreService,
     },
-    sources::postgres::wal,
-    sqlite,
 };
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use holdfast_core::{HasKind as _, message, report};
+use holdfast_driver_postgres::source::wal;
+use holdfast_engine::{
+    config::{Config, DEFAULT_SOCKET, STATE_DIR, drop_in},
+    error::{AgentError, Result},
+    sqlite,
+};
 use std::{
     path::{Path, PathBuf},
     process::ExitCode,
@@ -288,7 +290,7 @@ fn disallowed_paths(request: &Join) -> Vec<String> {
     let disallowed = request
         .allow
         .iter()
-        .filter(|path| crate::selection::check_allowed(path, &allowed).is_err());
+        .filter(|path| holdfast_engine::selection::check_allowed(path, &allowed).is_err());
     disallowed
         .map(|path| format!("{:?}", path.display().to_string()))
         .collect()

@@ -8,28 +8,28 @@ pub mod backup {
 
 #[deprecated(since = "0.2.0", note = "moved to `selection`")]
 pub mod files {
-    pub use crate::selection::EntryAction as Fate;
-    pub use crate::selection::*;
+    pub use holdfast_engine::selection::EntryAction as Fate;
+    pub use holdfast_engine::selection::*;
 }
 
 #[deprecated(since = "0.2.0", note = "moved to `selection::git`")]
 pub mod git {
-    pub use crate::config::git::RemoteConfig;
-    pub use crate::selection::git::*;
+    pub use holdfast_engine::config::git::RemoteConfig;
+    pub use holdfast_engine::selection::git::*;
 }
 
 #[deprecated(since = "0.2.0", note = "moved to `sources::postgres`")]
 pub mod postgres {
-    pub use crate::sources::postgres::*;
-    pub use crate::{
+    pub use holdfast_driver_postgres::source::*;
+    pub use holdfast_driver_postgres::source::{
+        BackupRequest as Order, BackupResources as Held, CheckRequest as Asked, FileCapture as Passes,
+        ServerIdentity as Looked, StoredBackup as Taken, identify_server as look,
+    };
+    pub use holdfast_engine::{
         config::postgres::{ClusterConfig, cluster_of, not_a_member, section_of},
         selection::postgres::{
             ClusterRules, RelationPages,
             pages::{ChecksumResult as Checked, DamagedPage, PageWatch},
-        },
-        sources::postgres::{
-            BackupRequest as Order, BackupResources as Held, CheckRequest as Asked, FileCapture as Passes,
-            ServerIdentity as Looked, StoredBackup as Taken, identify_server as look,
         },
     };
 }
@@ -52,7 +52,7 @@ pub mod test_restore {
 
 #[deprecated(since = "0.2.0", note = "moved to `sources::postgres::wal`")]
 pub mod wal {
-    pub use crate::sources::postgres::wal::*;
+    pub use holdfast_driver_postgres::source::wal::*;
 }
 
 /// Exported by `actions`.
@@ -60,20 +60,14 @@ pub(crate) mod in_actions {
 
     #[deprecated(since = "0.2.0", note = "moved to `config::actions`")]
     pub mod config {
-        pub use crate::config::actions::*;
+        pub use holdfast_engine::config::actions::*;
     }
-}
-
-/// Exported by `limits`.
-pub(crate) mod in_limits {
-    #[deprecated(since = "0.2.0", note = "renamed or moved")]
-    pub use crate::limits::WorkerGuard as Working;
 }
 
 /// Exported by `sources`.
 pub(crate) mod in_sources {
     #[deprecated(since = "0.2.0", note = "renamed or moved")]
-    pub use crate::config::{
+    pub use holdfast_engine::config::{
         commands::{CommandConfig, HooksConfig, Interval},
         journald::JournaldConfig,
     };

@@ -5,23 +5,25 @@ mod reachability;
 mod reload;
 
 use crate::{
-    config::{Config, TestRestores},
-    error::{AgentError, Result},
     jobs::{Jobs, OUTBOX_LEN},
     on_change,
     restore::{instant, service::RestoreService},
-    running::RunningAgent,
-    sources::postgres::{
-        Staging,
-        wal::{self, Archives},
-    },
-    sources::volumes::pending,
-    state::State,
     supervisor::Supervisor,
 };
 use holdfast_core::{
     ErrorKind,
     limits::{DATE_CHECK, RECONNECT_PAUSE},
+};
+use holdfast_driver_postgres::source::{
+    Staging,
+    wal::{self, Archives},
+};
+use holdfast_driver_volumes::source::pending;
+use holdfast_engine::{
+    config::{Config, TestRestores},
+    error::{AgentError, Result},
+    running::RunningAgent,
+    state::State,
 };
 use holdfast_net::{
     Fault,
@@ -156,7 +158,7 @@ async fn serve(
     let _ = tokio::time::timeout(pending::RESUME_WAIT, resuming).await;
     // Run the post-hooks that an earlier run left pending before the controllers can start the next backup of their
     // sources.
-    crate::sources::hooks::run_pending(&config, &state).await;
+    holdfast_engine::sources::hooks::run_pending(&config, &state).await;
     let components = Components {
         state: &state,
         jobs: &jobs,

@@ -8,13 +8,13 @@ mod directories;
 mod endpoint;
 mod volumes;
 
-use crate::{
+use holdfast_core::Name;
+use holdfast_engine::{
     blocking::blocking,
     config::{Config, drop_in},
     coverage::HostSources as Host,
     detect::{self, Scan},
 };
-use holdfast_core::Name;
 use holdfast_proto::v1::{AgentMessage, AskDiscovery, DiscoveredItem, DiscoveryReport, agent_message::Body};
 use std::{sync::Arc, time::Duration};
 use tokio::sync::{mpsc, watch};

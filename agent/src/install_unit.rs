@@ -1,6 +1,6 @@
 //! Implements `join --install-unit`, which installs the agent as a systemd service from the bundled unit files.
 
-use crate::{
+use holdfast_engine::{
     config::STATE_DIR,
     error::{AgentError, Result},
 };

@@ -5,16 +5,11 @@ pub mod backup;
 pub mod restore_process;
 mod slots;
 
-pub use crate::job_context::{JobContext, Phase};
+pub use holdfast_engine::job_context::{JobContext, Phase};
 
 use crate::{
     actions,
-    blocking::blocking,
-    config::Config,
-    error::{AgentError, Result},
-    job_context::{PROGRESS_INTERVAL, failed},
     jobs::backup::Work,
-    limits::JobLimits,
     on_change::Watches,
     restore::{
         by_kind, history,
@@ -23,9 +18,16 @@ use crate::{
         test_restore,
     },
     sources,
-    state::State,
 };
 use holdfast_core::{ErrorKind, JobId, SourceRef};
+use holdfast_engine::{
+    blocking::blocking,
+    config::Config,
+    error::{AgentError, Result},
+    job_context::{PROGRESS_INTERVAL, failed},
+    limits::JobLimits,
+    state::State,
+};
 use holdfast_net::{client::ClientTls, host_limits, metrics::Metrics};
 use holdfast_proto::v1::{
     AgentMessage, BackupWork, JobOffer, JobResult, JobUpdate, SetLimits, agent_message, job_offer, job_update,

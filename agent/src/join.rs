@@ -1,11 +1,11 @@
 //! Implements `join`, which exchanges a token for an identity and the vault's keys, and writes an initial
 //! configuration.
 
-use crate::{
+use holdfast_core::{ErrorKind, Name};
+use holdfast_engine::{
     error::{AgentError, Result},
     state::{Layout, Membership},
 };
-use holdfast_core::{ErrorKind, Name};
 use holdfast_net::{
     Fault, Role,
     client::{ConnectOptions, are_loopback, connect_join},
@@ -217,7 +217,7 @@ fn write_config(request: &Join) -> Result<bool> {
          # scratch = {}\n",
         quoted(&request.state_dir),
         allow.join(", "),
-        quoted(&crate::config::default_scratch(&request.state_dir))
+        quoted(&holdfast_engine::config::default_scratch(&request.state_dir))
     );
     if let Some(parent) = request
         .config

@@ -7,12 +7,12 @@ mod subject;
 mod unchanged;
 mod watcher;
 
-use crate::{
+use debounce::Debounce;
+use holdfast_engine::{
     blocking::blocking,
     config::Config,
     error::{AgentError, Result},
 };
-use debounce::Debounce;
 use holdfast_proto::v1::{FilesSpec, UnchangedSource, WatchedSource, WatchedSources};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};

@@ -21,9 +21,9 @@ mod withdrawal;
 
 pub(crate) use args::ProtectArgs;
 
-use crate::error::{AgentError, Result};
 use args::Service;
 use holdfast_core::ErrorKind;
+use holdfast_engine::error::{AgentError, Result};
 use holdfast_net::Fault;
 use host::{Host, LocalHost};
 

@@ -7,8 +7,8 @@
 mod metrics;
 mod task;
 
-use crate::{config::Config, follow::SharedFollower, journal::Journals, state::parse_local_name};
 use holdfast_core::SourceRef;
+use holdfast_engine::{config::Config, follow::SharedFollower, journal::Journals, state::parse_local_name};
 use holdfast_net::metrics::Metrics;
 use holdfast_proto::v1::{FollowedSource, FollowedSources, FollowerReport};
 use metrics::StreamMetrics;

@@ -1,16 +1,16 @@
 //! Repeats the check of a `[check.NAME]` section until it passes. Errors contain no text from the response.
 
-use crate::{
+use crate::restore::test_restore::drill::directory;
+use holdfast_core::{ErrorKind, count_of};
+use holdfast_driver_dump::restore::bin_dirs;
+use holdfast_engine::{
     blocking::blocking,
     config::actions::{self, CheckConfig, Target},
     error::{AgentError, Result},
     job_context::JobContext,
-    restore::test_restore::drill::directory,
 };
-use holdfast_core::{ErrorKind, count_of};
 use holdfast_net::{Fault, durable};
 use holdfast_redis::topology::Topology;
-use holdfast_restore::dump::bin_dirs;
 use reqwest::{Certificate, Url, redirect};
 use std::{
     error::Error,

@@ -1,6 +1,7 @@
 //! Runs the command of an `[action.NAME]` section.
 
-use crate::{
+use crate::restore::test_restore::drill::{access, directory};
+use holdfast_engine::{
     blocking::blocking,
     config::{
         actions::{self, ActionConfig},
@@ -8,12 +9,10 @@ use crate::{
     },
     error::{AgentError, Result},
     job_context::JobContext,
-    restore::test_restore::drill::{access, directory},
 };
 use holdfast_net::durable;
-use holdfast_restore::{
-    command::CommandError,
-    command::{Invocation, Isolation, Process},
+use holdfast_restore_core::{
+    command::{CommandError, Invocation, Isolation, Process},
     scratch_processes::Mark,
 };
 use std::{

@@ -1,11 +1,11 @@
 //! Records each job that must not run twice before it starts. The record outlasts restarts and catalog rollbacks.
 
-use crate::{
+use holdfast_core::JobId;
+use holdfast_engine::{
     blocking::blocking,
     error::{AgentError, Result},
     job_context::JobContext,
 };
-use holdfast_core::JobId;
 use holdfast_net::durable;
 use holdfast_proto::v1::{JobOffer, action_work::Action, job_offer::Work};
 use std::{fs, path::Path};

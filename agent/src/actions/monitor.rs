@@ -4,8 +4,8 @@ use super::{
     promote::is_old_primary_running,
     replica::{Replica, is_built},
 };
-use crate::config::{Config, actions::StandbyConfig};
 use holdfast_core::Name;
+use holdfast_engine::config::{Config, actions::StandbyConfig};
 use holdfast_proto::v1::StandbyStatus;
 use std::{sync::Arc, time::Duration};
 use tokio::sync::watch;

@@ -1,17 +1,19 @@
 //! Finds the reasons, apart from the old primary, why a standby should not be promoted.
 
 use super::replica::Replica;
-use crate::{
+use crate::restore::job::journal;
+use holdfast_core::ErrorKind;
+use holdfast_driver_postgres::{
+    restore::{self as postgres, StandbyGap, StandbyPosition},
+    source::will_confirm,
+};
+use holdfast_engine::{
     config::actions::StandbyConfig,
     error::{AgentError, Result, error_with_hint},
     job_context::JobContext,
-    restore::job::journal,
-    sources::postgres::will_confirm,
 };
-use holdfast_core::ErrorKind;
 use holdfast_net::Fault;
 use holdfast_proto::v1::CheckFinding;
-use holdfast_restore::postgres::{self, StandbyGap, StandbyPosition};
 use std::time::Duration;
 
 /// Timeout for the comparison with the archive, so that a store that was lost with the primary cannot block the

@@ -12,30 +12,27 @@ use super::{
     projection::{Overlap, Projection},
     promote, standby,
 };
-use crate::{
+use crate::restore::{
+    by_kind,
+    job::{self, OpenSnapshot, allowed_targets, check_target, cluster},
+};
+use holdfast_core::{ErrorKind, HasKind as _, SnapshotId};
+use holdfast_driver_postgres::restore::{self as postgres, Backup, Request, StartTrial, TrialReport};
+use holdfast_driver_redis::restore::TRIAL_WARNING;
+use holdfast_engine::{
     blocking::blocking,
     config::actions,
     error::{AgentError, Result, error_with_hint},
     job_context::JobContext,
-    restore::{
-        by_kind,
-        job::{self, OpenSnapshot, allowed_targets, check_target, cluster},
-    },
 };
-use holdfast_core::{ErrorKind, HasKind as _, SnapshotId};
 use holdfast_net::Fault;
 use holdfast_policy::RestoreStep;
+use holdfast_process::RunAs;
 use holdfast_proto::v1::{
     ActionWork, BuildStandbyAction, CheckFinding, ClusterRestoreSpec, JobResult, RestoreSpec,
     SourceRestoreSpec, StepRequirement, action_work::Action, step_requirement::Work,
 };
-use holdfast_restore::{
-    Owners, Snapshot,
-    endpoint::Endpoint,
-    postgres::{self, Backup, Request, RunAs, StartTrial, TrialReport},
-    redis::TRIAL_WARNING,
-    restorer::ABSENT_DIR,
-};
+use holdfast_restore_core::{Owners, Snapshot, endpoint::Endpoint, restorer::ABSENT_DIR};
 use std::{collections::BTreeSet, path::Path};
 
 /// Maximum number of findings that the catalog keeps for a job.

@@ -1,11 +1,11 @@
 //! Predicts the data that the earlier steps of a recovery plan will have written to this host. The dry run of a single
 //! restore cannot see that data.
 
-use crate::error::{AgentError, Result, error_with_hint};
 use holdfast_core::{ErrorKind, HasKind as _, format_size};
+use holdfast_engine::error::{AgentError, Result, error_with_hint};
 use holdfast_proto::v1::RestoreSpec;
 use holdfast_repo::EntryKind;
-use holdfast_restore::Snapshot;
+use holdfast_restore_core::Snapshot;
 use std::{
     collections::BTreeMap,
     ffi::OsStr,

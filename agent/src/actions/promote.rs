@@ -1,17 +1,18 @@
 //! Promotes a standby, unless its old primary may still accept writes or it has other [`Obstacles`].
 
 use super::{obstacles::Obstacles, replica::Replica};
-use crate::{
+use crate::sources;
+use holdfast_core::ErrorKind;
+use holdfast_driver_postgres::restore::{self as postgres, DataDir, Network};
+use holdfast_engine::{
     blocking::blocking,
     config::actions::StandbyConfig,
     error::{AgentError, Result, error_with_hint},
     job_context::{JobContext, Phase},
-    sources,
 };
-use holdfast_core::ErrorKind;
 use holdfast_net::Fault;
+use holdfast_process::RunAs;
 use holdfast_proto::v1::{ClusterReport, JobResult, Recovered, StartedServer};
-use holdfast_restore::postgres::{self, DataDir, Network, RunAs};
 use std::{
     path::PathBuf,
     process::Output,

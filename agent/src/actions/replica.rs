@@ -1,11 +1,11 @@
 //! Queries the server of a `[standby.NAME]` section for its replication state.
 
-use crate::{
+use holdfast_core::{ErrorKind, UnixMillis};
+use holdfast_driver_postgres::source::{Session, column};
+use holdfast_engine::{
     config::actions::StandbyConfig,
     error::{AgentError, Result},
-    sources::postgres::{Session, column},
 };
-use holdfast_core::{ErrorKind, UnixMillis};
 use holdfast_postgres::{Lsn, SegmentSize};
 use std::{path::Path, sync::Arc, time::Duration};
 

@@ -2,20 +2,22 @@
 
 use super::replica::{Replica, is_built};
 use crate::{
-    blocking::blocking,
-    config::actions::StandbyConfig,
-    error::{AgentError, Result, error_with_hint},
-    job_context::{JobContext, Phase},
     restore::job::{self, OpenSnapshot, allowed_targets, check_target, cluster, journal::journal},
     sources,
 };
 use holdfast_core::{ErrorKind, SnapshotId};
+use holdfast_driver_postgres::restore::{
+    self as postgres, Backup, NO_ARCHIVE, Network, RecoverTo, Recovery, RecoveryMode, RecoveryTarget,
+    Request, Start, TargetAction, TargetTimeline, TimelineId, Until,
+};
+use holdfast_engine::{
+    blocking::blocking,
+    config::actions::StandbyConfig,
+    error::{AgentError, Result, error_with_hint},
+    job_context::{JobContext, Phase},
+};
 use holdfast_net::Fault;
 use holdfast_proto::v1::{BuildStandbyAction, JobResult};
-use holdfast_restore::postgres::{
-    self, Backup, NO_ARCHIVE, Network, RecoverTo, Recovery, RecoveryMode, RecoveryTarget, Request, Start,
-    TargetAction, TargetTimeline, TimelineId, Until,
-};
 use std::{
     sync::{Arc, atomic::Ordering},
     time::{Duration, Instant},

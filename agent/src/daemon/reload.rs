@@ -1,12 +1,8 @@
 //! Applies `agent.toml` to the running agent on `SIGHUP`, and reports the settings that could not be applied.
 
-use crate::{
-    config::Config,
-    jobs::Jobs,
-    running::RunningAgent,
-    sources::postgres::wal::{Archives, Socket},
-    state::State,
-};
+use crate::jobs::Jobs;
+use holdfast_driver_postgres::source::wal::{Archives, Socket};
+use holdfast_engine::{config::Config, running::RunningAgent, state::State};
 use std::{path::PathBuf, sync::Arc};
 use tokio::signal::unix::Signal;
 use tokio_util::sync::CancellationToken;

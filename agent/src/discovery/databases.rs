@@ -4,12 +4,12 @@ use super::{
     Host, attempt,
     endpoint::{is_same_path, tcp_server},
 };
-use crate::{
+use holdfast_core::SourceRef;
+use holdfast_engine::{
     config::postgres::{ClusterConfig, cluster_of, uses_replication},
     detect::{self, PostgresServer, RedisServer},
     selection::check_allowed,
 };
-use holdfast_core::SourceRef;
 use holdfast_proto::v1::{DiscoveredItem, DiscoveryReport};
 use holdfast_redis::Address;
 use std::{os::unix::net::UnixStream, path::Path, sync::Arc};

@@ -1,7 +1,7 @@
 //! Matches Git directories and data file systems with the sources that read them.
 
 use super::{Host, attempt, databases::file_source_note, on_host};
-use crate::{
+use holdfast_engine::{
     coverage::{Root, is_repository, is_same_volume},
     detect::{self, GitServer, Mounts, PostgresServer, RedisServer, has_other_files},
 };

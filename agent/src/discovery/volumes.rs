@@ -1,19 +1,19 @@
 //! Matches the volumes of the container engines in `agent.toml` with their sources. No other engine is contacted.
 
 use super::{Host, attempt, endpoint::is_same_path};
-use crate::{
+use holdfast_core::escape;
+use holdfast_driver_volumes::source::{
+    client::{Container, Engine, USUAL_SOCKETS, Volume},
+    directory, mounts,
+    selector::is_selected,
+    usage,
+};
+use holdfast_engine::{
     detect::{Database, FOUND_MAX, find_database},
     error::{AgentError, Result},
-    sources::volumes::{
-        client::{Container, Engine, USUAL_SOCKETS, Volume},
-        directory, mounts,
-        selector::is_selected,
-        usage,
-    },
 };
-use holdfast_core::escape;
 use holdfast_proto::v1::{DiscoveredItem, DiscoveryReport};
-use holdfast_restore::volumes::{KIND, Settings};
+use holdfast_volumes_spec::{KIND, Settings};
 use std::path::{Path, PathBuf};
 use tokio::runtime::Handle;
 

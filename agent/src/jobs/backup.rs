@@ -1,24 +1,25 @@
 //! Runs one backup: opens a session, captures the source with the engine, builds the root object and commits it.
 
-pub use crate::sources::Work;
+pub use holdfast_engine::sources::Work;
 
-use crate::{
+use crate::sources;
+use holdfast_core::{ChunkId, ErrorKind, HasKind as _, Name, SnapshotId, SourceRef, limits};
+use holdfast_engine::{
     engine::Outcome,
     error::{AgentError, Result},
     job_context::{JobContext, Phase},
     journal::wire,
     lease::{self, Outage},
     remote::data_client,
-    sources::{self, Capture, SnapshotWriter, SourceKind, ancestors, hooks::Hooks, measures},
+    sources::{Capture, SnapshotWriter, SourceKind, ancestors, hooks::Hooks, measures},
 };
-use holdfast_core::{ChunkId, ErrorKind, HasKind as _, Name, SnapshotId, SourceRef, limits};
 use holdfast_net::{Fault, client::Connection, retry::Backoff};
 use holdfast_proto::v1::{
     CheckWork, CloseSessionRequest, CommitRequest, JobResult, OpenSessionRequest, OpenSessionResponse,
     RunStats, StreamPosition,
 };
 use holdfast_repo::{Links, RepoError, Root, RootClear, RootSealed};
-use holdfast_restore::command::CommandError;
+use holdfast_restore_core::command::CommandError;
 use std::{
     collections::HashSet,
     sync::{Arc, atomic::Ordering},

@@ -2,10 +2,6 @@
 //! input.
 
 use crate::{
-    blocking::blocking,
-    config::Config,
-    error::{AgentError, Result},
-    job_context::{self, JobContext, PROGRESS_INTERVAL},
     jobs,
     restore::{
         service::{
@@ -14,9 +10,15 @@ use crate::{
         },
         test_restore,
     },
-    state::State,
 };
 use holdfast_core::JobId;
+use holdfast_engine::{
+    blocking::blocking,
+    config::Config,
+    error::{AgentError, Result},
+    job_context::{self, JobContext, PROGRESS_INTERVAL},
+    state::State,
+};
 use holdfast_net::{client::ClientTls, host_limits, shutdown, telemetry};
 use holdfast_proto::v1::{JobOffer, JobResult, JobUpdate, job_update};
 use std::{

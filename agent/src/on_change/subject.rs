@@ -1,16 +1,14 @@
 //! Determines the directories that are watched for a source.
 
-use crate::{
+use holdfast_driver_volumes::source::{client::Engine, directory, section, selector};
+use holdfast_engine::{
     blocking::blocking,
     config::{Config, volumes::VolumesConfig},
     error::{AgentError, Result},
-    sources::{
-        parse,
-        volumes::{client::Engine, directory, section, selector},
-    },
+    sources::parse,
 };
 use holdfast_proto::v1::{FilesSpec, WatchedSource};
-use holdfast_restore::volumes::{KIND, Settings};
+use holdfast_volumes_spec::{KIND, Settings};
 use std::path::PathBuf;
 
 /// The directories of a source, as the settings of a file source.

@@ -1,11 +1,11 @@
 //! Watches the directories of a source with inotify. It does not follow directories that are created later.
 
-use crate::{
+use holdfast_engine::{
     error::{AgentError, Result},
     selection::Selection,
 };
 use holdfast_proto::v1::FilesSpec;
-use holdfast_restore::{ExcludeRules, sqlite};
+use holdfast_restore_core::{ExcludeRules, sqlite};
 use rustix::{
     fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags},
     io::Errno,

@@ -1,7 +1,7 @@
 //! Opens files and sockets as the account that runs a server.
 
-use crate::detect::Owner;
-use holdfast_restore::postgres::RunAs;
+use holdfast_engine::detect::Owner;
+use holdfast_process::RunAs;
 use rustix::{
     process::{Gid, Uid, geteuid},
     thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid},

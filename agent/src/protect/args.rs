@@ -1,8 +1,8 @@
 //! The command line of `protect`.
 
-use crate::config::{drop_in::DEFAULT_CONFIG, volumes::Quiesce};
 use clap::{Args, Subcommand};
 use holdfast_core::{Name, Size};
+use holdfast_engine::config::{drop_in::DEFAULT_CONFIG, volumes::Quiesce};
 use std::path::PathBuf;
 
 #[derive(Debug, Args)]

@@ -7,16 +7,16 @@ use super::{
     refusal,
     registrar::Registrar,
 };
-use crate::{
+use holdfast_core::{ErrorKind, HasKind as _, Name};
+use holdfast_driver_postgres::source::slot_name;
+use holdfast_engine::{
     config::{
         Config,
         drop_in::{self, Update},
     },
     error::{AgentError, Result},
     running::RunningAgent,
-    sources::postgres::slot_name,
 };
-use holdfast_core::{ErrorKind, HasKind as _, Name};
 use holdfast_net::durable;
 use std::{
     fs, io,
@@ -62,8 +62,8 @@ impl LocalHost {
                 "run this command as the agent's user, normally root",
             ));
         }
-        let lock =
-            (has_state && !options.dry_run).then(|| crate::state::lock(&state_dir.join("protect.lock")));
+        let lock = (has_state && !options.dry_run)
+            .then(|| holdfast_engine::state::lock(&state_dir.join("protect.lock")));
         let lock = lock.transpose().map_err(|error| match error.kind() {
             kind @ ErrorKind::Conflict => refusal(
                 kind,

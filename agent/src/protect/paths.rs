@@ -6,13 +6,13 @@ use super::{
     registrar::SourceData,
     selector, source, withdrawal,
 };
-use crate::{
+use crate::on_change::try_watching;
+use holdfast_driver_git::source::find_problems;
+use holdfast_engine::{
     config::drop_in::{path_list, path_text},
     detect,
     error::{AgentError, Result},
-    on_change::try_watching,
     selection::Selection,
-    sources::git::find_problems,
 };
 use holdfast_proto::v1::FilesSpec;
 use std::path::PathBuf;

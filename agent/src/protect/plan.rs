@@ -1,9 +1,9 @@
 //! A list of steps, each with its description and its action. The preview, the dry run and the execution share it.
 
 use super::{args::Options, refusal};
-use crate::error::{AgentError, Result};
 use futures::future::LocalBoxFuture;
 use holdfast_core::{ErrorKind, HasKind as _, escape_lines, report};
+use holdfast_engine::error::{AgentError, Result};
 use std::io::{BufRead as _, IsTerminal as _, Read as _, stdin};
 
 /// Maximum length of the answer to the confirmation prompt.

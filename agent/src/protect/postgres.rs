@@ -17,20 +17,23 @@ use super::{
     registrar::SourceData,
     selector, source,
 };
-use crate::{
+use admin::Admin;
+use holdfast_core::{ErrorKind, HasKind as _};
+use holdfast_driver_postgres::{
+    restore::programs,
+    source::{slot_name, test_login},
+};
+use holdfast_engine::{
     config::{
         drop_in::{path_list, path_text},
         postgres::ClusterConfig,
     },
     detect::{self, PostgresServer, Scan},
     error::{AgentError, Result},
-    sources::postgres::{slot_name, test_login},
 };
-use admin::Admin;
-use holdfast_core::{ErrorKind, HasKind as _};
 use holdfast_net::retry::Backoff;
 use holdfast_postgres::{RESTORED_SETTING, RETURN_TO_PRODUCTION};
-use holdfast_restore::postgres::{RunAs, programs};
+use holdfast_process::RunAs;
 use obsolete::RestoredFrom;
 use role::{Role, Roles};
 use std::{os::unix::fs::MetadataExt as _, path::PathBuf, time::Duration};

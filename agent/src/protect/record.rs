@@ -1,11 +1,11 @@
 //! The record of what `protect` creates for a source. It is written before the first change, and removed after the
 //! last step of `--undo`.
 
-use crate::{
+use holdfast_core::Name;
+use holdfast_engine::{
     config::drop_in,
     error::{AgentError, Result},
 };
-use holdfast_core::Name;
 use holdfast_net::durable;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};

@@ -14,21 +14,21 @@ use super::{
     registrar::SourceData,
     selector, source, volumes,
 };
-use crate::{
+use crate::restore::history::{self, Restored};
+use holdfast_core::{ErrorKind, HasKind as _, Name, count_of, escape, shell};
+use holdfast_driver_volumes::source::{client::Engine, selector::is_selected};
+use holdfast_engine::{
     config::volumes::{Quiesce, VolumesConfig},
     detect,
     error::{AgentError, Result},
-    restore::history::{self, Restored},
-    sources::volumes::{client::Engine, selector::is_selected},
 };
-use holdfast_core::{ErrorKind, HasKind as _, Name, count_of, escape, shell};
 use holdfast_proto::v1::{RecoveredKey, RecoveredSource};
 use std::{
     collections::BTreeSet,
     path::{Component, Path, PathBuf},
 };
 
-const VOLUMES: &str = holdfast_restore::volumes::KIND;
+const VOLUMES: &str = holdfast_volumes_spec::KIND;
 
 /// The data of one source, as this host has verified it.
 enum Data {

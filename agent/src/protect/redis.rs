@@ -19,14 +19,14 @@ use super::{
     server_file::{ServerFile, has_line},
     source,
 };
-use crate::{
+use admin::{Admin, tcp_address, url};
+use holdfast_core::ErrorKind;
+use holdfast_driver_postgres::source::slot_name;
+use holdfast_engine::{
     config::drop_in::path_text,
     detect::{self, RedisServer, Scan},
     error::{AgentError, Result},
-    sources::postgres::slot_name,
 };
-use admin::{Admin, tcp_address, url};
-use holdfast_core::ErrorKind;
 use holdfast_redis::{Address, Info, KIND};
 use std::path::{Path, PathBuf};
 use user::Hash;

@@ -1,8 +1,8 @@
 //! The client with which `protect` registers, checks and withdraws this host's sources. It uses the agent's identity,
 //! and works while the agent is running.
 
-use crate::{config::Config, coverage::HostSources, error::Result, state::State};
 use holdfast_core::{ErrorKind, Name, SourceRef};
+use holdfast_engine::{config::Config, coverage::HostSources, error::Result, state::State};
 use holdfast_net::{
     Fault,
     client::{ClientTls, ConnectOptions, Connection, connect},

@@ -6,12 +6,12 @@ use super::{
     record::Record,
     refusal,
 };
-use crate::{
+use holdfast_core::{ErrorKind, Name, escape, shell};
+use holdfast_engine::{
     config::drop_in::config_option,
     detect::Scan,
     error::{AgentError, Result},
 };
-use holdfast_core::{ErrorKind, Name, escape, shell};
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     path::Path,

@@ -3,7 +3,7 @@
 //! The server reports the path, and any user can run a server. A file is therefore edited only if the server's account
 //! owns it, and only through a handle of its directory.
 
-use crate::error::{AgentError, Result};
+use holdfast_engine::error::{AgentError, Result};
 use rustix::fs::{self, Access, AtFlags, Mode, OFlags, XattrFlags};
 use std::{
     ffi::OsString,

@@ -7,8 +7,8 @@ use super::{
     refusal,
     registrar::{ON_CHANGE_DELAY, OnChange, Registered, SourceData},
 };
-use crate::error::Result;
 use holdfast_core::{ErrorKind, Name};
+use holdfast_engine::error::Result;
 use holdfast_proto::{job_state, v1::GetOwnSourceResponse};
 use std::cell::Cell;
 

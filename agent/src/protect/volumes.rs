@@ -8,22 +8,21 @@ use super::{
     registrar::SourceData,
     selector, source, withdrawal,
 };
-use crate::{
+use crate::{install_unit::SERVICE, on_change::try_watching};
+use holdfast_core::{ErrorKind, escape};
+use holdfast_driver_volumes::source::{
+    client::{Engine, USUAL_SOCKETS},
+    survey::Survey,
+};
+use holdfast_engine::{
     config::{
         drop_in::path_text,
         volumes::{Quiesce, VolumesConfig},
     },
     detect::mounts_of,
     error::{AgentError, Result},
-    install_unit::SERVICE,
-    on_change::try_watching,
-    sources::volumes::{
-        client::{Engine, USUAL_SOCKETS},
-        survey::Survey,
-    },
 };
-use holdfast_core::{ErrorKind, escape};
-use holdfast_restore::volumes::KIND;
+use holdfast_volumes_spec::KIND;
 use std::{
     collections::BTreeSet,
     path::{Path, PathBuf},

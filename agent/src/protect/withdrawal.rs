@@ -9,11 +9,11 @@ use super::{
     record::Record,
     registrar::Registrar,
 };
-use crate::{
+use holdfast_core::{ErrorKind, HasKind as _, Name};
+use holdfast_engine::{
     config::drop_in,
     error::{AgentError, Result},
 };
-use holdfast_core::{ErrorKind, HasKind as _, Name};
 use holdfast_net::durable;
 use std::path::PathBuf;
 

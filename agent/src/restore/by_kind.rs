@@ -1,19 +1,21 @@
 //! The restore job for source kinds that have their own restorer.
 
 use crate::{
-    blocking::blocking,
-    error::{self, AgentError, Result},
-    job_context::{JobContext, Phase},
     restore::{history, job, logical, replay, test_restore::Scratch, undo, volumes},
     sources,
 };
 use holdfast_core::{Name, SourceRef};
+use holdfast_driver_volumes::restore::{Manifest, Options};
+use holdfast_engine::{
+    blocking::blocking,
+    error::{self, AgentError, Result},
+    job_context::{JobContext, Phase},
+};
 use holdfast_proto::v1::{JobResult, RunStats, SourceRestoreSpec};
-use holdfast_restore::{
+use holdfast_restore_core::{
     Progress, RestoreOptions,
     restorer::{self, Report},
     undo::files::Request,
-    volumes::{Manifest, Options},
 };
 use std::{path::PathBuf, sync::Arc};
 
@@ -54,7 +56,7 @@ pub(crate) async fn execute(
         ..job::options(context, &progress, spec.dry_run)
     };
     let kind = snapshot.root().sealed.source_kind().map(Name::as_str);
-    if let (Some(holdfast_restore::volumes::KIND), Some(section)) = (kind, server) {
+    if let (Some(holdfast_volumes_spec::KIND), Some(section)) = (kind, server) {
         let requested: Options = sources::parse(&spec.options)?;
         let report = tokio::select! {
             report = volumes::run(context, snapshot, section, &requested, options) => report?,

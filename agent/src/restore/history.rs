@@ -4,22 +4,19 @@
 //! A restore may run in the restore service, which reports its paths and volumes as findings. The agent records them,
 //! and removes them from the result.
 
-use crate::{
+use crate::sources;
+use holdfast_driver_volumes::restore::{Manifest, RecordedSelection};
+use holdfast_engine::{
     blocking::blocking,
     error::{AgentError, Result},
     job_context::JobContext,
-    sources,
 };
 use holdfast_net::durable;
 use holdfast_proto::{
     job_state,
     v1::{CheckFinding, JobOffer, JobResult, RestoreSpec, job_offer::Work},
 };
-use holdfast_restore::{
-    Snapshot,
-    undo::files::Request,
-    volumes::{Manifest, RecordedSelection},
-};
+use holdfast_restore_core::{Snapshot, undo::files::Request};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};

@@ -1,23 +1,21 @@
 //! `holdfast-agent instant`: follows, finishes and resumes an instant restore that this agent has started, and runs its
 //! background process. Also finds the unfinished instant restores on this host.
 
-use crate::{
+use clap::Subcommand;
+use holdfast_core::{message, report};
+use holdfast_driver_postgres::restore::{self as postgres, Start, instant};
+use holdfast_engine::{
     config::Config,
     error::{AgentError, Result, error_with_hint},
     state::State,
 };
-use clap::Subcommand;
-use holdfast_core::{message, report};
 use holdfast_net::{
     client::{ClientTls, ConnectOptions, connect_pool},
     shutdown,
     telemetry::{self, TelemetryConfig},
 };
 use holdfast_proto::v1::InstantRestore;
-use holdfast_restore::{
-    GrpcSource, RestoreError, Snapshot,
-    postgres::{self, Start, instant},
-};
+use holdfast_restore_core::{GrpcSource, RestoreError, Snapshot};
 use std::{
     collections::BTreeSet,
     path::{Path, PathBuf},
@@ -166,7 +164,7 @@ fn unfinished(state: &State, config: &Path) -> Vec<InstantRestore> {
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, RestoreError> + Send + 'static,
 ) -> Result<T> {
-    crate::blocking::blocking(move || work().map_err(error_with_hint)).await
+    holdfast_engine::blocking::blocking(move || work().map_err(error_with_hint)).await
 }
 
 fn start_and_report(dir: &Path, server: Option<Start>) -> Result<(), RestoreError> {

@@ -5,17 +5,17 @@ pub(crate) mod cluster;
 pub(crate) mod journal;
 pub(crate) mod recovery_target;
 
-use crate::{
+use async_trait::async_trait;
+use holdfast_core::{ChunkId, ErrorKind, PackId, SnapshotId, SourceRef, count_of};
+use holdfast_engine::{
     cancel::cancelled,
     error::{AgentError, Result, error_with_hint, to_agent_error},
     job_context::{JobContext, Phase},
     limits::JobLimits,
 };
-use async_trait::async_trait;
-use holdfast_core::{ChunkId, ErrorKind, PackId, SnapshotId, SourceRef, count_of};
 use holdfast_net::client::Connection;
 use holdfast_proto::v1::{CheckFinding, JobResult, RestoreSpec, RunStats};
-use holdfast_restore::{
+use holdfast_restore_core::{
     AllowedTargets, BlobSource, Fetched, GrpcSource, Layout, OwnerInDoubt, Owners, Progress, RestoreError,
     RestoreOptions, RestoreReport, Snapshot, extra_paths, plan::IfExists, restore, shown,
 };

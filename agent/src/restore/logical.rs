@@ -1,18 +1,18 @@
 //! Restores of PostgreSQL tables and databases that need more than a dump's options: several tables, or a physical backup.
 
 use crate::{
-    error::{AgentError, Result, error_with_hint},
-    job_context::JobContext,
     restore::job::{OpenSnapshot, journal::journal, recovery_target},
     sources,
 };
 use holdfast_core::Name;
-use holdfast_proto::v1::RecoverySpec;
-use holdfast_restore::{
-    dump::{JobOptions, LogicalRestorer, Physical},
-    postgres::{Backup, RecoverTo, TargetAction},
-    restorer::Restorer,
+use holdfast_driver_dump::restore::{JobOptions, LogicalRestorer, Physical};
+use holdfast_driver_postgres::restore::{Backup, RecoverTo, TargetAction};
+use holdfast_engine::{
+    error::{AgentError, Result, error_with_hint},
+    job_context::JobContext,
 };
+use holdfast_proto::v1::RecoverySpec;
+use holdfast_restore_core::restorer::Restorer;
 
 /// Returns the restorer into the section `server` of `agent.toml`, or `None` for any other type of restore.
 pub(super) async fn restorer(

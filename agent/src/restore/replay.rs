@@ -1,22 +1,26 @@
 //! Restores that replay a source's stream after its snapshot.
 
 use crate::{
-    error::{self, Result},
-    job_context::JobContext,
     restore::job::{self, OpenSnapshot},
-    sources::{findings, parse, redis, restorer},
+    sources::restorer,
 };
 use holdfast_core::{ErrorKind, HasKind as _, Name};
+use holdfast_driver_redis::source as redis;
+use holdfast_engine::{
+    error::{self, Result},
+    job_context::JobContext,
+    sources::{findings, parse},
+};
 use holdfast_policy::RecoveryPoint;
 use holdfast_proto::v1::CheckFinding;
-use holdfast_restore::{
+use holdfast_restore_core::{
     Snapshot,
     restorer::{Report, Restorer},
 };
 
 /// Returns the restore options, as JSON, with which a test restore replays everything that is stored after a snapshot.
 pub(crate) async fn replay_options(snapshot: &Snapshot) -> Result<&'static str> {
-    let position = holdfast_restore::redis::position_of(snapshot).await;
+    let position = holdfast_driver_redis::restore::position_of(snapshot).await;
     Ok(match position {
         Ok(Some(_)) => r#"{"replay": {"if_possible": true}}"#,
         Err(error) if error.kind() != ErrorKind::Corrupt => return Err(error::error_with_hint(error)),
@@ -46,10 +50,12 @@ pub(crate) async fn replaying_restorer(
 
 /// Returns the finding that reports to a recovery plan the time up to which the stream was replayed.
 pub(crate) fn recovery_point(report: &Report) -> Option<CheckFinding> {
-    let time = report.counts.get(holdfast_restore::redis::RECOVERED_UNTIL)?;
+    let time = report
+        .counts
+        .get(holdfast_driver_redis::restore::RECOVERED_UNTIL)?;
     findings(
         RecoveryPoint::FINDING,
-        vec![holdfast_restore::redis::exact_time(*time)],
+        vec![holdfast_restore_core::exact_time(*time)],
     )
     .next()
 }

@@ -6,12 +6,12 @@
 
 pub(crate) mod protocol;
 
-use crate::{
+use holdfast_core::ErrorKind;
+use holdfast_engine::{
     error::{AgentError, Result},
     job_context::{JobContext, failed},
     state::Membership,
 };
-use holdfast_core::ErrorKind;
 use holdfast_net::{Fault, trace};
 use holdfast_proto::v1::{
     JobOffer, JobProgress, JobResult, JobUpdate, Limits, SetLimits, job_offer, job_update,

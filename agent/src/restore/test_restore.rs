@@ -21,20 +21,20 @@ mod wal_tablespaces;
 
 pub(crate) use scratch::Scratch;
 
-use crate::{
-    blocking::blocking,
-    error::{self, AgentError, Result},
-    job_context::{JobContext, Phase},
-    restore::{
-        job::{self, recovery_target},
-        replay,
-    },
+use crate::restore::{
+    job::{self, recovery_target},
+    replay,
 };
 use drill::directory;
 use holdfast_core::{ErrorKind, HasKind as _, SourceRef};
+use holdfast_driver_postgres::restore::Backup;
+use holdfast_engine::{
+    blocking::blocking,
+    error::{self, AgentError, Result},
+    job_context::{JobContext, Phase},
+};
 use holdfast_postgres::TargetAction;
 use holdfast_proto::v1::{JobResult, TestRestoreWork};
-use holdfast_restore::postgres::Backup;
 use trial::Trial;
 
 /// Runs a test restore. An agent runs one at a time. An automatic test that would exhaust the host's resources is
@@ -46,7 +46,7 @@ pub async fn run(context: &JobContext, source: &SourceRef, work: &TestRestoreWor
     match run_test(context, source, work).await {
         Err(error) if work.is_automatic && error.kind() == ErrorKind::NoSpace => Ok(JobResult {
             state: "cancelled".into(),
-            ..crate::job_context::failed(&error)
+            ..holdfast_engine::job_context::failed(&error)
         }),
         result => result,
     }

@@ -1,14 +1,14 @@
 //! The restore job that undoes a deletion of files.
 
-use crate::{
+use crate::restore::job;
+use holdfast_core::{SnapshotId, SourceRef, count_of};
+use holdfast_engine::{
     error::{AgentError, Result, error_with_hint},
     job_context::JobContext,
-    restore::job,
     sources::findings,
 };
-use holdfast_core::{SnapshotId, SourceRef, count_of};
 use holdfast_proto::v1::{JobResult, SourceRestoreSpec};
-use holdfast_restore::{
+use holdfast_restore_core::{
     Progress, RestoreOptions, Snapshot, shown,
     undo::files::{COUNTS_FINDING, Lost, RECREATED_FINDING, RESTORED_FINDING, Request},
 };

@@ -1,27 +1,29 @@
 //! Restores a snapshot of volumes into new or existing volumes of a container engine.
 
 use super::job;
-use crate::{
-    blocking::blocking,
-    cancel::CANCEL_POLL_INTERVAL,
-    config::volumes::VolumesConfig,
-    error::{AgentError, Result, error_with_hint},
-    job_context::JobContext,
-    sources::volumes::{
+use holdfast_core::{ErrorKind, HasKind as _, count_of, escape};
+use holdfast_driver_volumes::{
+    restore::{Manifest, Options, tree_path},
+    source::{
         client::{Engine, Volume, failure},
         directory,
         pending::Pending,
         section,
     },
 };
-use holdfast_core::{ErrorKind, HasKind as _, count_of, escape};
+use holdfast_engine::{
+    blocking::blocking,
+    cancel::CANCEL_POLL_INTERVAL,
+    config::volumes::VolumesConfig,
+    error::{AgentError, Result, error_with_hint},
+    job_context::JobContext,
+};
 use holdfast_repo::EntryKind;
-use holdfast_restore::{
+use holdfast_restore_core::{
     Layout, Owners, RestoreError, RestoreOptions, RestoreReport, Snapshot,
     plan::DiskSpace,
     restore,
     restorer::{ABSENT_DIR, Report},
-    volumes::{Manifest, Options, tree_path},
 };
 use std::{
     collections::BTreeMap,

@@ -1,13 +1,14 @@
 //! The task of one followed source: runs its follower, restarts it, and cleans up after it.
 
-use crate::{
+use crate::sources;
+use holdfast_core::{ErrorKind, HasKind as _, Name};
+use holdfast_engine::{
     blocking::blocking,
     config::Config,
     error::{AgentError, Result},
     follow::{FollowerContext, SharedFollower},
-    sources::{self, Follower, Work},
+    sources::{Follower, Work},
 };
-use holdfast_core::{ErrorKind, HasKind as _, Name};
 use holdfast_net::{
     durable,
     retry::{Backoff, jittered},

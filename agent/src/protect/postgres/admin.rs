@@ -1,19 +1,19 @@
 //! The superuser session through which `protect` inspects and changes a PostgreSQL server.
 
-use crate::{
-    detect::PostgresServer,
-    error::{AgentError, Result},
-    protect::{
-        account::run_as,
-        args::PostgresArgs,
-        host::real_path,
-        record::{AdminLogin, MARKER_PREFIX, Record, read_password},
-        refusal,
-        selector::local_address,
-    },
-    sources::postgres::{rows::IS_COUNTED, server_error},
+use crate::protect::{
+    account::run_as,
+    args::PostgresArgs,
+    host::real_path,
+    record::{AdminLogin, MARKER_PREFIX, Record, read_password},
+    refusal,
+    selector::local_address,
 };
 use holdfast_core::{ErrorKind, HasKind as _};
+use holdfast_driver_postgres::source::{rows::IS_COUNTED, server_error};
+use holdfast_engine::{
+    detect::PostgresServer,
+    error::{AgentError, Result},
+};
 use holdfast_net::{Fault, retry::Backoff};
 use holdfast_postgres::StandbyNames;
 use postgres_protocol::escape::escape_literal;

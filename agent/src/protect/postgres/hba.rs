@@ -1,21 +1,18 @@
 //! Chooses how the agent connects to PostgreSQL, and adds lines to `pg_hba.conf` if no existing line admits its role.
 
 use super::admin::{Admin, socket};
-use crate::{
-    config::drop_in::path_text,
-    detect::PostgresServer,
-    error::Result,
-    protect::{
-        plan::Plan,
-        record::MARKER_PREFIX,
-        refusal,
-        selector::local_address,
-        server_file::{FILE_MAX, ServerFile, has_line, without_lines},
-    },
-    running::RunningAgent,
-    sources::postgres::rows::DATABASES_MAX,
+use crate::protect::{
+    plan::Plan,
+    record::MARKER_PREFIX,
+    refusal,
+    selector::local_address,
+    server_file::{FILE_MAX, ServerFile, has_line, without_lines},
 };
 use holdfast_core::{ErrorKind, HasKind as _};
+use holdfast_driver_postgres::source::rows::DATABASES_MAX;
+use holdfast_engine::{
+    config::drop_in::path_text, detect::PostgresServer, error::Result, running::RunningAgent,
+};
 use holdfast_net::durable;
 use postgres_protocol::escape::escape_literal;
 use std::net::IpAddr;

@@ -2,16 +2,16 @@
 //! restored copies share it.
 
 use super::KIND;
-use crate::{
-    config::postgres::is_remote,
-    detect::{self, PostgresServer},
-    protect::{
-        host::{Host, real_path},
-        record::Record,
-    },
-    sources::postgres::DEFAULT_PORT,
+use crate::protect::{
+    host::{Host, real_path},
+    record::Record,
 };
 use holdfast_core::Name;
+use holdfast_driver_postgres::source::DEFAULT_PORT;
+use holdfast_engine::{
+    config::postgres::is_remote,
+    detect::{self, PostgresServer},
+};
 use holdfast_postgres::RESTORED_SETTING;
 use std::path::Path;
 

@@ -5,16 +5,13 @@ use super::{
     admin::Admin,
     role::{Role, Roles, drop_slot},
 };
-use crate::{
-    detect,
-    error::Result,
-    protect::{
-        plan::Plan,
-        record::{Origin, Record},
-    },
-    sources::postgres::slot_name,
+use crate::protect::{
+    plan::Plan,
+    record::{Origin, Record},
 };
 use holdfast_core::SourceRef;
+use holdfast_driver_postgres::source::slot_name;
+use holdfast_engine::{detect, error::Result};
 use std::path::Path;
 
 /// The backup from which a cluster was restored.

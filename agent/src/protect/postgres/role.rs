@@ -2,16 +2,14 @@
 //! creates a role, proves its origin. A role and its slot have the same name.
 
 use super::admin::Admin;
-use crate::{
-    error::Result,
-    protect::{
-        plan::Plan,
-        record::{MARKER_PREFIX, Record},
-        refusal,
-    },
-    sources::postgres::{backup_functions, rows::DATABASES_MAX},
+use crate::protect::{
+    plan::Plan,
+    record::{MARKER_PREFIX, Record},
+    refusal,
 };
 use holdfast_core::ErrorKind;
+use holdfast_driver_postgres::source::{backup_functions, rows::DATABASES_MAX};
+use holdfast_engine::error::Result;
 use holdfast_postgres::PgVersion;
 use postgres_protocol::{
     escape::{escape_identifier, escape_literal},

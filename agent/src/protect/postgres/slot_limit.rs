@@ -1,11 +1,9 @@
 //! Bounds the agent's replication slot with `max_slot_wal_keep_size`, which applies to all slots of a server.
 
 use super::{admin::Admin, role::Role};
-use crate::{
-    error::{AgentError, Result},
-    protect::{plan::Plan, record::ChangedSetting, refusal},
-};
+use crate::protect::{plan::Plan, record::ChangedSetting, refusal};
 use holdfast_core::{ErrorKind, Size, format_size};
+use holdfast_engine::error::{AgentError, Result};
 use postgres_protocol::escape::escape_literal;
 use std::path::Path;
 

@@ -7,18 +7,18 @@ use super::{
     role::{Role, Roles, drop_slot},
     slot_limit,
 };
-use crate::{
-    detect::{self, PostgresServer},
-    error::Result,
-    protect::{
-        args::PostgresArgs,
-        host::{LocalHost, real_path},
-        plan::Plan,
-        record::Record,
-        refusal, selector, withdrawal,
-    },
+use crate::protect::{
+    args::PostgresArgs,
+    host::{LocalHost, real_path},
+    plan::Plan,
+    record::Record,
+    refusal, selector, withdrawal,
 };
 use holdfast_core::ErrorKind;
+use holdfast_engine::{
+    detect::{self, PostgresServer},
+    error::Result,
+};
 
 pub(in crate::protect) async fn plan<'a>(host: &'a LocalHost, args: &PostgresArgs) -> Result<Plan<'a>> {
     let (running, given_dir) = (detect::postgres().found, args.data_dir.as_deref().map(real_path));

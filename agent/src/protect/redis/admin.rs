@@ -1,18 +1,18 @@
 //! The privileged connection through which `protect` inspects and changes a Redis server.
 
 use super::conf;
-use crate::{
+use crate::protect::{
+    args::RedisArgs,
+    record::{AdminLogin, Record, read_password},
+    refusal,
+    selector::local_address,
+};
+use holdfast_core::ErrorKind;
+use holdfast_engine::{
     config::drop_in::path_text,
     detect::RedisServer,
     error::{AgentError, Result},
-    protect::{
-        args::RedisArgs,
-        record::{AdminLogin, Record, read_password},
-        refusal,
-        selector::local_address,
-    },
 };
-use holdfast_core::ErrorKind;
 use holdfast_redis::{Address, Client, Connection, InstanceConfig, cmd};
 use std::sync::Arc;
 use zeroize::Zeroizing;

@@ -1,14 +1,12 @@
 //! Raises `repl-backlog-size`, whose default of 1 MiB does not bridge a restart of the agent.
 
 use super::admin::Admin;
-use crate::{
-    error::Result,
-    protect::{
-        plan::Plan,
-        record::{ChangedSetting, Record},
-        server_file::{ServerFile, has_line, with_lines, without_lines},
-    },
+use crate::protect::{
+    plan::Plan,
+    record::{ChangedSetting, Record},
+    server_file::{ServerFile, has_line, with_lines, without_lines},
 };
+use holdfast_engine::error::Result;
 use holdfast_redis::Info;
 
 const SETTING: &str = "repl-backlog-size";

@@ -1,9 +1,7 @@
 //! Reads a directive from a Redis configuration file and the files that it includes.
 
-use crate::{
-    detect::{self, RedisServer},
-    protect::{account::run_as, host::real_path, server_file::FILE_MAX},
-};
+use crate::protect::{account::run_as, host::real_path, server_file::FILE_MAX};
+use holdfast_engine::detect::{self, RedisServer};
 use holdfast_net::durable;
 use std::path::Path;
 use zeroize::Zeroizing;

@@ -1,14 +1,12 @@
 //! Decides which running server a record refers to, also after its address has changed.
 
 use super::{KIND, conf};
-use crate::{
-    detect::{self, RedisServer},
-    protect::{
-        args::RedisArgs,
-        host::{Host, real_path},
-        record::Record,
-    },
+use crate::protect::{
+    args::RedisArgs,
+    host::{Host, real_path},
+    record::Record,
 };
+use holdfast_engine::detect::{self, RedisServer};
 use holdfast_redis::manifest::USERS_FILE;
 use std::path::Path;
 

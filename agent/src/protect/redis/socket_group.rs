@@ -1,13 +1,15 @@
 //! Gives the agent access to the socket of a Redis server that has no TCP port.
 
 use crate::{
-    config::drop_in::create_dir,
-    error::{AgentError, Result},
     install_unit::{SERVICE, UNIT_DIR},
     protect::{host::remove_file, plan::Plan, record::Record, refusal},
-    running::RunningAgent,
 };
 use holdfast_core::ErrorKind;
+use holdfast_engine::{
+    config::drop_in::create_dir,
+    error::{AgentError, Result},
+    running::RunningAgent,
+};
 use holdfast_net::durable;
 use rustix::fs::{Mode, OFlags};
 use std::{

@@ -6,19 +6,16 @@ use super::{
     backlog, editable_files, has_user, location, socket_group,
     user::{self, Hash},
 };
-use crate::{
-    detect,
-    error::Result,
-    protect::{
-        args::RedisArgs,
-        host::{LocalHost, real_path},
-        plan::Plan,
-        record::{Record, RedisFiles, saved_or_new_password},
-        selector,
-        server_file::ServerFile,
-        withdrawal,
-    },
+use crate::protect::{
+    args::RedisArgs,
+    host::{LocalHost, real_path},
+    plan::Plan,
+    record::{Record, RedisFiles, saved_or_new_password},
+    selector,
+    server_file::ServerFile,
+    withdrawal,
 };
+use holdfast_engine::{detect, error::Result};
 
 pub(in crate::protect) async fn plan<'a>(host: &'a LocalHost, args: &RedisArgs) -> Result<Plan<'a>> {
     let running = detect::redis_including_restored().found;

@@ -5,16 +5,14 @@
 //! changes, and discard edits that the server has not loaded yet.
 
 use super::admin::Admin;
-use crate::{
-    error::Result,
-    protect::{
-        plan::Plan,
-        refusal,
-        server_file::{ServerFile, has_line, with_lines, without_lines},
-    },
+use crate::protect::{
+    plan::Plan,
+    refusal,
+    server_file::{ServerFile, has_line, with_lines, without_lines},
 };
 use aws_lc_rs::digest::{SHA256, digest};
 use holdfast_core::ErrorKind;
+use holdfast_engine::error::Result;
 use std::collections::BTreeSet;
 
 const RULES: &str = "-@all +info +psync +replconf +acl|list +config|get";

@@ -9,25 +9,25 @@ use super::{
     OpenSnapshot, allowed_targets, check_target, completed_result, describe_problems, journal::journal, open,
     options, privileges_finding, recovery_target, restore_stats, snapshot_id, track_progress,
 };
-use crate::{
-    config::drop_in,
-    error::{AgentError, Result, error_with_hint},
-    job_context::{JobContext, Phase},
-    restore::instant::serve_command,
-    sources::postgres::DEFAULT_PORT,
-};
+use crate::restore::instant::serve_command;
 use holdfast_core::{
     ErrorKind, HasKind as _, SourceRef, count_of, format_size, limits::LISTED_PROBLEMS_MAX, shell,
 };
+use holdfast_driver_postgres::{
+    restore::{
+        self as postgres, Backup, Network, PostgresReport, RecoverTo, Request, ServerRole, Start, Started,
+        Until, instant,
+    },
+    source::DEFAULT_PORT,
+};
+use holdfast_engine::{
+    config::drop_in,
+    error::{AgentError, Result, error_with_hint},
+    job_context::{JobContext, Phase},
+};
 use holdfast_net::Fault;
 use holdfast_proto::v1::{CheckFinding, ClusterReport, ClusterRestoreSpec, JobResult};
-use holdfast_restore::{
-    Progress, RestoreError,
-    postgres::{
-        self, Backup, Network, PostgresReport, RecoverTo, Request, ServerRole, Start, Started, Until, instant,
-    },
-    shown,
-};
+use holdfast_restore_core::{Progress, RestoreError, shown};
 use std::{
     os::unix::net::UnixStream,
     path::{Path, PathBuf},
@@ -306,8 +306,8 @@ fn truncate_lists(mut report: ClusterReport) -> ClusterReport {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use holdfast_driver_postgres::restore::PostgresError;
     use holdfast_proto::v1::{ClusterRecovery, DamagedBlock};
-    use holdfast_restore::postgres::PostgresError;
 
     #[test]
     fn truncated_lists_count_the_omitted_items() {

@@ -1,18 +1,18 @@
 //! Loads a source's journal listing from the controllers, for an agent of the same vault.
 
 use super::{OpenSnapshot, SecondaryStore};
-use crate::{
+use holdfast_core::{SnapshotId, SourceRef};
+use holdfast_engine::{
     error::{AgentError, Result, error_with_hint},
     job_context::JobContext,
     journal::wire,
     remote::data_client,
 };
-use holdfast_core::{SnapshotId, SourceRef};
 use holdfast_net::{client::Connection, retry::across_failover};
 use holdfast_postgres::Generation;
 use holdfast_proto::v1::BrowseJournalRequest;
 use holdfast_repo::VaultKeys;
-use holdfast_restore::{
+use holdfast_restore_core::{
     ChunkReader, ExpiredRanges, GrpcJournalRoots, GrpcSource, Journal, JournalFile, StreamTail, read_tail,
 };
 use std::{collections::BTreeMap, sync::Arc};

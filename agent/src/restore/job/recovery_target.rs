@@ -3,10 +3,10 @@
 //! Regardless of the request, the cluster recovers as a standalone primary from the WAL that was restored with it, and
 //! archives nothing. A request cannot specify commands or other servers.
 
-use crate::error::{AgentError, Result};
+use holdfast_driver_postgres::restore::NO_ARCHIVE;
+use holdfast_engine::error::{AgentError, Result};
 use holdfast_postgres::{Recovery, RecoveryMode, RecoveryTarget, TargetAction, TargetTimeline, TimelineId};
 use holdfast_proto::v1::RecoverySpec;
-use holdfast_restore::postgres::NO_ARCHIVE;
 use std::fmt::Display;
 
 /// Parses the action that the server takes when it reaches the target.

@@ -1,7 +1,7 @@
 //! The protocol between the agent and a restore process: length-prefixed Protocol Buffers messages.
 
-use crate::error::{AgentError, Result};
 use holdfast_core::{ErrorKind, limits::MESSAGE_MAX};
+use holdfast_engine::error::{AgentError, Result};
 use holdfast_proto::v1::{JobOffer, SetLimits};
 use prost::Message;
 use std::io;

@@ -5,8 +5,9 @@
 //! run. This is based on its documentation and on the output of version 15 for corrupt relations.
 
 use super::{collations::CollationMismatches, findings::Findings};
-use crate::error::{AgentError, Result};
-use holdfast_restore::postgres::{Network, RunAs, scratch_settings};
+use holdfast_driver_postgres::restore::{Network, scratch_settings};
+use holdfast_engine::error::{AgentError, Result};
+use holdfast_process::RunAs;
 use std::{
     io::{BufRead as _, BufReader, Read},
     path::Path,
@@ -228,7 +229,7 @@ fn read_stderr(mut input: impl Read) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_restore::postgres::DataDir;
+    use holdfast_driver_postgres::restore::DataDir;
 
     /// Sample output of version 15.
     const SAMPLE_OUTPUT: &str = "btree index \"odd name.s.T t_pkey\":\n    ERROR:  invalid leaf page level 1337 for block 1 in index \"T t_pkey\"\n\

@@ -6,14 +6,14 @@ use super::{
     scratch::Scratch,
     verdict,
 };
-use crate::{
+use crate::restore::job;
+use holdfast_core::{ErrorKind, HasKind as _};
+use holdfast_engine::{
     error::{self, Result},
     job_context::JobContext,
-    restore::job,
 };
-use holdfast_core::{ErrorKind, HasKind as _};
 use holdfast_proto::v1::{JobResult, TestReport};
-use holdfast_restore::{
+use holdfast_restore_core::{
     Progress, Snapshot,
     restorer::{self, Restorer},
 };

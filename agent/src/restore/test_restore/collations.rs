@@ -7,8 +7,9 @@
 //! older clusters, the C library's version is taken from the collations that were created with the cluster.
 
 use super::queries::Server;
-use crate::{error::Result, sources::postgres::column};
 use holdfast_core::{ErrorKind, HasKind as _};
+use holdfast_driver_postgres::source::column;
+use holdfast_engine::error::Result;
 use std::collections::HashSet;
 
 /// Maximum number of index names held in memory. No real cluster comes close.

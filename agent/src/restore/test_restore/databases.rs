@@ -1,15 +1,15 @@
 //! Finds the SQLite databases among the files of a test restore or a drill, and checks their integrity.
 
 use super::findings::Findings;
-use crate::{
+use holdfast_core::count_of;
+use holdfast_engine::{
     blocking::blocking,
     error::{AgentError, Result},
     job_context::JobContext,
     sqlite::{self, Failure},
 };
-use holdfast_core::count_of;
 use holdfast_fs::{open_dir, place_of};
-use holdfast_restore::{join_path, shown, sqlite::is_database};
+use holdfast_restore_core::{join_path, shown, sqlite::is_database};
 use rustix::fs::{self, AtFlags, FileType};
 use std::{
     fs::File,

@@ -14,9 +14,6 @@ use super::{
     trial::Trial,
 };
 use crate::{
-    blocking::blocking,
-    error::{self, AgentError, Result, error_with_hint},
-    job_context::{JobContext, Phase},
     restore::{
         job::{self, SecondaryStore, describe_problems, recovery_target, restore_stats},
         replay,
@@ -24,13 +21,17 @@ use crate::{
     sources,
 };
 use holdfast_core::{ErrorKind, HasKind as _, Name, SourceRef, count_of};
+use holdfast_driver_postgres::restore::{self as postgres, Backup, Tablespace, describe_missing};
+use holdfast_engine::{
+    blocking::blocking,
+    error::{self, AgentError, Result, error_with_hint},
+    job_context::{JobContext, Phase},
+};
 use holdfast_net::{Fault, drill_report::CANNOT_START};
 use holdfast_postgres::TargetAction;
 use holdfast_proto::v1::{DrillRestoreWork, JobResult, RunStats};
-use holdfast_restore::{
-    AllowedTargets, Layout, Owners, Progress, RestoreOptions, Snapshot,
-    postgres::{self, Backup, Tablespace, describe_missing},
-    restore, restorer,
+use holdfast_restore_core::{
+    AllowedTargets, Layout, Owners, Progress, RestoreOptions, Snapshot, restore, restorer,
 };
 use std::{path::Path, sync::Arc};
 
@@ -237,7 +238,7 @@ async fn restore_files(
         Some(holdfast_redis::KIND) => {
             servers::redis_restorer(context, opened, work, scratch, &mut notes).await?
         }
-        Some(holdfast_restore::git::KIND) => sources::restorer(context, snapshot, None, "{}")?,
+        Some(holdfast_git_spec::KIND) => sources::restorer(context, snapshot, None, "{}")?,
         _ => into_cluster.map(|restorer| Box::new(restorer) as _),
     };
     let mut recovery_point = None;

@@ -1,15 +1,15 @@
 //! The test restore of a file snapshot: restores all of it into the scratch directory, reads it back and compares it.
 
 use super::{databases, findings::Findings, headroom, scratch::Scratch, verdict};
-use crate::{
+use crate::restore::job::{self, describe_problems, restore_stats};
+use holdfast_core::{Name, count_of};
+use holdfast_engine::{
     error::{AgentError, Result, to_agent_error},
     job_context::JobContext,
-    restore::job::{self, describe_problems, restore_stats},
 };
-use holdfast_core::{Name, count_of};
 use holdfast_fs::{open_below, open_dir};
 use holdfast_proto::v1::{JobResult, TestReport};
-use holdfast_restore::{
+use holdfast_restore_core::{
     AllowedTargets, Owners, Problems, Progress, RestoreOptions, Snapshot, join_path, read_back, restore,
     shown,
 };

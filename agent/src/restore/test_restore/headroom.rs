@@ -4,11 +4,11 @@
 //! when they are loaded, so [`supervise`] also monitors the remaining resources.
 
 use super::scratch::Scratch;
-use crate::error::{AgentError, Result};
 use holdfast_core::{ErrorKind, Name};
+use holdfast_engine::error::{AgentError, Result};
 use holdfast_net::Fault;
 use holdfast_repo::EntryKind;
-use holdfast_restore::Snapshot;
+use holdfast_restore_core::Snapshot;
 use std::{
     sync::atomic::{AtomicBool, Ordering},
     time::Duration,

@@ -4,14 +4,14 @@
 //! other failure marks the check as *not run*.
 
 use super::findings::Findings;
-use crate::{
-    error::{AgentError, Result},
-    sources::postgres::{Session, column},
-};
 use holdfast_core::{ErrorKind, HasKind as _, count_of};
+use holdfast_driver_postgres::{
+    restore::scratch_settings,
+    source::{Session, column},
+};
+use holdfast_engine::error::{AgentError, Result};
 use holdfast_net::job_records::CheckFinding;
 use holdfast_proto::v1::TableRows;
-use holdfast_restore::postgres::scratch_settings;
 use std::{
     path::Path,
     sync::{Arc, atomic::AtomicBool},

@@ -6,10 +6,10 @@
 //! alone. The marker is deleted last, so that an interrupted removal resumes at the next start.
 
 use super::files;
-use crate::error::{AgentError, Result};
 use holdfast_core::JobId;
+use holdfast_engine::error::{AgentError, Result};
 use holdfast_fs::{open_file, place_of};
-use holdfast_restore::scratch_processes;
+use holdfast_restore_core::scratch_processes;
 use rustix::{
     fs::{AtFlags, FlockOperation, Mode, OFlags, fchmod, flock, mkdirat, openat, unlinkat},
     io::Errno,

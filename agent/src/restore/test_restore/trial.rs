@@ -13,23 +13,22 @@ use super::{
     scratch::{self, Scratch},
     verdict, wal_tablespaces,
 };
-use crate::{
+use crate::restore::job::{self, OpenSnapshot, describe_problems, journal::journal, restore_stats};
+use holdfast_core::{ErrorKind, HasKind as _, SourceRef, limits::PG_SETTINGS_MAX, shell};
+use holdfast_driver_postgres::restore::{
+    self as restoring, Backup, DATA, DataDir, Network, PostgresReport, RecoverTo, Request, Start, Started,
+    Until, scratch_settings,
+};
+use holdfast_engine::{
     blocking::blocking,
     error::{self, AgentError, Result},
     job_context::{JobContext, Phase},
-    restore::job::{self, OpenSnapshot, describe_problems, journal::journal, restore_stats},
 };
-use holdfast_core::{ErrorKind, HasKind as _, SourceRef, limits::PG_SETTINGS_MAX, shell};
 use holdfast_net::Fault;
 use holdfast_postgres::{Recovery, RecoveryTarget};
+use holdfast_process::RunAs;
 use holdfast_proto::v1::{ClusterReport, JobResult, Recovered, TestReport};
-use holdfast_restore::{
-    AllowedTargets, Progress, RestoreError,
-    postgres::{
-        self as restoring, Backup, DATA, DataDir, Network, PostgresReport, RecoverTo, Request, RunAs, Start,
-        Started, Until, scratch_settings,
-    },
-};
+use holdfast_restore_core::{AllowedTargets, Progress, RestoreError};
 use std::{
     ffi::OsString,
     fs::{self, DirBuilder},
@@ -433,7 +432,7 @@ impl Trial<'_> {
 
     /// Returns the roles to try when logging in: the role with which this agent backs up the cluster, if there is one.
     fn login_roles(&self) -> Vec<String> {
-        let configured = crate::config::postgres::archiving_section(
+        let configured = holdfast_engine::config::postgres::archiving_section(
             &self.context.config,
             &self.context.state,
             self.source,

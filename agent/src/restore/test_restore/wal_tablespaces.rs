@@ -1,7 +1,7 @@
 //! Rejects restored WAL whose replay would write outside the scratch directory.
 
-use crate::error::{AgentError, Result};
 use holdfast_core::ErrorKind;
+use holdfast_engine::error::{AgentError, Result};
 use holdfast_net::Fault;
 use holdfast_postgres::MadeTablespace;
 

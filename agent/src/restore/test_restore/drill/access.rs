@@ -5,14 +5,12 @@
 //! symbolic links are never followed.
 
 use super::directory;
-use crate::{
-    error::{AgentError, Result},
-    restore::test_restore::{
-        files::{PRIVATE_DIR, TARGET_DIR},
-        trial::SOCKET_DIR,
-    },
+use crate::restore::test_restore::{
+    files::{PRIVATE_DIR, TARGET_DIR},
+    trial::SOCKET_DIR,
 };
 use holdfast_core::Name;
+use holdfast_engine::error::{AgentError, Result};
 use rustix::{
     fs::{self, FileType, Mode, OFlags, XattrFlags},
     io::Errno,

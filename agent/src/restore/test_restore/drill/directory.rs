@@ -2,16 +2,14 @@
 //!
 //! It is used or removed only if it belongs to this process's user and is either empty or has the marker file.
 
-use crate::{
-    error::{AgentError, Result},
-    restore::test_restore::{
-        files,
-        scratch::{DIR_OPEN_FLAGS, DirHandle, MARKER_FILE, make_in, open_or_make},
-    },
+use crate::restore::test_restore::{
+    files,
+    scratch::{DIR_OPEN_FLAGS, DirHandle, MARKER_FILE, make_in, open_or_make},
 };
 use holdfast_core::Name;
+use holdfast_engine::error::{AgentError, Result};
 use holdfast_fs::place_of;
-use holdfast_restore::scratch_processes;
+use holdfast_restore_core::scratch_processes;
 use rustix::{
     fs::{AtFlags, Mode, OFlags, openat, statat},
     io::Errno,

@@ -3,13 +3,10 @@
 //! A network namespace does not isolate Unix sockets. `Network::Isolated` stops libpq from using them, but not other
 //! clients.
 
-use crate::{
-    error::{AgentError, Result},
-    restore::test_restore::queries::Server,
-    sources::postgres::column,
-};
+use crate::restore::test_restore::queries::Server;
 use holdfast_core::{ErrorKind, HasKind as _};
-use holdfast_restore::postgres::Network;
+use holdfast_driver_postgres::{restore::Network, source::column};
+use holdfast_engine::error::{AgentError, Result};
 use std::collections::BTreeSet;
 
 /// Lists the *connectors*: foreign data wrappers, `dblink` and untrusted languages, which let SQL statements connect to

@@ -6,9 +6,6 @@
 
 use super::isolation;
 use crate::{
-    blocking::blocking,
-    error::{self, AgentError, Result, error_with_hint},
-    job_context::JobContext,
     restore::{
         job::{self, OpenSnapshot},
         replay,
@@ -22,11 +19,17 @@ use crate::{
     sources,
 };
 use holdfast_core::{ErrorKind, HasKind as _};
+use holdfast_driver_dump::restore as dump;
+use holdfast_driver_postgres::restore::{DataDir, Network, scratch_settings};
+use holdfast_engine::{
+    blocking::blocking,
+    error::{self, AgentError, Result, error_with_hint},
+    job_context::JobContext,
+};
 use holdfast_net::drill_report::NOT_TESTED;
 use holdfast_proto::v1::DrillRestoreWork;
-use holdfast_restore::{
-    Progress, Snapshot, dump,
-    postgres::{DataDir, Network, scratch_settings},
+use holdfast_restore_core::{
+    Progress, Snapshot,
     restorer::{Report, Restorer},
 };
 use serde_json::json;

@@ -9,6 +9,9 @@ pub use settings::Settings;
 /// The name of the kind.
 pub const KIND: &str = "volumes";
 
+/// `NAME_MAX` of Linux file systems; the engines name a directory after each volume.
+const NAME_LEN_MAX: usize = 255;
+
 /// The descriptor of the kind.
 pub static DESCRIPTOR: holdfast_kind::Descriptor = holdfast_kind::Descriptor {
     name: KIND,

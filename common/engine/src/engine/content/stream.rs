@@ -1,0 +1,279 @@
+//! Stream input: data that can be read only once, such as a socket or a command's output.
+//!
+//! Each stream becomes a tree that consists of one file, or a file of a received tree. It is chunked, deduplicated and
+//! compared with its previous version like any large file, but a read error fails the whole run.
+
+use super::{
+    cutter::Cutter,
+    density::{Method, Probe},
+    large_file::LargeFile,
+    old_file::OldFile,
+    store_chunk::Sink,
+};
+use crate::{
+    engine::{Shared, stats::add, walk::section::Section},
+    error::{AgentError, Result},
+    selection::{ROOTS_MAX, postgres::RelationPages},
+};
+use holdfast_core::{Clock as _, SystemClock, limits::SEGMENT_LEN};
+use holdfast_repo::{Content, Entry, EntryKind, RootTree, Strategy, Timestamp};
+use std::{io::Read, path::Path, sync::Arc, time::Duration};
+
+/// How often a producer checks whether other workers have stored the last pieces of a file.
+const PIECE_POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// Writes the streams of a snapshot. It runs on a worker thread and may block.
+pub type StreamProducer = Box<dyn FnOnce(&mut StreamWriter<'_>) -> Result<()> + Send>;
+
+/// Adds streams to a snapshot.
+pub struct StreamWriter<'w> {
+    pub shared: &'w Shared,
+    pub sink: &'w mut Sink,
+    pub(crate) top: Arc<Section>,
+}
+
+/// A stream whose pieces other workers may still be storing.
+pub(crate) struct PendingStream {
+    path: String,
+    state: State,
+}
+
+/// A file that was read, but whose pieces other workers may still be storing.
+pub(crate) struct PendingFile(Arc<Section>);
+
+/// How one file is read from a stream.
+pub(crate) struct StreamOptions<'o> {
+    /// The file's path, for messages.
+    pub path: &'o str,
+    /// The file's size, if it is known in advance.
+    pub size: Option<u64>,
+    /// The file's entry in the previous snapshot.
+    pub previous: Option<&'o Entry>,
+    pub method: Method,
+    /// Set for a PostgreSQL relation file, which consists of pages.
+    pub relation: Option<RelationPages<'o>>,
+}
+
+impl PendingFile {
+    fn take_entry(&self) -> Option<Entry> {
+        self.0.take_finished().and_then(|mut entries| entries.pop()?)
+    }
+}
+
+enum State {
+    Reading(PendingFile),
+    Stored(Box<Entry>),
+}
+
+impl PendingStream {
+    pub fn finish(self) -> Result<RootTree> {
+        let entry = match self.state {
+            State::Reading(file) => file.take_entry(),
+            State::Stored(entry) => Some(*entry),
+        };
+        let entry =
+            entry.ok_or_else(|| AgentError::Internal(format!("stream {} is incomplete", self.path)))?;
+        Ok(RootTree {
+            path: self.path.into_bytes(),
+            entry,
+        })
+    }
+}
+
+impl StreamWriter<'_> {
+    /// Stores `input` as a file at the absolute `path`, readable only by the agent's user.
+    ///
+    /// `input` must return an error, not end of file, if its data is truncated.
+    ///
+    /// # Errors
+    /// `Io` with the reader's error. The run then fails even if the producer ignores the error.
+    pub fn stream(&mut self, path: &str, mut input: impl Read) -> Result<()> {
+        let shared = self.shared;
+        let file = self.pending_file();
+        // Register the stream first, so that the run fails if the producer ignores an error.
+        self.register(path, State::Reading(PendingFile(Arc::clone(&file.0))))?;
+        let mut trees = shared.settings.parent.iter();
+        let options = StreamOptions {
+            path,
+            size: None,
+            previous: trees
+                .find(|tree| tree.path == path.as_bytes())
+                .map(|tree| &tree.entry),
+            method: Method::Samples,
+            relation: None,
+        };
+        self.read_into(&file, &options, file_entry(0), &mut input)
+    }
+
+    /// Reads a file of any size, and completes `entry` with its content.
+    pub(crate) fn read_large(
+        &mut self,
+        options: &StreamOptions<'_>,
+        entry: Entry,
+        input: &mut dyn Read,
+    ) -> Result<PendingFile> {
+        let file = self.pending_file();
+        self.read_into(&file, options, entry, input)?;
+        Ok(file)
+    }
+
+    /// Reads and counts a file that is stored as one chunk. The caller stores the returned bytes.
+    pub fn read_small(&self, options: &StreamOptions<'_>, input: &mut dyn Read) -> Result<Vec<u8>> {
+        let (shared, size, mut bytes) = (self.shared, options.size.unwrap_or(0), Vec::new());
+        fill(shared, options.path, input, &mut bytes, size as usize)?;
+        if let Some(relation) = &options.relation {
+            relation.check_once(0, &bytes);
+        }
+        shared.density.count(options.method, size, false);
+        shared.density.examine(options.method, &bytes);
+        add(&shared.stats.files, 1);
+        add(&shared.stats.bytes, size);
+        add(&shared.stats.bytes_read, size);
+        Ok(bytes)
+    }
+
+    /// Returns a file's entry once all its pieces are stored. This thread helps, because it may be the only worker.
+    pub fn wait_for(&mut self, file: &PendingFile) -> Result<Entry> {
+        loop {
+            self.shared.check_cancelled()?;
+            if let Some(entry) = file.take_entry() {
+                return Ok(entry);
+            }
+            match self.shared.queue.take_piece() {
+                Some(piece) => piece.store(self.shared, self.sink)?,
+                None => std::thread::park_timeout(PIECE_POLL_INTERVAL),
+            }
+        }
+    }
+
+    /// Creates a section with a single slot, which receives a file's entry once all pieces are stored.
+    fn pending_file(&self) -> PendingFile {
+        let section = Section::for_roots(&self.top.directory, 1);
+        *section.slots.lock() = vec![None];
+        PendingFile(section)
+    }
+
+    fn read_into(
+        &mut self,
+        target: &PendingFile,
+        options: &StreamOptions<'_>,
+        entry: Entry,
+        input: &mut dyn Read,
+    ) -> Result<()> {
+        let shared = self.shared;
+        let file = LargeFile::new(&target.0, 0, None);
+        let old = match options.previous.map(|entry| &entry.kind) {
+            Some(EntryKind::File { content, .. }) => OldFile::new(content),
+            _ => OldFile::new(&Content::Inline(Vec::new())),
+        };
+        let strategy = match options.relation {
+            Some(_) => Strategy::Fixed,
+            None => Strategy::ContentDefined,
+        };
+        let mut window = std::mem::take(&mut self.sink.window);
+        let mut cutter = Cutter {
+            shared,
+            sink: self.sink,
+            file: &file,
+            strategy,
+            keeps_signatures: true,
+            old,
+            probe: Probe::new(options.method),
+            next_piece: 0,
+            offset: 0,
+        };
+        let end = options.size.unwrap_or(u64::MAX);
+        if let Some(relation) = &options.relation {
+            while cutter.offset < end {
+                let wanted = (end - cutter.offset).min(SEGMENT_LEN as u64) as usize;
+                let mut bytes = shared.buffers.take(SEGMENT_LEN);
+                if fill(shared, options.path, input, &mut bytes, wanted)? {
+                    return Err(AgentError::io("read", Path::new(options.path))(
+                        std::io::ErrorKind::UnexpectedEof,
+                    ));
+                }
+                relation.check_once(cutter.offset, &bytes);
+                cutter.dispatch_piece(bytes, vec![wanted as u32])?;
+            }
+        } else {
+            cutter.read_content_defined(end, &mut window, |_, bytes, wanted| {
+                fill(shared, options.path, input, bytes, wanted)
+            })?;
+        }
+        let size = cutter.offset;
+        shared.density.count(options.method, size, false);
+        shared.density.add(&cutter.probe, size);
+        self.sink.window = window;
+        let kind = EntryKind::File {
+            size,
+            strategy,
+            content: Content::Inline(Vec::new()),
+        };
+        file.finish_reading(shared, self.sink, Entry { kind, ..entry })
+    }
+
+    /// Adds a tree whose chunks and nodes have been stored.
+    pub fn add_tree(&self, path: &str, entry: Entry) -> Result<()> {
+        self.register(path, State::Stored(Box::new(entry)))
+    }
+
+    fn register(&self, path: &str, state: State) -> Result<()> {
+        let mut streams = self.shared.streams.lock();
+        if streams.len() == ROOTS_MAX || streams.iter().any(|stream| stream.path == path) {
+            return Err(AgentError::Invalid(format!(
+                "cannot add {path}: a snapshot holds at most {ROOTS_MAX} streams, each with its own path"
+            )));
+        }
+        streams.push(PendingStream {
+            path: path.into(),
+            state,
+        });
+        Ok(())
+    }
+}
+
+/// Reads from `input` until `bytes` has `wanted` bytes, observing the rate limit. Returns whether the input ended.
+fn fill(
+    shared: &Shared,
+    path: &str,
+    input: &mut dyn Read,
+    bytes: &mut Vec<u8>,
+    wanted: usize,
+) -> Result<bool> {
+    bytes.reserve_exact(wanted.saturating_sub(bytes.len()));
+    while bytes.len() < wanted {
+        let limit = shared.settings.limits.read.piece(wanted - bytes.len());
+        let read = input.take(limit as u64).read_to_end(bytes);
+        shared.check_cancelled()?;
+        let len = read.map_err(AgentError::io("read", Path::new(path)))?;
+        shared.throttle_read(len);
+        if len < limit {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Returns the entry of a generated file that only the agent's user can read. Its content is set later.
+pub(crate) fn file_entry(size: u64) -> Entry {
+    Entry {
+        name: Vec::new(),
+        mode: 0o600,
+        uid: rustix::process::geteuid().as_raw(),
+        gid: rustix::process::getegid().as_raw(),
+        mtime: Timestamp {
+            secs: (SystemClock.wall() / 1000).cast_signed(),
+            nanos: 0,
+        },
+        ctime: Timestamp::default(),
+        inode: 0,
+        changed_while_read: false,
+        is_sparse: false,
+        kind: EntryKind::File {
+            size,
+            strategy: Strategy::ContentDefined,
+            content: Content::Inline(Vec::new()),
+        },
+        attributes: None,
+    }
+}

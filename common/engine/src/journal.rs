@@ -1,0 +1,18 @@
+//! Writing to the journals of sources: sessions, pages of files, and streams. See `docs/design/journals.md`.
+
+mod buffer;
+mod pages;
+mod resume;
+mod sealing;
+mod sender;
+mod session;
+mod shared;
+mod writer;
+
+pub use resume::Resume;
+pub(crate) use resume::{journal_end, tail_end};
+pub use sealing::{FileMetadata, PageFile, SealedFile, Sealing, piece_lengths};
+pub use session::{Journal, Journals, PageSession, Session, is_session_ended, wire, within};
+pub use shared::WriterOptions;
+pub(crate) use shared::{WriterStatus, page_interval};
+pub use writer::{APPEND_MAX, StreamWriter};

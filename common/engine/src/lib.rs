@@ -1,0 +1,36 @@
+//! The parts of the agent that do not depend on a source kind: its configuration and state, the backup pipeline, the
+//! journal writer, and the traits that each kind implements.
+
+#![forbid(unsafe_code)]
+#![cfg_attr(
+    test,
+    allow(
+        clippy::unwrap_used,
+        clippy::expect_used,
+        clippy::panic,
+        reason = "tests fail by panicking"
+    )
+)]
+
+pub mod blocking;
+pub mod cancel;
+mod compat;
+pub mod config;
+pub mod coverage;
+pub mod detect;
+pub mod driver;
+pub mod engine;
+pub mod error;
+pub mod follow;
+pub mod job_context;
+pub mod journal;
+pub mod lease;
+pub mod limits;
+pub mod remote;
+pub mod running;
+pub mod selection;
+mod settled_stat;
+pub mod setup;
+pub mod sources;
+pub mod sqlite;
+pub mod state;

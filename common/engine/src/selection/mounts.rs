@@ -1,0 +1,159 @@
+//! Reads the kernel's mount table. It identifies mount points without accessing their file systems, whose servers may
+//! be offline.
+
+use holdfast_core::limits::MOUNT_TABLE_MAX;
+use holdfast_repo::LeftOut;
+use rustix::fs::fstatfs;
+use std::{
+    collections::HashMap,
+    ffi::OsString,
+    fs::File,
+    io::Read as _,
+    os::{fd::OwnedFd, unix::ffi::OsStringExt as _},
+    path::{Path, PathBuf},
+};
+
+/// The magic numbers (linux/magic.h) and names of pseudo file systems, whose files hold no data to back up.
+const PSEUDO_FILE_SYSTEMS: &[(u64, &[u8])] = &[
+    (0x9fa0, b"proc"),
+    (0x6265_6572, b"sysfs"),
+    (0x6462_6720, b"debugfs"),
+    (0x7472_6163, b"tracefs"),
+    (0x7363_6673, b"securityfs"),
+    (0x0027_e0eb, b"cgroup"),
+    (0x6367_7270, b"cgroup2"),
+    (0xcafe_4a11, b"bpf"),
+    (0x6165_676c, b"pstore"),
+    (0x6265_6570, b"configfs"),
+    (0x6573_5543, b"fusectl"),
+    (0x1980_0202, b"mqueue"),
+    (0x9584_58f6, b"hugetlbfs"),
+    (0x0187, AUTOFS),
+    (0x6e73_6673, b"nsfs"),
+    (0x1cd1, b"devpts"),
+    (0xde5e_81e4, b"efivarfs"),
+    (0x4249_4e4d, b"binfmt_misc"),
+    (0xf97c_ff8c, b"selinuxfs"),
+    (0x6757_6f5f, b"rpc_pipefs"),
+];
+
+/// An autofs mount point is not skipped as a pseudo file system, because the file system that is mounted there on
+/// access may hold data.
+const AUTOFS: &[u8] = b"autofs";
+
+/// Whether an open directory is on a pseudo file system.
+pub fn is_pseudo(dir: &OwnedFd) -> bool {
+    fstatfs(dir).is_ok_and(|fs| {
+        PSEUDO_FILE_SYSTEMS
+            .iter()
+            .any(|(magic, _)| *magic == fs.f_type as u64)
+    })
+}
+
+/// The mount points below a root, relative to it, each with the reason for skipping it.
+pub(super) type MountPoints = HashMap<PathBuf, LeftOut>;
+
+/// The content of the kernel's mount table; empty if it cannot be read.
+pub(super) struct MountTable(Vec<u8>);
+
+impl MountTable {
+    /// Reads the mount table of this process.
+    pub fn read() -> Self {
+        let mut lines = Vec::new();
+        let file = File::open("/proc/self/mountinfo");
+        let read = file.and_then(|file| file.take(MOUNT_TABLE_MAX).read_to_end(&mut lines));
+        if let Err(error) = read {
+            tracing::warn!(%error, "cannot read the mount table; identifying file systems by device number");
+        }
+        Self(lines)
+    }
+
+    /// Returns the mount points below `dir`, whose path must not contain symbolic links.
+    pub fn below(&self, dir: &Path) -> MountPoints {
+        let mounts = self.0.split(|byte| *byte == b'\n').filter_map(parse_mount_line);
+        mounts
+            .filter_map(|(point, fs_type)| {
+                let point = point.strip_prefix(dir).ok()?;
+                let is_pseudo =
+                    fs_type != AUTOFS && PSEUDO_FILE_SYSTEMS.iter().any(|(_, pseudo)| *pseudo == fs_type);
+                let reason = if is_pseudo {
+                    LeftOut::Pseudo
+                } else {
+                    LeftOut::Mount
+                };
+                (!point.as_os_str().is_empty()).then(|| (point.to_owned(), reason))
+            })
+            .collect()
+    }
+}
+
+/// Parses the mount point and the file system type from a line of `/proc/self/mountinfo` (proc(5)).
+fn parse_mount_line(line: &[u8]) -> Option<(PathBuf, &[u8])> {
+    let mut fields = line.split(|byte| *byte == b' ');
+    // The mount point is the fifth field. The type follows the separator `-`.
+    let point = unescape(fields.nth(4)?);
+    let fs_type = fields.skip_while(|field| *field != b"-").nth(1)?;
+    Some((OsString::from_vec(point).into(), fs_type))
+}
+
+/// Decodes a field in which whitespace and similar bytes are written as a backslash and three octal digits.
+pub(crate) fn unescape(field: &[u8]) -> Vec<u8> {
+    let mut out = Vec::with_capacity(field.len());
+    let mut rest = field;
+    while let Some((first, tail)) = rest.split_first() {
+        let digits = tail.get(..3).and_then(|digits| std::str::from_utf8(digits).ok());
+        let byte = digits.and_then(|digits| u8::from_str_radix(digits, 8).ok());
+        match byte.filter(|_| *first == b'\\') {
+            Some(byte) => {
+                out.push(byte);
+                rest = &tail[3..];
+            }
+            None => {
+                out.push(*first);
+                rest = tail;
+            }
+        }
+    }
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mount_points_below_a_root_are_listed() {
+        let table = MountTable(
+            b"22 1 0:21 / / rw,relatime shared:1 - btrfs /dev/sda2 rw,subvol=/@\n\
+              30 22 0:5 / /srv/a/proc rw - proc proc rw\n\
+              31 22 8:1 / /srv/a/my\\040disk rw,noatime shared:7 master:2 - ext4 /dev/sdb1 rw\n\
+              32 22 0:44 / /srv/a/auto rw - autofs systemd-1 rw,fd=50\n\
+              33 22 0:45 / /srv/ab rw - tmpfs - rw\n\
+              34 22 0:46 / /srv/a rw - tmpfs - rw\n\
+              damaged\n"
+                .to_vec(),
+        );
+        let expected = [
+            ("proc", LeftOut::Pseudo),
+            ("my disk", LeftOut::Mount),
+            ("auto", LeftOut::Mount),
+        ];
+        let expected = expected.map(|(path, why)| (PathBuf::from(path), why));
+        assert_eq!(table.below(Path::new("/srv/a")), expected.into());
+        assert_eq!(table.below(Path::new("/srv/a/proc")), MountPoints::new());
+        assert_eq!(table.below(Path::new("/")).len(), 5);
+    }
+
+    #[test]
+    fn only_valid_octal_escapes_are_decoded() {
+        for (field, expected) in [
+            (&b"/a\\134b"[..], &b"/a\\b"[..]),
+            (b"/a\\12", b"/a\\12"),
+            (b"/040", b"/040"),
+            (b"/a\\777", b"/a\\777"),
+            (b"\\011\\012", b"\t\n"),
+        ] {
+            assert_eq!(unescape(field), expected);
+        }
+    }
+}

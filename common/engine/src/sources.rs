@@ -1,0 +1,83 @@
+//! What the source kinds implement and share. See `docs/design/adding-a-source.md`.
+
+pub mod ancestors;
+pub mod hooks;
+pub mod interface;
+pub mod items;
+pub mod measures;
+pub mod writer;
+
+pub use interface::{Capture, Follower, SourceKind};
+pub use writer::SnapshotWriter;
+
+use crate::error::{AgentError, Result};
+use holdfast_core::Name;
+use holdfast_proto::v1::{CheckFinding, FilesSpec, PostgresSpec, SourceSpec};
+use serde::de::DeserializeOwned;
+
+/// A source's kind and settings, as a controller sends them.
+#[derive(Debug)]
+pub enum Work {
+    /// Directory trees and files.
+    Files(FilesSpec),
+    /// A running PostgreSQL cluster.
+    Postgres(PostgresSpec),
+    /// Any other kind.
+    Other(SourceSpec),
+}
+
+impl Work {
+    pub fn from_wire(
+        files: Option<FilesSpec>,
+        postgres: Option<PostgresSpec>,
+        spec: Option<SourceSpec>,
+    ) -> Result<Self> {
+        match (files, postgres, spec) {
+            (Some(files), None, None) => Ok(Self::Files(files)),
+            (None, Some(postgres), None) => Ok(Self::Postgres(postgres)),
+            (None, None, Some(spec)) => Ok(Self::Other(spec)),
+            _ => Err(AgentError::Invalid(
+                "the job does not specify exactly one source kind; upgrade the controllers and this agent"
+                    .into(),
+            )),
+        }
+    }
+
+    /// Whether the source consists of directory trees, which can be read from a file system snapshot.
+    pub fn reads_trees(&self) -> bool {
+        match self {
+            Self::Files(_) => true,
+            Self::Postgres(_) => false,
+            Self::Other(spec) => matches!(
+                spec.kind.as_str(),
+                holdfast_volumes_spec::KIND | holdfast_kubernetes::KIND
+            ),
+        }
+    }
+
+    /// The kind to record in the snapshot. It is `None` for files and PostgreSQL, whose snapshots are recognised by
+    /// their trees.
+    pub fn recorded_kind(&self) -> Option<Name> {
+        match self {
+            Self::Files(_) | Self::Postgres(_) => None,
+            Self::Other(spec) => spec.kind.parse().ok(),
+        }
+    }
+}
+
+/// Converts the lines of a report to job findings with the given label, such as `result`, `note` or `warning`.
+pub fn findings(label: &str, lines: Vec<String>) -> impl Iterator<Item = CheckFinding> {
+    lines.into_iter().map(move |why| CheckFinding {
+        what: label.into(),
+        why,
+        fix: String::new(),
+    })
+}
+
+pub fn parse<T: DeserializeOwned>(json: &str) -> Result<T> {
+    serde_json::from_str(json).map_err(|error| {
+        AgentError::Invalid(format!(
+            "this agent does not support the settings; upgrade it: {error}"
+        ))
+    })
+}

@@ -1,0 +1,8 @@
+//! Runs the external commands of hooks, plans and command sources.
+
+mod invocation;
+mod process;
+
+pub use crate::error::command::CommandError;
+pub use invocation::{CommandLine, Environment, Invocation, Isolation};
+pub use process::Process;

@@ -1,0 +1,17 @@
+//! Finds likely accidents in WAL, Redis streams and file snapshots.
+//!
+//! Nothing is stored: each search reads the backups, and an [`EventId`] contains the position at which a restore stops.
+//! Only accidents that a backup precedes are found, because only those can be undone.
+
+mod files;
+mod findings;
+mod id;
+mod listing;
+mod recurring;
+
+pub use files::scan_files;
+pub use findings::{Damage, Event, EventKind, Findings, Query};
+pub use holdfast_postgres::{Incident, Step, Unresolved};
+pub use id::EventId;
+pub use listing::{Entry, Filter};
+pub use recurring::{HISTORY_MS, Job};

@@ -1,0 +1,263 @@
+//! Lists the incidents in WAL, and marks those that are runs of a job or were undone.
+
+use super::{
+    Damage, Event, EventId, EventKind, Query,
+    findings::EVENTS_MAX,
+    recurring::{Job, find_jobs},
+};
+use crate::shown;
+use holdfast_core::UnixMillis;
+use holdfast_postgres::{DamageKind, Summary, TimelineHistory};
+use std::collections::BTreeMap;
+
+/// Maximum number of changes that are kept of one incident.
+const CHANGES_MAX: usize = 1000;
+
+/// Narrows or widens a search in WAL.
+#[derive(Debug, Clone, Default)]
+pub struct Filter {
+    /// Selects the incidents that changed a table: `TABLE`, `SCHEMA.TABLE` or `DATABASE.SCHEMA.TABLE`.
+    pub table: Option<String>,
+    /// Whether to list every transaction, however little it changed.
+    pub includes_all: bool,
+}
+
+/// An incident: related transactions, or a single event.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Entry {
+    /// The ID and the time of the first transaction, with the damage of all.
+    pub event: Event,
+    /// The changes that are no likely accident by themselves.
+    pub lesser: Vec<Damage>,
+    /// The number of transactions.
+    pub transactions: u64,
+    /// The time of the last one.
+    pub ended_at: UnixMillis,
+    /// The IDs of the transactions that are events by themselves.
+    pub members: Vec<EventId>,
+    /// Whether it is a likely accident, and not listed only because of [`Filter::includes_all`].
+    pub is_destructive: bool,
+    /// The recurring job of which it is a run.
+    pub job: Option<Job>,
+    /// When it was undone.
+    pub undone_at: Option<UnixMillis>,
+}
+
+impl Entry {
+    /// An incident of one event.
+    #[must_use]
+    pub fn of(event: Event) -> Self {
+        Self {
+            lesser: Vec::new(),
+            transactions: 1,
+            ended_at: event.at,
+            members: vec![event.id],
+            is_destructive: true,
+            job: None,
+            undone_at: None,
+            event,
+        }
+    }
+}
+
+/// The transactions and incidents that were found, including those before the period.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Listing {
+    pub filter: Filter,
+    /// Each transaction, with the ID of the incident to which it belongs if that is in `groups`.
+    singles: BTreeMap<(UnixMillis, EventId), (Entry, EventId)>,
+    groups: BTreeMap<EventId, Entry>,
+    /// The time of each undo, by its marker.
+    undos: BTreeMap<String, UnixMillis>,
+}
+
+impl Listing {
+    /// Adds a result of the scan, unless the filter excludes it. Returns it as an event if it is one transaction.
+    pub fn add(&mut self, summary: Summary, history: &TimelineHistory) -> Option<Event> {
+        let is_selected = |table: &String| {
+            summary
+                .damage
+                .iter()
+                .chain(&summary.lesser)
+                .any(|change| is_of_table(change, table))
+        };
+        if !self.filter.table.as_ref().is_none_or(is_selected) {
+            return None;
+        }
+        let (lsn, xid) = (summary.stop.lsn, summary.xid);
+        let timeline = history.timeline_at(lsn);
+        let detail = match xid {
+            0 => format!("interrupted command at {lsn} on timeline {timeline}"),
+            _ => format!("transaction {xid} at {lsn} on timeline {timeline}"),
+        };
+        let (id, is_destructive) = (
+            EventId::Postgres(timeline, summary.stop),
+            !summary.damage.is_empty(),
+        );
+        let (mut damage, mut lesser) = (describe(summary.damage, true), describe(summary.lesser, false));
+        if !is_destructive {
+            damage = std::mem::take(&mut lesser);
+        }
+        let event =
+            (summary.transactions == 1).then(|| Event::new(id, summary.at, damage.clone(), detail.clone()));
+        let count = damage.len() + lesser.len();
+        damage.truncate(CHANGES_MAX);
+        lesser.truncate(CHANGES_MAX - damage.len());
+        let entry = Entry {
+            transactions: summary.transactions,
+            ended_at: summary.ended_at,
+            is_destructive,
+            lesser,
+            ..Entry::of(Event {
+                id,
+                at: summary.at,
+                damage,
+                damage_omitted: count.saturating_sub(CHANGES_MAX),
+                detail,
+            })
+        };
+        if event.is_some() {
+            let incident = EventId::Postgres(history.timeline_at(summary.incident.lsn), summary.incident);
+            self.singles.entry((summary.at, id)).or_insert((entry, incident));
+        } else {
+            self.groups.entry(id).or_insert(entry);
+        }
+        if self.singles.len() > EVENTS_MAX {
+            self.singles.pop_first();
+        }
+        if self.groups.len() > EVENTS_MAX {
+            self.groups.pop_first();
+        }
+        event
+    }
+
+    pub fn add_undos(&mut self, undos: Vec<(String, UnixMillis)>) {
+        self.undos.extend(
+            undos
+                .into_iter()
+                .take(EVENTS_MAX.saturating_sub(self.undos.len())),
+        );
+    }
+
+    /// When this number of transactions, from an event on, was undone.
+    pub fn undone_at(&self, id: EventId, transactions: u64) -> Option<UnixMillis> {
+        let single = self
+            .undos
+            .get(&format!("{id} --single"))
+            .filter(|_| transactions == 1);
+        self.undos.get(&id.to_string()).or(single).copied()
+    }
+
+    /// The incidents that overlap the period, oldest first.
+    pub fn entries(&self, query: &Query) -> Vec<Entry> {
+        let (mut groups, mut entries) = (self.groups.clone(), Vec::new());
+        for (single, incident) in self.singles.values() {
+            match groups.get_mut(incident) {
+                Some(group) if *incident != single.event.id => group.members.push(single.event.id),
+                Some(_) => {}
+                None => entries.push(single.clone()),
+            }
+        }
+        entries.extend(groups.into_values());
+        entries.sort_by_key(|entry| (entry.event.at, entry.event.id));
+        // The runs of each possible job, by what they did.
+        let mut candidates = BTreeMap::<_, Vec<&mut Entry>>::new();
+        for entry in &mut entries {
+            entry.undone_at = self.undone_at(entry.event.id, entry.transactions);
+            if entry.is_destructive && entry.undone_at.is_none() {
+                candidates.entry(signature(entry)).or_default().push(entry);
+            }
+        }
+        for (number, runs) in candidates.into_values().enumerate() {
+            let size = |damage: &Damage| damage.bytes.or(damage.count).unwrap_or(0);
+            let times_and_sizes: Vec<_> = runs
+                .iter()
+                .map(|run| {
+                    (
+                        run.event.at,
+                        run.event.damage.iter().map(size).fold(0, u64::saturating_add),
+                    )
+                })
+                .collect();
+            let only_updates = runs
+                .iter()
+                .flat_map(|run| &run.event.damage)
+                .all(|damage| damage.kind == EventKind::Update);
+            for (run, job) in runs
+                .into_iter()
+                .zip(find_jobs(number, &times_and_sizes, only_updates))
+            {
+                run.job = job;
+            }
+        }
+        entries.retain(|entry| entry.ended_at >= query.since && entry.event.at <= query.until);
+        entries
+    }
+}
+
+/// What the runs of one job have in common: the damage, and the insertions that replace it.
+fn signature(entry: &Entry) -> Vec<(&'static str, String)> {
+    /// A name with this many digits probably contains a date, like that of a partition that expires.
+    const DATE_DIGITS: usize = 6;
+    let damage = &entry.event.damage;
+    let is_reload = |change: &&Damage| {
+        change.kind == EventKind::Insert && damage.iter().any(|lost| lost.name == change.name)
+    };
+    let part = |change: &Damage| {
+        let mut name = change.name.clone();
+        if change.kind == EventKind::DropTable
+            && name.bytes().filter(u8::is_ascii_digit).count() >= DATE_DIGITS
+        {
+            name.retain(|letter| !letter.is_ascii_digit());
+        }
+        (change.kind.as_str(), name)
+    };
+    let mut parts: Vec<_> = damage
+        .iter()
+        .chain(entry.lesser.iter().filter(is_reload))
+        .map(part)
+        .collect();
+    parts.sort_unstable();
+    parts
+}
+
+/// Whether a change is that of a table or of one of its columns. Quotes are ignored, because a shell removes them.
+fn is_of_table(change: &holdfast_postgres::Damage, table: &str) -> bool {
+    let name = shown(&change.name);
+    let mut is_quoted = false;
+    let parts = name.split(|letter: char| {
+        is_quoted ^= letter == '"';
+        letter == '.' && !is_quoted
+    });
+    let parts: Vec<_> = parts.take(3).collect();
+    let wanted = table.replace('"', "");
+    parts.len() > 1
+        && (0..parts.len()).any(|first| {
+            parts[first..]
+                .join(".")
+                .replace('"', "")
+                .eq_ignore_ascii_case(&wanted)
+        })
+}
+
+fn describe(changes: Vec<holdfast_postgres::Damage>, is_damage: bool) -> Vec<Damage> {
+    let describe = |change: holdfast_postgres::Damage| Damage {
+        kind: match change.kind {
+            DamageKind::DropDatabase => EventKind::DropDatabase,
+            DamageKind::DropTable => EventKind::DropTable,
+            DamageKind::Truncate => EventKind::Truncate,
+            DamageKind::Delete if is_damage => EventKind::Delete,
+            DamageKind::Delete => EventKind::DeleteFew,
+            DamageKind::Update if is_damage => EventKind::Update,
+            DamageKind::Update => EventKind::UpdateFew,
+            DamageKind::DropColumn => EventKind::DropColumn,
+            DamageKind::ChangeType => EventKind::ChangeType,
+            DamageKind::Insert => EventKind::Insert,
+            DamageKind::SchemaChange => EventKind::SchemaChange,
+        },
+        name: shown(&change.name),
+        count: change.rows,
+        bytes: change.bytes,
+    };
+    changes.into_iter().map(describe).collect()
+}

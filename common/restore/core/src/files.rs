@@ -1,0 +1,586 @@
+//! Restores the files of a snapshot into a directory.
+//!
+//! A tree that was backed up from `/srv/www` is restored to `TARGET/srv/www`, even if only part of it is selected. This
+//! keeps trees apart and shows where each path came from. [`Layout::Content`] restores the content of a single tree
+//! directly into the target.
+//!
+//! Every entry is opened by a single name, relative to the handle of a directory that this restore created or entered,
+//! and never through a symlink. Neither a symlink in the snapshot nor one that another process creates meanwhile can
+//! lead out of the target.
+//!
+//! An existing file is replaced only after its replacement is safe. First, a read-only walk (the *survey*) builds the
+//! restore plan. Each file is then written under a temporary name and renamed once it is complete and durable.
+//! Deletions come last, and only if nothing failed.
+
+mod content;
+mod delete;
+mod dir;
+mod dispatcher;
+mod leftovers;
+mod listing;
+mod lookup;
+mod metadata;
+mod name_collisions;
+pub mod read_back;
+mod selection;
+mod side_files;
+mod survey;
+mod target;
+mod worker;
+
+use crate::{
+    AllowedTargets, BlobOpener, ChunkReader, Progress, RestoreError, RestoreReport, Result, Snapshot,
+    bounds::CONTENT_IN_FLIGHT,
+    path::{PathLink, join_path, names, shown},
+    plan::{DiskSpace, IfExists, Mapping, OnPlan, Paths, Plan, Rules},
+    pool::{Pool, worker_count},
+    read::{
+        verify::CancelOnDrop,
+        walk::{self, Visitor},
+        wanted::Wanted,
+    },
+};
+pub use delete::is_mount;
+pub use delete::on_removal::OnRemoval;
+use dir::Dir;
+pub use metadata::owners::{Owners, Renumbered};
+use metadata::{ancestors::Ancestors, owners::OwnerMap};
+use selection::{Placement, SelectedTree, select_trees};
+
+use dispatcher::Dispatcher;
+use holdfast_repo::{EntryKind, RootTree};
+use std::{
+    os::fd::{AsFd as _, OwnedFd},
+    path::Path,
+    sync::{Arc, atomic::AtomicBool},
+};
+pub use survey::disk_space_of;
+use survey::{RestoreLocation, Survey};
+pub use target::Destination;
+use target::Target;
+use worker::Worker;
+
+/// How snapshot paths map to paths below the target.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub enum Layout {
+    /// `TARGET/` followed by the absolute path.
+    #[default]
+    Paths,
+    /// The content of the only tree, directly in the target.
+    Content,
+    /// The content of this snapshot directory, directly in the target. If the path is a file, it keeps its name.
+    Below(Vec<u8>),
+    /// A single tree of a database cluster, such as a PostgreSQL data directory. The caller does its own planning and
+    /// prevents use of an incomplete result. Entries that the snapshot lacks are therefore deleted first, even if the
+    /// snapshot is partial, and large files are overwritten in place.
+    Tree {
+        /// The tree's path.
+        path: Vec<u8>,
+        /// The path components from the target to the directory that receives the content. If empty, the target itself
+        /// receives the content and the tree's attributes.
+        below: Vec<Vec<u8>>,
+    },
+}
+
+/// What to restore, and how.
+#[derive(Debug, Clone, Default)]
+pub struct RestoreOptions {
+    /// The paths to restore, in the syntax of [`Snapshot::lookup`]; empty for all. Missing ancestor directories are
+    /// restored with their attributes but without their other entries. Existing ancestors are unchanged.
+    pub paths: Vec<Vec<u8>>,
+    /// Paths that are neither restored nor deleted, as components relative to each tree. Cannot be combined with
+    /// `paths`.
+    pub except: Vec<Vec<Vec<u8>>>,
+    /// How snapshot paths map to the target.
+    pub layout: Layout,
+    /// Allows a target that is not empty. Each file, link and device is replaced atomically, directories are merged,
+    /// and entries that the snapshot lacks are kept. Content that is already present is not fetched, so an interrupted
+    /// restore resumes.
+    pub in_place: bool,
+    /// How to treat existing files.
+    pub if_exists: IfExists,
+    /// Overwrites files larger than [`crate::bounds::REWRITE_MIN`] in place, even if there is space for a temporary
+    /// copy.
+    pub overwrite: bool,
+    /// Starts even if the target appears to lack free space.
+    pub no_space_check: bool,
+    /// Receives the restore plan and may decline it.
+    pub on_plan: OnPlan,
+    /// After everything is restored, deletes the entries in the restored directories that the snapshot lacks, except
+    /// those that the backup excluded. A dry run only reports them. Requires `in_place`.
+    pub delete: bool,
+    /// The source's current exclude patterns, as the user wrote them. No newer backup contains these paths, so they are
+    /// not deleted either.
+    pub excludes: Vec<String>,
+    /// Is notified of each deletion.
+    pub on_removal: OnRemoval,
+    /// How to map owners.
+    pub owners: Owners,
+    /// Omits attributes that grant privileges on this host: set-ID bits of files, devices and capabilities. For
+    /// snapshots of other hosts.
+    pub unprivileged: bool,
+    /// The directories that the target must be inside when it is opened. `None` allows any target.
+    pub allowed: Option<AllowedTargets>,
+    /// Only plan: nothing is written, and no content is fetched.
+    pub dry_run: bool,
+    /// The number of worker threads. Defaults to three times the number of cores.
+    pub workers: Option<usize>,
+    /// Updated while the restore runs.
+    pub progress: Arc<Progress>,
+    /// Set this flag to cancel the restore. Dropping the future also sets it.
+    pub cancel: Arc<AtomicBool>,
+}
+
+impl RestoreOptions {
+    fn rules(&self) -> Rules {
+        Rules {
+            if_exists: self.if_exists,
+            delete: self.delete,
+            by_pattern: self.paths.iter().any(|path| crate::pattern::is_pattern(path)),
+        }
+    }
+
+    fn is_database_cluster(&self) -> bool {
+        matches!(self.layout, Layout::Tree { .. })
+    }
+}
+
+/// Restores a snapshot into the directory `target`, which must be empty or absent unless `in_place` is set. All written
+/// data is durable on return. Unrecoverable content and entries that the file system rejects are listed as problems in
+/// the report, and the rest is restored.
+///
+/// # Errors
+/// `Conflict` if the target is not empty, `NotFound` if the snapshot lacks a selected path, `NoSpace`, `Unavailable`,
+/// `Interrupted`, and `Io` for an error that prevents continuing.
+pub async fn restore(snapshot: &Snapshot, target: &Path, options: RestoreOptions) -> Result<RestoreReport> {
+    let (snapshot, target) = (snapshot.clone(), Destination::path(target));
+    let guard = CancelOnDrop(Some(Arc::clone(&options.cancel)));
+    let reader = snapshot.reader().clone();
+    let outcome = reader
+        .blocking(move |opener| run(opener, &snapshot, &target, &options))
+        .await;
+    guard.disarm();
+    outcome
+}
+
+/// Checks that the snapshot has the paths that `options` select.
+///
+/// # Errors
+/// `NotFound` or `Invalid`, as [`restore`] would return them.
+#[deprecated(since = "0.2.0", note = "use `restore` with `dry_run`")]
+pub async fn check_selection(snapshot: &Snapshot, options: RestoreOptions) -> Result<()> {
+    let (reader, snapshot) = (snapshot.reader(), snapshot.clone());
+    reader
+        .blocking(move |opener| select_trees(opener, &snapshot, &options).map(drop))
+        .await
+}
+
+/// The paths in the restored directories of `target` that the snapshot lacks, and that a restore without `delete` leaves in
+/// place. Changes nothing.
+///
+/// # Errors
+/// As [`restore`].
+pub async fn extra_paths(snapshot: &Snapshot, target: &Path, options: RestoreOptions) -> Result<Paths> {
+    let (reader, snapshot, target) = (snapshot.reader(), snapshot.clone(), Destination::path(target));
+    reader
+        .blocking(move |opener| {
+            let Some(target_fd) = target.open_existing(options.allowed.as_ref())? else {
+                return Ok(Paths::default());
+            };
+            let (selected_trees, _) = select_trees(opener, &snapshot, &options)?;
+            Ok(delete::preview(opener, &selected_trees, &target_fd, &options)?.1)
+        })
+        .await
+}
+
+/// The blocking implementation of [`restore`].
+pub fn run(
+    opener: &mut BlobOpener,
+    snapshot: &Snapshot,
+    destination: &Destination,
+    options: &RestoreOptions,
+) -> Result<RestoreReport> {
+    let selection = select_trees(opener, snapshot, options)?;
+    run_selected(
+        opener,
+        snapshot,
+        selection,
+        has_nested_trees(snapshot),
+        destination,
+        options,
+    )
+}
+
+/// Like [`run`], for the entries of one tree that the caller has selected. `totals` are their files and bytes.
+pub(crate) fn run_wanted(
+    opener: &mut BlobOpener,
+    snapshot: &Snapshot,
+    (tree, wanted): (&RootTree, Wanted),
+    totals: (u64, u64),
+    destination: &Destination,
+    options: &RestoreOptions,
+) -> Result<RestoreReport> {
+    let selected = vec![SelectedTree::new(opener, tree, wanted, &options.layout)?];
+    options.progress.add_totals(totals.0, totals.1);
+    run_selected(opener, snapshot, (selected, totals), false, destination, options)
+}
+
+fn run_selected(
+    opener: &mut BlobOpener,
+    snapshot: &Snapshot,
+    (mut selected_trees, (file_count, total_bytes)): (Vec<SelectedTree<'_>>, (u64, u64)),
+    trees_overlap: bool,
+    destination: &Destination,
+    options: &RestoreOptions,
+) -> Result<RestoreReport> {
+    if options.delete {
+        check_delete(snapshot, &selected_trees, options, trees_overlap)?;
+    }
+    let start_time = lookup::StartTime::now();
+    let target_fd = destination.open_existing(options.allowed.as_ref())?;
+    let is_empty = target_fd.as_ref().map_or(Ok(true), |target_fd| {
+        destination.is_empty(target_fd, options.in_place)
+    })?;
+    if !is_empty
+        && !options.delete
+        && matches!(&options.layout, Layout::Below(prefix) if !destination.is_at(prefix))
+    {
+        // An unrelated directory that merely receives these files keeps its owner and mode.
+        selected_trees
+            .iter_mut()
+            .filter(|selected| selected.placement == Placement::AsTarget)
+            .for_each(|selected| selected.placement = Placement::ContentOnly);
+    }
+    let find_owner_map = |opener: &mut BlobOpener| {
+        OwnerMap::find(
+            opener,
+            snapshot,
+            &selected_trees,
+            target_fd.as_ref().map(|target_fd| target_fd.as_fd()),
+            options,
+        )
+    };
+
+    // Survey the target.
+    let location = destination.location(target_fd.as_ref(), !options.is_database_cluster())?;
+    let mut space = survey::disk_space_of(location.nearest.as_fd(), location.path);
+    space.written = total_bytes;
+    // If the target is empty and everything fits, the survey can be skipped. Each file may waste up to one block.
+    let padding = file_count.saturating_mul(survey::block_size(location.nearest.as_fd()));
+    let free_inodes = survey::free_inodes(location.nearest.as_fd()).unwrap_or(u64::MAX);
+    let can_skip_survey =
+        is_empty && total_bytes.saturating_add(padding) <= space.free && file_count <= free_inodes;
+    let needs_survey = !can_skip_survey && !options.is_database_cluster();
+    let mut surveyed = if options.dry_run || needs_survey {
+        let owner_map = find_owner_map(opener);
+        survey::survey(opener, &selected_trees, &location, &owner_map, options)?
+    } else {
+        Survey::default()
+    };
+    // Nothing is deleted if the survey found problems.
+    let mut will_delete =
+        options.delete && (options.is_database_cluster() || surveyed.report.problems.count == 0);
+
+    // Complete the restore plan, and let the caller approve it.
+    if !options.is_database_cluster() {
+        let mut plan = std::mem::take(&mut surveyed.plan);
+        if can_skip_survey {
+            let new_paths = Paths {
+                count: file_count,
+                bytes: total_bytes,
+                listed: Vec::new(),
+            };
+            plan = Plan {
+                is_target_empty: true,
+                new: new_paths,
+                room: vec![space],
+                ..Plan::default()
+            };
+        }
+        plan.trees = selected_trees
+            .iter()
+            .map(|selected| path_mapping(selected, &location))
+            .collect();
+        if will_delete && let Some(target_fd) = &target_fd {
+            will_delete = plan_deletions(
+                opener,
+                &selected_trees,
+                target_fd,
+                options,
+                &mut plan,
+                &mut surveyed.report,
+            )?;
+        }
+        // Check the free inodes only for an empty target, because all of its files are then on one file system.
+        if is_empty && surveyed.inodes > free_inodes && !options.no_space_check {
+            return Err(out_of_inodes_error(&location, surveyed.inodes, free_inodes));
+        }
+        approve_plan(&plan, options)?;
+        surveyed.report.plan = Some(plan);
+    }
+    if options.dry_run {
+        surveyed.report.is_delete_withheld = options.delete && !will_delete;
+        if will_delete && let Some(target_fd) = &target_fd {
+            let (deletions, _) = delete::preview(opener, &selected_trees, target_fd, options)?;
+            surveyed.report.add(deletions);
+        }
+        return Ok(surveyed.report);
+    }
+
+    // Execute the plan. If space is low, use a single worker, so that old and new copies exist for only one file at a
+    // time.
+    let is_space_tight = surveyed
+        .report
+        .plan
+        .iter()
+        .flat_map(|plan| &plan.room)
+        .any(DiskSpace::is_tight);
+    let options = &RestoreOptions {
+        workers: is_space_tight.then_some(1).or(options.workers),
+        ..options.clone()
+    };
+    let original_path = destination.original_path(&options.layout);
+    let mut ancestors = Ancestors::new(&snapshot.root().sealed.trees, &options.layout, original_path);
+    if let Some(path) = original_path {
+        ancestors.create_target(opener, snapshot, &selected_trees, path, options)?;
+    }
+    let root = destination.open_or_create(options.allowed.as_ref())?;
+    let target = Target::new(
+        destination,
+        root,
+        options,
+        trees_overlap,
+        find_owner_map(opener),
+        (surveyed.large, surveyed.side_files),
+        start_time,
+    )?;
+    let has_deleted = execute_plan(
+        opener,
+        snapshot,
+        &selected_trees,
+        ancestors,
+        &target,
+        will_delete,
+        options,
+    )?;
+    Ok(RestoreReport {
+        plan: surveyed.report.plan,
+        is_delete_withheld: options.delete && !has_deleted,
+        ..target.report()
+    })
+}
+
+/// Whether one tree of the snapshot is inside another. Such trees overlap in the target, where the later one replaces
+/// the shared files with identical ones.
+fn has_nested_trees(snapshot: &Snapshot) -> bool {
+    let trees = &snapshot.root().sealed.trees;
+    trees.iter().enumerate().any(|(index, tree)| {
+        let path = names(&tree.path);
+        trees[index + 1..].iter().any(|other| {
+            let other = names(&other.path);
+            other.starts_with(&path) || path.starts_with(&other)
+        })
+    })
+}
+
+/// Adds the deletions to the plan, without notifying the caller of each one. If a conflict prevents deleting, records
+/// the conflicts in `plan` and `report` instead, and returns false.
+fn plan_deletions(
+    opener: &mut BlobOpener,
+    selected_trees: &[SelectedTree<'_>],
+    target_fd: &OwnedFd,
+    options: &RestoreOptions,
+    plan: &mut Plan,
+    report: &mut RestoreReport,
+) -> Result<bool> {
+    let silent = RestoreOptions {
+        on_removal: OnRemoval::default(),
+        ..options.clone()
+    };
+    let (preview, paths) = delete::preview(opener, selected_trees, target_fd, &silent)?;
+    if preview.is_delete_withheld {
+        for problem in &preview.problems.listed {
+            plan.conflicts.add(0, || problem.path.clone());
+        }
+        report.problems = preview.problems;
+        return Ok(false);
+    }
+    plan.delete = paths;
+    Ok(true)
+}
+
+fn path_mapping(selected: &SelectedTree<'_>, location: &RestoreLocation<'_>) -> Mapping {
+    let components = selected
+        .ancestors
+        .iter()
+        .chain((selected.placement == Placement::AsEntry).then_some(&selected.entry.name));
+    Mapping {
+        from: shown(&selected.path),
+        to: shown(&components.fold(location.path.to_vec(), |path, name| join_path(&path, name))),
+    }
+}
+
+fn out_of_inodes_error(location: &RestoreLocation<'_>, needed: u64, free: u64) -> RestoreError {
+    let text = format!("{needed} inodes are needed, but only {free} are free");
+    RestoreError::Io {
+        doing: "restore to",
+        what: shown(location.path),
+        source: std::io::Error::new(std::io::ErrorKind::StorageFull, text),
+    }
+}
+
+/// Fails if the target lacks free space (`plan.room` has an entry per file system), or if the caller declines the plan.
+fn approve_plan(plan: &Plan, options: &RestoreOptions) -> Result<()> {
+    let too_small = plan
+        .room
+        .iter()
+        .find(|space| space.is_exact && !space.is_enough());
+    match too_small {
+        Some(space) if !options.no_space_check => Err(RestoreError::NoRoom(space.clone())),
+        _ if options.on_plan.approves(plan) => Ok(()),
+        _ => Err(RestoreError::Declined),
+    }
+}
+
+/// Executes the plan. Returns whether the deletions were performed.
+fn execute_plan(
+    opener: &mut BlobOpener,
+    snapshot: &Snapshot,
+    selected_trees: &[SelectedTree<'_>],
+    mut ancestors: Ancestors<'_>,
+    target: &Arc<Target>,
+    will_delete: bool,
+    options: &RestoreOptions,
+) -> Result<bool> {
+    if will_delete && target.is_database_cluster {
+        delete::remove(opener, selected_trees, target, options)?;
+    }
+    ancestors.start(target);
+    let written = write_trees(
+        opener,
+        snapshot.reader(),
+        selected_trees,
+        &mut ancestors,
+        target,
+        options,
+    );
+    target.links.finish(target);
+    ancestors.finish(target);
+    let outcome = written.and_then(|()| target.sync());
+    if target.is_database_cluster {
+        return outcome.map(|()| will_delete);
+    }
+    let succeeded = outcome.is_ok() && target.problems.is_empty();
+    target.deferred.remove_displaced(target, succeeded);
+    if will_delete && succeeded {
+        // If deleting fails, the early return keeps the files that still have a temporary name. The entries that they
+        // replace may already be deleted.
+        delete::remove(opener, selected_trees, target, options)?;
+        target.sync()?;
+    }
+    target.deferred.finish(target);
+    outcome.map(|()| will_delete && succeeded)
+}
+
+/// Checks that deleting is safe: it requires an in-place restore and a complete snapshot.
+fn check_delete(
+    snapshot: &Snapshot,
+    selected_trees: &[SelectedTree<'_>],
+    options: &RestoreOptions,
+    trees_overlap: bool,
+) -> Result<()> {
+    if !options.in_place {
+        return Err(RestoreError::Invalid(
+            "files missing from the snapshot can only be deleted by an in-place restore",
+        ));
+    }
+    if trees_overlap {
+        // Each tree would delete the entries that only the other one contains.
+        return Err(RestoreError::Invalid(
+            "the roots of this snapshot overlap, so the files to delete cannot be determined safely",
+        ));
+    }
+    if snapshot.root().clear.partial && !options.is_database_cluster() {
+        return Err(RestoreError::Invalid(
+            "this snapshot is partial: files that the backup could not read would be deleted; choose a complete \
+             snapshot, or omit --delete",
+        ));
+    }
+    if selected_trees
+        .iter()
+        .any(|selected| selected.entry.left_out().is_some())
+    {
+        return Err(RestoreError::Invalid(
+            "the backup excluded this directory: all of its current content would be deleted; omit --delete",
+        ));
+    }
+    if selected_trees
+        .iter()
+        .any(|selected| matches!(selected.tree.entry.kind, EntryKind::Dir { files: 0, .. }))
+    {
+        return Err(RestoreError::Invalid(
+            "a root of this snapshot has no files, so its disk may not have been mounted: all of its current \
+             content would be deleted; omit --delete",
+        ));
+    }
+    Ok(())
+}
+
+fn write_trees(
+    opener: &mut BlobOpener,
+    reader: &ChunkReader,
+    selected_trees: &[SelectedTree<'_>],
+    ancestors: &mut Ancestors<'_>,
+    target: &Arc<Target>,
+    options: &RestoreOptions,
+) -> Result<()> {
+    let threads = options.workers.unwrap_or_else(worker_count).max(1);
+    let queue_capacity = threads * crate::bounds::QUEUED_PER_WORKER;
+    let cache = Arc::default();
+    Pool::run(
+        threads,
+        queue_capacity,
+        CONTENT_IN_FLIGHT,
+        &options.cancel,
+        || Worker::new(reader, &cache),
+        |worker, task, pool| worker.work(task, pool),
+        |pool| {
+            let mut dispatcher = Dispatcher::new(pool, target, threads + queue_capacity);
+            for selected in selected_trees {
+                let path = &selected.path;
+                match write_tree(opener, selected, ancestors, target, &mut dispatcher) {
+                    Err(error) if error.is_local() => target.problems.add(path.clone(), &error),
+                    outcome => outcome?,
+                }
+            }
+            dispatcher.finish(opener)
+        },
+    )
+}
+
+fn write_tree(
+    opener: &mut BlobOpener,
+    selected: &SelectedTree<'_>,
+    ancestors: &mut Ancestors<'_>,
+    target: &Arc<Target>,
+    dispatcher: &mut Dispatcher<'_>,
+) -> Result<()> {
+    let Some(mut dir) = ancestors.descend(Dir::of_target(target, selected)?, &selected.ancestors)? else {
+        return Ok(());
+    };
+    let EntryKind::Dir { node, .. } = selected.entry.kind else {
+        return dispatcher.entry(opener, &dir, selected.entry.clone());
+    };
+    if selected.placement == Placement::AsEntry {
+        if !dispatcher.wants(&dir, &selected.entry)? {
+            return Ok(());
+        }
+        // The snapshot path comes from the tree, regardless of the directories between the target and this one.
+        dir = dir.enter(
+            &selected.entry,
+            PathLink::root(&selected.path),
+            selected.wanted.is_whole(),
+        )?;
+    }
+    walk::walk(opener, dir, node, selected.wanted.clone(), dispatcher)
+}

@@ -1,0 +1,37 @@
+//! Checks of directory entries that decide whether they may be deleted.
+
+use crate::{BlobOpener, files::side_files::may_be_database, read::tree::child, sqlite};
+use holdfast_core::ChunkId;
+use holdfast_fs::open_dir_of_same_mount;
+use rustix::fs::{self, AtFlags, FileType, StatxAttributes, StatxFlags};
+use std::os::fd::BorrowedFd;
+
+/// Whether a file system is mounted at this name. The preview and the actual deletion must both detect this.
+pub fn is_mount(dir: BorrowedFd<'_>, name: &[u8]) -> bool {
+    let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT;
+    fs::statx(dir, name, flags, StatxFlags::TYPE)
+        .is_ok_and(|stat| stat.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
+}
+
+/// Whether the entry is an empty directory. A mount is not opened, because it may hang.
+pub(super) fn is_empty_dir(parent: BorrowedFd<'_>, name: &[u8]) -> bool {
+    let entries = open_dir_of_same_mount(parent, name).and_then(fs::Dir::new);
+    entries.is_ok_and(|mut entries| {
+        entries.all(|entry| entry.is_ok_and(|entry| matches!(entry.file_name().to_bytes(), b"." | b"..")))
+    })
+}
+
+/// Whether the entry is a side file of a SQLite database that the snapshot's directory `node` has, or may have. It is
+/// removed when the database is replaced, and must stay if the database is kept.
+pub(super) fn is_side_file(opener: &mut BlobOpener, node: ChunkId, dir: BorrowedFd<'_>, name: &[u8]) -> bool {
+    sqlite::database_of(name).is_some_and(|database| {
+        sqlite::stat_file(dir, name).is_some()
+            && (sqlite::is_database(dir, database) || sqlite::has_pending(dir, database))
+            && child(opener, node, database).map_or(true, |entry| entry.as_ref().is_some_and(may_be_database))
+    })
+}
+
+pub(super) fn is_socket(dir: BorrowedFd<'_>, name: &[u8]) -> bool {
+    fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)
+        .is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::Socket)
+}

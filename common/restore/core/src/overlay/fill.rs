@@ -1,0 +1,96 @@
+//! Fetches the missing pages of all deferred files in the background.
+
+use super::{DeferredFile, Overlay, Pages};
+use crate::{RestoreError, Result, bounds::REGION_BYTES, read::content::SegmentReader, shown};
+use parking_lot::Mutex;
+use std::{
+    os::fd::{AsFd as _, BorrowedFd},
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    thread,
+};
+
+/// Number of files that are fetched at once. It is small, because the server needs the same disk and network.
+const THREADS: usize = 2;
+/// A file is synced after this many regions, which bounds both the work that a crash loses and the wait of an `fsync`.
+const REGIONS_PER_SYNC: usize = 16;
+
+impl Overlay {
+    /// Makes one attempt to fetch everything that is missing. Returns whether all files are now complete and durable.
+    /// Failures are recorded in the overlay's `Pages`.
+    pub fn fill(&self) -> bool {
+        let (pages, root) = (&*self.pages, self.root.as_fd());
+        let (queue, has_failed) = (Mutex::new(self.files.iter()), AtomicBool::new(false));
+        let fail = |error: RestoreError| {
+            has_failed.store(true, Relaxed);
+            pages.record_error(&error);
+        };
+        let work = || {
+            let mut loader = match pages.reader.loader() {
+                Ok(loader) => loader,
+                Err(error) => return fail(error),
+            };
+            let next = || queue.lock().next();
+            while let Some(file) = next() {
+                // Damage affects only its own region, but an outage or a full disk ends the attempt.
+                if let Err(error) = fill_file(pages, root, file, &mut loader, &fail) {
+                    return fail(error.at(&file.path));
+                }
+                if !has_failed.load(Relaxed) {
+                    pages.clear_error();
+                }
+            }
+        };
+        thread::scope(|scope| {
+            for _ in 1..THREADS {
+                scope.spawn(work);
+            }
+            work();
+        });
+        self.files.iter().all(|file| file.is_complete()) && !pages.has_sync_failed()
+    }
+
+    /// Makes every page that is present durable.
+    pub fn sync(&self) -> std::io::Result<()> {
+        for deferred in self.files.iter().filter(|file| file.has_unsaved_pages()) {
+            if let Some(file) = deferred.open(self.root.as_fd())? {
+                deferred.sync(&self.pages, &file)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn fill_file(
+    pages: &Pages,
+    root: BorrowedFd<'_>,
+    deferred: &DeferredFile,
+    loader: &mut SegmentReader,
+    on_damage: &impl Fn(RestoreError),
+) -> Result<()> {
+    if deferred.is_complete() {
+        return Ok(());
+    }
+    let failed = |error| RestoreError::io("write", shown(&deferred.path), error);
+    let Some(file) = deferred.open(root).map_err(failed)? else {
+        return Ok(());
+    };
+    let mut fetched = Vec::new();
+    for (index, start) in (0..deferred.stored.size).step_by(REGION_BYTES).enumerate() {
+        let missing = deferred.missing(start..start + REGION_BYTES as u64);
+        let (Some(first), Some(last)) = (missing.first(), missing.last()) else {
+            continue;
+        };
+        match pages
+            .reader
+            .read_uncached(&deferred.stored, first.start..last.end, loader, &mut fetched)
+        {
+            Ok(()) => deferred.fill(&file, first.start, &fetched).map_err(failed)?,
+            Err(error) if error.is_local() => on_damage(error.at(&deferred.path)),
+            Err(error) => return Err(error),
+        }
+        if (index + 1) % REGIONS_PER_SYNC == 0 {
+            deferred.sync(pages, &file).map_err(failed)?;
+        }
+    }
+    deferred.sync(pages, &file).map_err(failed)
+}

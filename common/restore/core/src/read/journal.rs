@@ -1,0 +1,219 @@
+//! Read access to a source's journal. Files are looked up by name; each is listed in the root object of one journal
+//! page.
+//!
+//! A *range entry* is a file that holds a range of a stream. Range entries are kept apart from the archived files.
+
+mod grpc_roots;
+mod wal;
+
+pub use grpc_roots::GrpcJournalRoots;
+
+use crate::{
+    BlobOpener, ChunkReader, ExpiredRanges, RestoreError, Result, Snapshot, StreamReader, StreamTail,
+};
+use async_trait::async_trait;
+use holdfast_core::{ChunkId, SnapshotId, SourceRef, UnixMillis, is_range_entry};
+use holdfast_repo::{Root, VaultKeys};
+use std::{collections::BTreeMap, io::Write, sync::Arc};
+
+/// Maximum number of cached pages. Files are read in name order, and therefore mostly page by page.
+const CACHED_PAGES_MAX: usize = 64;
+
+/// The hash used to compare the content of journal files. It is computed from a file's length and chunk IDs.
+#[must_use]
+pub fn journal_content(keys: &VaultKeys, len: u64, ids: &[ChunkId]) -> [u8; 32] {
+    let mut all = len.to_le_bytes().to_vec();
+    ids.iter().for_each(|id| all.extend_from_slice(id.as_bytes()));
+    *keys.data_id(&all).as_bytes()
+}
+
+/// Provides the root objects of journal pages, decrypted with the vault's keys.
+#[async_trait]
+pub trait JournalRoots: Send + Sync {
+    /// Returns the root of a page.
+    ///
+    /// # Errors
+    /// If the root is missing or not authentic.
+    async fn root(&self, page: SnapshotId) -> Result<Root>;
+}
+
+/// A file of a journal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct JournalFile {
+    /// The length in bytes.
+    pub len: u64,
+    /// The page that lists it.
+    pub page: SnapshotId,
+    /// When the file was archived.
+    pub kept_at: UnixMillis,
+}
+
+/// A readable journal. Cheap to clone.
+#[derive(Clone)]
+pub struct Journal {
+    source: SourceRef,
+    files: Arc<BTreeMap<String, JournalFile>>,
+    range_entries: Arc<BTreeMap<String, JournalFile>>,
+    /// Virtual segment files that are backed by streamed WAL.
+    streamed: Arc<wal::StreamedFiles>,
+    tail: Arc<StreamTail>,
+    expired: Option<ExpiredRanges>,
+    roots: Arc<dyn JournalRoots>,
+    reader: ChunkReader,
+    page_cache: Arc<parking_lot::Mutex<BTreeMap<SnapshotId, Snapshot>>>,
+}
+
+impl std::fmt::Debug for Journal {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Journal({}, {} files)", self.source, self.files.len())
+    }
+}
+
+impl Journal {
+    /// Creates the journal of a source from its file listing.
+    #[must_use]
+    pub fn new(
+        source: SourceRef,
+        files: BTreeMap<String, JournalFile>,
+        roots: Arc<dyn JournalRoots>,
+        reader: ChunkReader,
+    ) -> Self {
+        let (range_entries, files) = files.into_iter().partition(|(name, _)| is_range_entry(name));
+        Self {
+            source,
+            files: Arc::new(files),
+            range_entries: Arc::new(range_entries),
+            streamed: Arc::default(),
+            tail: Arc::default(),
+            expired: None,
+            roots,
+            reader,
+            page_cache: Arc::default(),
+        }
+    }
+
+    /// Adds the stream tail and the ranges that retention has deleted. The tail must have been read before the files
+    /// were listed.
+    #[must_use]
+    pub fn with_tail(mut self, tail: Arc<StreamTail>, expired: Option<ExpiredRanges>) -> Self {
+        (self.tail, self.expired) = (tail, expired);
+        self
+    }
+
+    /// A reader for the journal's streams. Creating one sorts the range entries and frames, so keep it for several
+    /// reads.
+    #[must_use]
+    pub fn streams(&self) -> StreamReader {
+        StreamReader::new(self.clone())
+    }
+
+    pub fn source(&self) -> &SourceRef {
+        &self.source
+    }
+
+    pub fn range_entries(&self) -> &BTreeMap<String, JournalFile> {
+        &self.range_entries
+    }
+
+    pub fn tail(&self) -> &StreamTail {
+        &self.tail
+    }
+
+    pub fn expired(&self) -> Option<ExpiredRanges> {
+        self.expired
+    }
+
+    /// The reader for the journal's chunks.
+    pub fn reader(&self) -> &ChunkReader {
+        &self.reader
+    }
+
+    /// The journal's files by name, without the range entries.
+    #[must_use]
+    pub fn files(&self) -> &BTreeMap<String, JournalFile> {
+        &self.files
+    }
+
+    /// Reads a file of at most `max` bytes. Blocks the thread.
+    pub fn read(&self, opener: &mut BlobOpener, name: &str, max: usize) -> Result<Vec<u8>> {
+        let page = self.page(name)?;
+        let path = format!("/{name}");
+        page.read_small(opener, path.as_bytes(), max)?
+            .ok_or_else(|| RestoreError::NoSuchPath(path.into_bytes()))
+    }
+
+    /// Writes the content of a file to `out`. Blocks the thread.
+    pub fn write(&self, opener: &mut BlobOpener, name: &str, out: &mut dyn Write) -> Result<u64> {
+        if let Some(file) = self.streamed_file(name) {
+            return self.write_streamed(opener, file, out);
+        }
+        let page = self.page(name)?;
+        page.write_file(opener, format!("/{name}").as_bytes(), out)
+    }
+
+    /// An upper bound on the time at which the server last wrote to a file. Blocks the thread.
+    pub fn written_at(&self, name: &str) -> Result<Option<UnixMillis>> {
+        if let Some(file) = self.streamed_file(name) {
+            return Ok(Some(file.streamed.complete_at));
+        }
+        let (page, path) = (self.page(name)?, format!("/{name}"));
+        let tree = page
+            .root()
+            .sealed
+            .trees
+            .iter()
+            .find(|tree| tree.path == path.as_bytes());
+        let tree_and_file = tree.zip(self.files.get(name));
+        Ok(tree_and_file.map(|(tree, file)| tree.entry.mtime.unix_millis().min(file.kept_at)))
+    }
+
+    /// By how many milliseconds a file's modification time is later than its arrival, which shows how far the source's
+    /// clock is ahead. Blocks the thread.
+    pub fn clock_lead(&self, name: &str) -> Result<u64> {
+        let (page, path) = (self.page(name)?, format!("/{name}"));
+        let tree = page
+            .root()
+            .sealed
+            .trees
+            .iter()
+            .find(|tree| tree.path == path.as_bytes());
+        let tree_and_file = tree.zip(self.files.get(name));
+        Ok(tree_and_file.map_or(0, |(tree, file)| {
+            tree.entry.mtime.unix_millis().saturating_sub(file.kept_at)
+        }))
+    }
+
+    /// Fails unless the page that lists a file can be decrypted. No content is read. Blocks the thread.
+    pub fn check_page(&self, name: &str) -> Result<()> {
+        if self.streamed_file(name).is_some() {
+            return Ok(());
+        }
+        self.page(name).map(drop)
+    }
+
+    fn page(&self, name: &str) -> Result<Snapshot> {
+        let file = self
+            .files
+            .get(name)
+            .or_else(|| self.range_entries.get(name))
+            .ok_or_else(|| RestoreError::NoSuchPath(name.as_bytes().to_vec()))?;
+        if let Some(page) = self.page_cache.lock().get(&file.page) {
+            return Ok(page.clone());
+        }
+        let root = self.reader.wait(self.roots.root(file.page))?;
+        // The page authenticates its own identity, so a file of another source cannot be substituted under this name.
+        let clear = &root.clear;
+        if !clear.is_journal || clear.snapshot != file.page || clear.source != self.source {
+            return Err(RestoreError::Protocol(
+                "received a different page from the one that lists the file",
+            ));
+        }
+        let page = Snapshot::with_reader(root, self.reader.clone());
+        let mut cache = self.page_cache.lock();
+        if cache.len() >= CACHED_PAGES_MAX {
+            cache.pop_first();
+        }
+        cache.insert(file.page, page.clone());
+        Ok(page)
+    }
+}

@@ -1,0 +1,46 @@
+//! Looks up a series of names in a directory, in ascending order.
+//!
+//! Nodes are fetched in batches, and leaves that cannot contain a requested name are not read.
+
+use crate::{BlobOpener, Fetched, Result};
+use holdfast_core::ChunkId;
+use holdfast_repo::{DirSearch, Entry, SeekResult};
+use std::collections::HashMap;
+
+/// Number of nodes that are fetched in one request.
+const PREFETCH_NODES: usize = 32;
+
+/// The current position of a search in one directory.
+pub(crate) struct Search {
+    names: DirSearch,
+    prefetched: HashMap<ChunkId, Fetched>,
+}
+
+impl Search {
+    /// Starts a search before the first entry of the directory whose top node is `top`.
+    pub fn new(top: ChunkId) -> Self {
+        Self {
+            names: DirSearch::new(Some(top)),
+            prefetched: HashMap::new(),
+        }
+    }
+
+    /// Returns the entry called `name`, which must sort after all names requested before.
+    pub fn take(&mut self, opener: &mut BlobOpener, name: &[u8]) -> Result<Option<Entry>> {
+        loop {
+            match self.names.seek(name) {
+                SeekResult::Entry(entry) => return Ok(entry),
+                SeekResult::Node(id) => self.open(opener, id)?,
+            }
+        }
+    }
+
+    fn open(&mut self, opener: &mut BlobOpener, id: ChunkId) -> Result<()> {
+        if !self.prefetched.contains_key(&id) {
+            let siblings = self.names.coming().take(PREFETCH_NODES - 1);
+            self.prefetched = opener.fetch(std::iter::once(id).chain(siblings))?;
+        }
+        let node = opener.open_dir_node(id, self.prefetched.get(&id))?;
+        Ok(self.names.opened(node)?)
+    }
+}

@@ -1,0 +1,23 @@
+//! Backs up and restores sources of the kind `bucket`.
+
+#![forbid(unsafe_code)]
+#![cfg_attr(
+    test,
+    allow(
+        clippy::unwrap_used,
+        clippy::expect_used,
+        clippy::panic,
+        reason = "tests fail by panicking"
+    )
+)]
+
+mod agent;
+mod client;
+pub mod restore;
+mod setup;
+pub mod source;
+
+pub use holdfast_bucket_spec::KIND;
+
+/// The driver of the kind.
+pub struct Driver;

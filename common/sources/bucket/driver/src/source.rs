@@ -1,0 +1,128 @@
+//! The source kind `bucket`, which backs up the objects of an S3 bucket or an Azure container as one file each.
+
+mod check;
+mod copy;
+mod inventory;
+mod layout;
+mod session;
+mod stores;
+
+use crate::restore::BucketRestorer;
+use async_trait::async_trait;
+use holdfast_bucket_spec::{BucketConfig, Settings};
+use holdfast_core::{Name, SourceRef};
+use holdfast_engine::{
+    blocking::blocking,
+    config::Config,
+    engine::Outcome,
+    error::{AgentError, Result},
+    job_context::JobContext,
+    sources::{
+        interface::{Capture, SourceKind},
+        writer::SnapshotWriter,
+    },
+};
+use holdfast_proto::v1::CheckFinding;
+use holdfast_restore_core::restorer::Restorer;
+use holdfast_store::objects::ObjectBucket;
+use session::Session;
+use std::sync::Arc;
+
+pub(super) struct Bucket(pub Settings);
+
+impl Bucket {
+    async fn session(&self, context: &JobContext, source: &SourceRef) -> Result<Session> {
+        context.state.membership.check_owns(source)?;
+        self.0.check().map_err(AgentError::Invalid)?;
+        let name = self.0.instance.as_ref().unwrap_or(&source.source);
+        let section = section(&context.config, name.as_str())?;
+        Ok(Session {
+            bucket: ObjectBucket::new(&section.location, &section.credentials).await?,
+            settings: self.0.clone(),
+            runtime: tokio::runtime::Handle::current(),
+            cancel: Arc::clone(&context.cancel),
+            state_dir: context.state.dir().to_owned(),
+        })
+    }
+}
+
+#[async_trait]
+impl SourceKind for Bucket {
+    async fn prepare(&self, context: &JobContext, source: &SourceRef) -> Result<Box<dyn Capture>> {
+        Ok(Box::new(BucketCapture {
+            session: self.session(context, source).await?,
+            notes: Vec::new(),
+        }))
+    }
+
+    async fn check(&self, context: &JobContext, source: &SourceRef) -> Result<Vec<CheckFinding>> {
+        let session = self.session(context, source).await?;
+        blocking(move || check::run(&session)).await
+    }
+}
+
+struct BucketCapture {
+    session: Session,
+    notes: Vec<String>,
+}
+
+#[async_trait]
+impl Capture for BucketCapture {
+    async fn read(&mut self, writer: &SnapshotWriter<'_>) -> Result<Outcome> {
+        let (session, stats) = (self.session.clone(), Arc::clone(&writer.context.stats));
+        let (mut outcome, summary) = writer
+            .streams(move |streams| copy::run(&session, streams, &stats))
+            .await?;
+        self.notes = summary.notes();
+        outcome.left_out += summary.unreadable;
+        outcome.problems.extend(summary.problems);
+        Ok(outcome)
+    }
+
+    fn notes(&self) -> Vec<String> {
+        self.notes.clone()
+    }
+}
+
+/// Builds the restorer for the bucket in the section `name` of `agent.toml`. Without a section, the snapshot is restored
+/// as files. The location and the credentials never come from the job.
+pub(super) fn restorer(
+    context: &JobContext,
+    source: &SourceRef,
+    name: Option<&str>,
+    options: &str,
+) -> Result<Option<Box<dyn Restorer>>> {
+    let Some(name) = name else { return Ok(None) };
+    let section = section(&context.config, name)?;
+    if !section.allow_restore {
+        return Err(AgentError::NotAllowed(format!(
+            "restores into [bucket.{name}] are not allowed; set `allow_restore = true` in that section of agent.toml and reload the agent"
+        )));
+    }
+    // A bucket may be readable by others, so a controller must not be able to choose arbitrary snapshots.
+    let is_accepted = match &section.restore_from {
+        Some(sources) => sources.contains(source),
+        None => source.agent == context.state.membership.name,
+    };
+    if !is_accepted {
+        return Err(AgentError::NotAllowed(format!(
+            "[bucket.{name}] does not accept snapshots of {source}; add it to `restore_from` in agent.toml and reload the agent"
+        )));
+    }
+    Ok(Some(Box::new(BucketRestorer {
+        options: holdfast_engine::sources::parse(options)?,
+        into: section.clone(),
+    })))
+}
+
+fn section<'c>(config: &'c Config, name: &str) -> Result<&'c BucketConfig> {
+    let section = name
+        .parse::<Name>()
+        .ok()
+        .and_then(|name| config.bucket.get(&name));
+    section.ok_or_else(|| {
+        AgentError::NotAllowed(format!(
+            "agent.toml has no section [bucket.{name}]; add it with `location` and `credentials`, and reload the agent"
+        ))
+    })
+}

@@ -1,0 +1,51 @@
+//! The list of drivers, by the name of their source kind.
+//!
+//! Each role has its own table, so that a program contains only the code of the roles that it uses.
+
+use holdfast_engine::{driver::AgentDriver, setup::SetupDriver};
+use holdfast_restore_core::client::ClientDriver;
+
+macro_rules! drivers {
+    ($($driver:ident,)*) => {
+        static AGENT: &[(&str, &dyn AgentDriver)] = &[$(($driver::KIND, &$driver::Driver)),*];
+        static SETUP: &[(&str, &dyn SetupDriver)] = &[$(($driver::KIND, &$driver::Driver)),*];
+        static CLIENT: &[(&str, &dyn ClientDriver)] = &[$(($driver::KIND, &$driver::Driver)),*];
+    };
+}
+
+drivers! {
+    holdfast_driver_files,
+    holdfast_driver_postgres,
+    holdfast_driver_dump,
+    holdfast_driver_redis,
+    holdfast_driver_git,
+    holdfast_driver_kubernetes,
+    holdfast_driver_volumes,
+    holdfast_driver_bucket,
+    holdfast_driver_logs,
+    holdfast_driver_command,
+}
+
+fn find<T: Copy>(table: &[(&str, T)], kind: &str) -> Option<T> {
+    table
+        .iter()
+        .find(|(name, _)| *name == kind)
+        .map(|(_, driver)| *driver)
+}
+
+/// Returns the driver for an agent's jobs, or `None` if this version does not have the kind.
+#[must_use]
+pub fn agent(kind: &str) -> Option<&'static dyn AgentDriver> {
+    find(AGENT, kind)
+}
+
+/// Returns the driver for `holdfastctl`, or `None` if this version does not have the kind.
+#[must_use]
+pub fn client(kind: &str) -> Option<&'static dyn ClientDriver> {
+    find(CLIENT, kind)
+}
+
+/// The drivers for discovery and `protect`, each with the name of its kind.
+pub fn setups() -> impl Iterator<Item = (&'static str, &'static dyn SetupDriver)> {
+    SETUP.iter().copied()
+}

@@ -1,0 +1,299 @@
+//! Restores one or all databases of a logical PostgreSQL dump into a running server, the *target*.
+
+use super::{Dump, DumpRestorer, Options};
+use holdfast_core::{ErrorKind, HasKind as _, count_of};
+use holdfast_dump::{
+    Client, Content, DumpError,
+    database::{self, MANUAL_RESTORE, Restored},
+    manifest::{Database, GLOBALS_PATH},
+    roles, side_effects,
+};
+use holdfast_restore_core::{
+    Result,
+    restorer::{Report, RestoreJob},
+};
+
+/// PostgreSQL truncates longer names, which could then denote another database.
+const NAME_LEN_MAX: usize = 63;
+/// Maximum number of items that a message lists.
+const LISTED_MAX: usize = 10;
+/// The start of the note about a database that was replaced.
+pub(super) const REPLACED_NOTE: &str = "the previous database";
+
+/// A database to restore.
+struct Step<'s> {
+    source: &'s Database,
+    /// Its name on the target server.
+    name: &'s str,
+    /// Whether the target server already has a database of that name.
+    exists: bool,
+}
+
+pub(super) fn restore(restorer: &DumpRestorer, job: &mut RestoreJob<'_>, dump: &Dump) -> Result<Report> {
+    let (options, manifest) = (&restorer.options, &dump.manifest);
+    let client = connect(restorer, job, manifest.major)?;
+    let steps = plan(&client, dump, options)?;
+    // False if the dump contains only rows, and no schema.
+    let has_definitions = manifest.content != Content::Data;
+
+    // Build the report first, because a dry run returns it too.
+    let (new_roles, notes) = plan_roles(job, &client, dump, options)?;
+    let mut report = Report {
+        summary: format!(
+            "{} {} and {}",
+            if job.options.dry_run {
+                "would restore"
+            } else {
+                "restored"
+            },
+            count_of(steps.len(), "database"),
+            count_of(new_roles, "role")
+        ),
+        notes,
+        counts: [("databases", steps.len() as u64), ("roles", new_roles as u64)].into(),
+    };
+    if has_definitions && !dump.has_tablespaces(&client)? {
+        report.notes.push(
+            "the target lacks a tablespace of the source, so all objects use the default tablespace".into(),
+        );
+    }
+    if new_roles > 0 && !manifest.has_globals {
+        report.notes.push(
+            "the dump has no globals, so the new roles have no attributes or memberships and cannot log in"
+                .into(),
+        );
+    }
+    for Step { name, .. } in steps.iter().filter(|step| step.exists && has_definitions) {
+        let mut effects = side_effects::of_replaced_database(&client, name)?;
+        if job.options.dry_run {
+            effects.insert(0, "it exists, and would be renamed and replaced".into());
+        }
+        report.notes.extend(
+            effects
+                .iter()
+                .map(|effect| format!("database {name:?}: {effect}")),
+        );
+    }
+    // A damaged archive must be found before an earlier database is replaced.
+    if dump.is_stored() && (job.options.dry_run || steps.len() > 1) {
+        let archives: Vec<String> = steps.iter().map(|step| step.source.path()).collect();
+        job.check_stored(&archives)?;
+    }
+    if job.options.dry_run {
+        return Ok(report);
+    }
+
+    // Create the roles, and then restore each database.
+    if new_roles > 0 {
+        dump.create_roles(job, &client)?;
+    }
+    let names: Vec<_> = steps
+        .iter()
+        .map(|step| format!("{:?}", step.source.name))
+        .collect();
+    for (index, Step { source, name, exists }) in steps.into_iter().enumerate() {
+        let restored = dump.with_archive(job, &client, source, options, |archive| {
+            if has_definitions {
+                archive.restore_database(name, exists)
+            } else {
+                archive.load_rows(name).map(|()| Restored::default())
+            }
+        });
+        let Restored { replaced, notes, .. } = match restored {
+            Err(error) if names.len() > 1 => {
+                let mut message = error.to_string();
+                message += &describe_progress(&names, index);
+                message.extend(report.notes.iter().flat_map(|note| ["; ", note.as_str()]));
+                return Err(DumpError::new(error.kind(), message).into());
+            }
+            restored => restored?,
+        };
+        report
+            .notes
+            .extend(notes.iter().map(|note| format!("database {name:?}: {note}")));
+        report.notes.extend(replaced.map(|replaced| {
+            format!("{REPLACED_NOTE} {name:?} was renamed to {replaced}; drop it when it is no longer needed")
+        }));
+    }
+    Ok(report)
+}
+
+/// Connects to the target. If its connection names the database to restore, which may be missing, another one is used.
+fn connect(restorer: &DumpRestorer, job: &RestoreJob<'_>, major: u32) -> Result<Client> {
+    let (options, server) = (&restorer.options, restorer.target()?);
+    let initial = server.database.as_deref().unwrap_or("postgres");
+    let is_restored = [&options.database, &options.rename]
+        .iter()
+        .any(|name| name.as_deref() == Some(initial));
+    restorer.connect(job, server, major).or_else(|error| {
+        if !is_restored {
+            return Err(error);
+        }
+        let mut server = server.clone();
+        server.database = Some(
+            if initial == "postgres" {
+                "template1"
+            } else {
+                "postgres"
+            }
+            .into(),
+        );
+        restorer.connect(job, &server, major).map_err(|_| error)
+    })
+}
+
+/// The checks of [`restore`] that need only the target and the name of the database `source`.
+pub(super) fn check_early(
+    restorer: &DumpRestorer,
+    job: &RestoreJob<'_>,
+    source: &str,
+    major: u32,
+) -> Result<()> {
+    let name = restorer.options.rename.as_deref().unwrap_or(source);
+    let sessions = count_sessions(&connect(restorer, job, major)?, name)?;
+    refuse(name, replacement_problem(sessions, &restorer.options))
+}
+
+/// The number of sessions in the database `name` of the target, or `None` if it does not exist.
+fn count_sessions(client: &Client, name: &str) -> Result<Option<u64>> {
+    if !(1..=NAME_LEN_MAX).contains(&name.len()) {
+        return Err(
+            DumpError::invalid(format!("a database name must have 1 to {NAME_LEN_MAX} bytes")).into(),
+        );
+    }
+    Ok(database::sessions(client, name)?)
+}
+
+/// Why a database with this result of `count_sessions` cannot be created or replaced.
+fn replacement_problem(sessions: Option<u64>, options: &Options) -> Option<&'static str> {
+    match sessions {
+        Some(_) if !options.replace => {
+            Some("already exists; use --database with --as for another name, or --replace")
+        }
+        Some(1..) => Some("is in use; disconnect its sessions, or use --as"),
+        _ => None,
+    }
+}
+
+fn refuse(name: &str, problem: Option<&str>) -> Result<()> {
+    problem.map_or(Ok(()), |problem| {
+        Err(DumpError::new(ErrorKind::Conflict, format!("database {name:?} {problem}")).into())
+    })
+}
+
+/// Compares the dump's roles with the target's. Returns the number of roles to create, and notes on the differences
+/// that the restore does not resolve.
+fn plan_roles(
+    job: &mut RestoreJob<'_>,
+    client: &Client,
+    dump: &Dump,
+    options: &Options,
+) -> Result<(usize, Vec<String>)> {
+    let manifest = &dump.manifest;
+    let has_definitions = manifest.content != Content::Data;
+    let creates_roles =
+        options.globals || (options.database.is_none() && !options.no_owner && has_definitions);
+    let (mut new_roles, mut notes) = (0, Vec::new());
+    if creates_roles {
+        let missing = roles::missing(client, &manifest.roles)?;
+        let not_applied = roles::not_applied(client, &missing, &dump.globals(job)?)?;
+        new_roles = missing.len();
+        if !not_applied.is_empty() {
+            let mut note = format!(
+                "existing roles are not changed, and the target lacks {}",
+                format_list(&not_applied)
+            );
+            if dump.is_stored() {
+                note += &format!("; see {GLOBALS_PATH} in the snapshot");
+            }
+            notes.push(note);
+        }
+    } else if job.options.dry_run && has_definitions && !options.no_owner {
+        let missing = Vec::from_iter(roles::missing(client, &manifest.roles)?);
+        if !missing.is_empty() {
+            notes.push(format!(
+                "the target lacks roles of the source ({}), and the restore fails if the database refers to one; \
+                 create them, or use --globals or --no-owner",
+                format_list(&missing)
+            ));
+        }
+    }
+    Ok((new_roles, notes))
+}
+
+/// The suffix for an error in the database `names[failed]`. It lists the databases before and after that one.
+fn describe_progress(names: &[String], failed: usize) -> String {
+    let mut text = String::new();
+    if failed > 0 {
+        text += &format!("; already restored: {}", format_list(&names[..failed]));
+    }
+    if failed + 1 < names.len() {
+        let rest = format_list(&names[failed + 1..]);
+        text += &format!("; not attempted: {rest} (restore each with --database)");
+    }
+    text
+}
+
+fn format_list(items: &[String]) -> String {
+    let first = items[..items.len().min(LISTED_MAX)].join(", ");
+    match items.len().saturating_sub(LISTED_MAX) {
+        0 => first,
+        more => format!("{first} and {more} more"),
+    }
+}
+
+fn check_extensions(client: &Client, source: &Database) -> Result<()> {
+    let available: Vec<String> =
+        client.query("SELECT to_json(ARRAY(SELECT name FROM pg_available_extensions))")?;
+    let mut missing = source.extensions.clone();
+    missing.retain(|name| !available.contains(name));
+    if missing.is_empty() {
+        return Ok(());
+    }
+    let message = format!(
+        "database {:?} has extensions that the target lacks ({}); install them on the target; {MANUAL_RESTORE}",
+        source.name,
+        format_list(&missing)
+    );
+    Err(DumpError::new(ErrorKind::Unsupported, message).into())
+}
+
+/// Selects the databases to restore and checks all of them, so that a conflict is found before the first one is
+/// changed.
+fn plan<'s>(client: &Client, dump: &'s Dump, options: &'s Options) -> Result<Vec<Step<'s>>> {
+    let sources = match &options.database {
+        Some(name) => std::slice::from_ref(dump.manifest.database(name)?),
+        None if options.rename.is_some() => {
+            return Err(DumpError::invalid("--as requires --database or --table").into());
+        }
+        None => &dump.manifest.databases[..],
+    };
+    let is_rows_only = dump.manifest.content == Content::Data;
+    let mut steps = Vec::new();
+    for source in sources {
+        let name = options.rename.as_ref().unwrap_or(&source.name);
+        let sessions = count_sessions(client, name)?;
+        let problem = match sessions {
+            // A full restore skips empty databases that the target already has, usually `postgres` and `template1`.
+            Some(_) if source.is_empty && options.database.is_none() => continue,
+            None if is_rows_only => {
+                Some("does not exist, and the dump contains rows only; create its tables first")
+            }
+            Some(_) if is_rows_only => (database::count_rows(&client.in_database(name), false)? > 0)
+                .then_some("already has rows; a dump of rows is loaded only into empty tables"),
+            _ => replacement_problem(sessions, options),
+        };
+        refuse(name, problem)?;
+        if is_rows_only {
+            database::check_triggers(&client.in_database(name))?;
+        } else {
+            check_extensions(client, source)?;
+        }
+        steps.push(Step {
+            source,
+            name,
+            exists: sessions.is_some(),
+        });
+    }
+    Ok(steps)
+}

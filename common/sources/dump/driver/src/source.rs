@@ -1,0 +1,214 @@
+//! The source kind `postgres_dump`: logical backups with `pg_dump`.
+//!
+//! The programs run as the agent's user and write no files, as the sandbox of its service requires.
+
+use crate::restore::{DumpRestorer, Options, bin_dirs};
+use async_trait::async_trait;
+use holdfast_core::{Name, SourceRef};
+use holdfast_dump::{Client, DumpError, Server, ServerConfig, Settings, backup::Plan};
+use holdfast_engine::{
+    blocking::blocking,
+    config::Config,
+    engine::{self, Outcome, StreamWriter},
+    error::{AgentError, Result},
+    job_context::JobContext,
+    sources::{
+        interface::{Capture, SourceKind},
+        items,
+        writer::SnapshotWriter,
+    },
+};
+use holdfast_policy::items::{Item, Size, database_item};
+use holdfast_proto::v1::CheckFinding;
+use std::{
+    collections::BTreeMap,
+    io::{self, Read},
+    sync::{Arc, atomic::AtomicBool},
+};
+
+/// The prefixes of the databases that a restore creates for its own use.
+const TEMPORARY_PREFIXES: [&str; 2] = ["holdfast_replaced_", "holdfast_restoring_"];
+
+/// The lines and bytes of each database's archive, by the name of the database.
+type Archives = BTreeMap<String, Size>;
+
+pub(super) struct PostgresDump(pub Settings);
+
+impl PostgresDump {
+    fn backup(&self, context: &JobContext, source: &SourceRef) -> Result<Backup> {
+        context.state.membership.check_owns(source)?;
+        let name = self.0.instance.as_ref().unwrap_or(&source.source);
+        Ok(Backup {
+            server: Server::new(section(&context.config, name.as_str())?)?,
+            settings: self.0.clone(),
+            cancel: Arc::clone(&context.cancel),
+            notes: Vec::new(),
+        })
+    }
+}
+
+#[async_trait]
+impl SourceKind for PostgresDump {
+    async fn prepare(&self, context: &JobContext, source: &SourceRef) -> Result<Box<dyn Capture>> {
+        Ok(Box::new(self.backup(context, source)?))
+    }
+
+    async fn check(&self, context: &JobContext, source: &SourceRef) -> Result<Vec<CheckFinding>> {
+        let backup = self.backup(context, source)?;
+        let problems = blocking(move || backup.plan()).await?.problems.into_iter();
+        let findings = problems.map(|problem| CheckFinding {
+            what: problem.subject,
+            why: problem.description,
+            fix: problem.remedy.into(),
+        });
+        Ok(findings.collect())
+    }
+}
+
+/// One backup of a server's databases.
+#[derive(Clone)]
+struct Backup {
+    server: Server,
+    settings: Settings,
+    cancel: Arc<AtomicBool>,
+    notes: Vec<String>,
+}
+
+impl Backup {
+    /// Connects to the server and determines which databases to dump.
+    fn plan(&self) -> Result<Plan> {
+        let client = Client::connect(&self.server, &bin_dirs(), Arc::clone(&self.cancel))?;
+        Ok(Plan::new(client, &self.settings)?)
+    }
+
+    /// Dumps the databases into `streams`. Returns the notes, the databases that accept no connections, and the number
+    /// of lines and bytes in the archive of each database.
+    fn write(&self, streams: &mut StreamWriter<'_>) -> Result<(Vec<String>, Vec<String>, Archives)> {
+        let plan = self.plan()?;
+        let closed_databases = plan.closed_databases.clone();
+        // The engine's error determines whether the job is retried, so it is passed on unchanged.
+        let mut engine_error = None;
+        let databases = plan.databases().iter();
+        let names: BTreeMap<String, String> = databases
+            .map(|found| (found.path(), found.name.clone()))
+            .collect();
+        let mut archives = Archives::new();
+        let notes = plan.run(|path, input| {
+            // The lines of the manifest and of the globals are not rows, so they go to a counter that is discarded.
+            let mut ignored = Size::default();
+            let size = match names.get(path) {
+                Some(name) => archives.entry(name.clone()).or_default(),
+                None => &mut ignored,
+            };
+            streams
+                .stream(path, LineCounter { input, size })
+                .map_err(|error| {
+                    engine_error = Some(error);
+                    DumpError::cancelled()
+                })
+        });
+        if let Some(error) = engine_error {
+            return Err(error);
+        }
+        Ok((notes?, closed_databases, archives))
+    }
+}
+
+/// Counts lines to estimate the number of rows. An uncompressed archive has one line for each row, and a few for each
+/// definition.
+struct LineCounter<'c> {
+    input: &'c mut dyn Read,
+    size: &'c mut Size,
+}
+
+impl Read for LineCounter<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let len = self.input.read(buffer)?;
+        self.size.bytes += len as u64;
+        self.size.count += buffer[..len]
+            .iter()
+            .map(|byte| u64::from(*byte == b'\n'))
+            .sum::<u64>();
+        Ok(len)
+    }
+}
+
+#[async_trait]
+impl Capture for Backup {
+    async fn read(&mut self, writer: &SnapshotWriter<'_>) -> Result<Outcome> {
+        let backup = self.clone();
+        let (mut outcome, (notes, closed_databases, archives)) =
+            writer.streams(move |streams| backup.write(streams)).await?;
+        outcome.measures.items = Some(archives.values().map(|size| size.count).sum());
+        // The databases that a restore leaves behind are meant to be dropped.
+        let is_temporary = |name: &str| TEMPORARY_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
+        let databases = archives.into_iter().filter(|(name, _)| !is_temporary(name));
+        outcome.inventory = Some(items::of_items(databases.map(|(name, size)| Item {
+            path: database_item(&name),
+            size,
+            kept: Size::default(),
+        })));
+        for name in closed_databases {
+            outcome.left_out += 1;
+            engine::record_problem(
+                &writer.context.stats,
+                &mut outcome.problems,
+                database_item(&name).into_bytes(),
+                "it accepts no connections; allow them, or add it to exclude_databases",
+            );
+        }
+        self.notes = notes;
+        Ok(outcome)
+    }
+
+    fn notes(&self) -> Vec<String> {
+        self.notes.clone()
+    }
+}
+
+/// Builds the restorer for a dump. Addresses, credentials and programs come from `agent.toml`; a job cannot supply SQL.
+pub(crate) fn restorer(
+    context: &JobContext,
+    source: &SourceRef,
+    server: Option<&str>,
+    options: Options,
+) -> Result<DumpRestorer> {
+    let config = &context.config;
+    // A restore runs the dump's SQL, so a controller must not be able to choose arbitrary snapshots.
+    let accepts_source = |section: &ServerConfig| match &section.restore_from {
+        Some(sources) => sources.contains(source),
+        None => source.agent == context.state.membership.name,
+    };
+    let target_server = server.map(|name| match section(config, name)? {
+        section if section.allow_restore && !accepts_source(section) => Err(AgentError::NotAllowed(format!(
+            "[postgres_dump.{name}] does not accept backups of {source}; add it to `restore_from` in agent.toml and reload the agent"
+        ))),
+        section if section.allow_restore => Ok(Server::new(section)?),
+        _ => Err(AgentError::NotAllowed(format!(
+            "restores into [postgres_dump.{name}] are not allowed; set `allow_restore = true` in that section of agent.toml and reload the agent"
+        ))),
+    });
+    let mut target_server = target_server.transpose()?;
+    // The section's database is only for the initial connection. A table is restored into its original database.
+    if let (Some(server), Some(_)) = (&mut target_server, &options.table) {
+        server.database = None;
+    }
+    let configured_bin_dirs = config
+        .postgres_dump
+        .values()
+        .filter_map(|section| section.bin_dir.clone());
+    Ok(DumpRestorer {
+        options,
+        condition: None,
+        into: target_server,
+        bin_dirs: bin_dirs().into_iter().chain(configured_bin_dirs).collect(),
+    })
+}
+
+fn section<'c>(config: &'c Config, name: &str) -> Result<&'c ServerConfig> {
+    name.parse::<Name>().ok().and_then(|name| config.postgres_dump.get(&name)).ok_or_else(|| {
+        AgentError::NotAllowed(format!(
+            "agent.toml has no section [postgres_dump.{name}]; add it with connection = \"host=HOST user=ROLE\" and reload the agent"
+        ))
+    })
+}

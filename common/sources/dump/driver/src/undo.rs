@@ -1,0 +1,126 @@
+//! Undoes an incident in a running PostgreSQL server, the *target*.
+//!
+//! A scratch server shows the *states* before and after each step of the incident. Their differences are spooled to
+//! files, and can then be applied to the target any number of times.
+
+mod states;
+mod target;
+mod workspace;
+
+pub use target::Target;
+
+use holdfast_driver_postgres::restore::{Backup, RecoverTo, RecoveryTarget, Stop};
+use holdfast_dump::{
+    DumpError,
+    undo::{Capture, Changes, Options, Outcome, Run},
+};
+use holdfast_restore_core::{
+    BlobOpener, RestoreError, RestoreOptions, Result, Snapshot, read::verify::CancelOnDrop,
+    restorer::RestoreJob, undo::log_phase,
+};
+use states::States;
+use std::{path::PathBuf, sync::Arc, time::Instant};
+use workspace::Workspace;
+
+/// The inputs of [`Undo::capture`].
+pub struct Request {
+    /// The verified target, with the incident.
+    pub target: Target,
+    /// A snapshot that precedes the incident.
+    pub snapshot: Snapshot,
+    /// The backup in that snapshot.
+    pub backup: Backup,
+    /// The WAL and the timeline. Its recovery target is ignored.
+    pub recover_to: RecoverTo,
+    /// What to undo.
+    pub options: Options,
+    /// The directory below which the scratch server and the spooled changes are stored.
+    pub temporary_dir: PathBuf,
+}
+
+/// The changes of an incident. No server runs and no lock is held. The spooled changes are removed on drop.
+pub struct Undo {
+    changes: Changes,
+    target: Target,
+    notes: Vec<String>,
+    _dir: Workspace,
+}
+
+impl Undo {
+    /// Reads the changes of the incident from the backup. The work is cancelled if the future is dropped.
+    ///
+    /// # Errors
+    /// `Unsupported` or `Conflict` if the incident cannot be undone exactly, and the errors of a restore.
+    pub async fn capture(request: Request) -> Result<Self> {
+        let guard = CancelOnDrop(Some(Arc::clone(&request.target.cancel)));
+        let reader = request.snapshot.reader().clone();
+        let outcome = reader.blocking(move |opener| capture(opener, request)).await;
+        guard.disarm();
+        // The advice to resume an interrupted restore does not apply.
+        outcome.map_err(|error| match error {
+            RestoreError::Interrupted => DumpError::cancelled().into(),
+            error => error,
+        })
+    }
+
+    /// Runs the transaction on the target. Blocking.
+    ///
+    /// # Errors
+    /// If the transaction is refused or fails.
+    pub fn apply(&self, run: &Run<'_>) -> Result<Outcome> {
+        let started = Instant::now();
+        // The address may lead to another server by now.
+        self.target.verify()?;
+        let mut outcome = self.changes.apply(&self.target.client, run)?;
+        outcome.notes.extend(self.notes.iter().cloned());
+        log_phase("undo-apply", started);
+        Ok(outcome)
+    }
+}
+
+fn capture(opener: &mut BlobOpener, request: Request) -> Result<Undo> {
+    let Request {
+        target,
+        snapshot,
+        backup,
+        mut recover_to,
+        options,
+        temporary_dir,
+    } = request;
+    let dir = Workspace::create(&temporary_dir)?;
+    let mut capture = Capture::new(&dir.spool(), options)?;
+
+    // Only the WAL up to the end of the incident is restored.
+    recover_to.recovery.target = RecoveryTarget::Lsn(target.last_commit);
+    recover_to.recovery.inclusive = true;
+    let job = RestoreJob {
+        snapshot,
+        opener,
+        dir: dir.path().to_owned(),
+        options: RestoreOptions {
+            cancel: Arc::clone(&target.cancel),
+            ..RestoreOptions::default()
+        },
+    };
+    let mut states = States::new(job, &backup, recover_to, &target);
+    for step in &target.incident.steps {
+        let stop = |lsn, is_inclusive| Stop { lsn, is_inclusive };
+        states.read(stop(step.first, false), |client| {
+            capture.before(client, &step.files, &step.whole)
+        })?;
+        states.read(stop(step.last, true), |client| capture.after(client, &step.files))?;
+    }
+    let started = Instant::now();
+    let mut notes = states.finish();
+    notes.extend(target.incident.notes.iter().cloned());
+    log_phase("undo-stop", started);
+    let started = Instant::now();
+    let changes = capture.finish()?;
+    log_phase("undo-compare", started);
+    Ok(Undo {
+        changes,
+        target,
+        notes,
+        _dir: dir,
+    })
+}

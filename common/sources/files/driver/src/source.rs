@@ -1,0 +1,111 @@
+//! The source kind `files`, which backs up directory trees and single files.
+
+pub mod live;
+mod lost;
+
+pub(super) use lost::record_missing;
+
+use async_trait::async_trait;
+use holdfast_core::SourceRef;
+use holdfast_engine::{
+    blocking::blocking,
+    engine::{self, Outcome},
+    error::Result,
+    job_context::JobContext,
+    selection::Selection,
+    sources::{
+        ancestors,
+        interface::{Capture, SourceKind},
+        items,
+        writer::{Pass, SnapshotWriter},
+    },
+};
+use holdfast_proto::v1::FilesSpec;
+use std::sync::{Arc, atomic::Ordering};
+
+pub(super) struct Files(pub FilesSpec);
+
+#[async_trait]
+impl SourceKind for Files {
+    async fn prepare(&self, context: &JobContext, _: &SourceRef) -> Result<Box<dyn Capture>> {
+        let (spec, allow) = (self.0.clone(), context.config.allow.clone());
+        // A directory that the administrator chose as `scratch` may hold other data, so only the default one is
+        // excluded.
+        let agent_dirs = [
+            context.state.dir().to_owned(),
+            holdfast_engine::config::default_scratch(context.state.dir()),
+        ];
+        let selection = blocking(move || Selection::open(&spec, &allow, &agent_dirs)).await?;
+        Ok(Box::new(FilesCapture {
+            selection: Arc::new(selection),
+            warnings: Vec::new(),
+        }))
+    }
+}
+
+struct FilesCapture {
+    selection: Arc<Selection>,
+    warnings: Vec<String>,
+}
+
+#[async_trait]
+impl Capture for FilesCapture {
+    async fn read(&mut self, writer: &SnapshotWriter<'_>) -> Result<Outcome> {
+        let mut outcome = read_trees(writer, &self.selection).await?;
+        self.warnings = Vec::from_iter(live::server_warning(writer, &outcome).await?);
+        ancestors::record_ancestors(&mut outcome.trees);
+        Ok(outcome)
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        self.warnings.clone()
+    }
+
+    /// The accounts of Holdfast's image have nothing to do with the files that are mounted in it.
+    fn has_host_owners(&self) -> bool {
+        std::env::var_os(holdfast_restore_core::CONTAINER_VARIABLE).is_none()
+    }
+}
+
+/// Stores the selection, measures each root, and reports the roots that have lost most of their files.
+pub(super) async fn read_trees(writer: &SnapshotWriter<'_>, selection: &Arc<Selection>) -> Result<Outcome> {
+    let stats = &writer.context.stats;
+    let selection = &live::redirected(writer, selection).await?;
+    items::reset(selection);
+    let mut outcome = writer.files(Arc::clone(selection)).await?;
+    let kept = items::take_kept(selection);
+    if stats.files_vanished.load(Ordering::Relaxed) > 0 {
+        items::reset(selection);
+        outcome = rescan(writer, selection, outcome).await?;
+    }
+    let may_be_emptied = writer.session.ignores_anomalies;
+    lost::report(writer.parent_trees(), &kept, may_be_emptied, &mut outcome, stats);
+    outcome.inventory = Some(items::of_trees(selection, &outcome.trees, &kept));
+    Ok(outcome)
+}
+
+/// Walks the selection again: a vanished file may have moved to a directory that was already read.
+async fn rescan(
+    writer: &SnapshotWriter<'_>,
+    selection: &Arc<Selection>,
+    first_pass: Outcome,
+) -> Result<Outcome> {
+    let stats = &writer.context.stats;
+    tracing::debug!("files vanished during the backup; scanning again");
+    // Keep the first pass's count of unchanged files. The second pass compares with the first, so it finds nearly
+    // all files unchanged.
+    let unchanged = stats.look_again();
+    let mut outcome = writer
+        .run(Pass::Repeat(first_pass.trees), Arc::clone(selection), None)
+        .await?;
+    stats.files_unchanged.store(unchanged, Ordering::Relaxed);
+    // The second pass does not read the changed files again, so keep the measurements of the first.
+    outcome.measures = first_pass.measures;
+    outcome
+        .file_counts
+        .extend(first_pass.file_counts.into_iter().filter(|count| count.is_lost));
+    for (path, reason) in first_pass.lost {
+        engine::record_problem(stats, &mut outcome.problems, path, &reason);
+    }
+    Ok(outcome)
+}

@@ -1,0 +1,150 @@
+//! The source kind `git`: repositories below local roots, or mirrors of remote repositories.
+
+mod alternates;
+mod capture;
+mod discover;
+mod integrity;
+mod mirror;
+
+use crate::restore::{self as git, GitRestorer};
+use async_trait::async_trait;
+use discover::Inventory;
+use holdfast_core::{Name, SourceRef, limits::LISTED_PROBLEMS_MAX};
+use holdfast_engine::{
+    blocking::blocking,
+    config::{Config, git::RemoteConfig},
+    engine::Outcome,
+    error::{AgentError, Result},
+    job_context::JobContext,
+    sources::{
+        interface::{Capture, SourceKind},
+        writer::SnapshotWriter,
+    },
+};
+use holdfast_git_spec::Settings;
+use holdfast_proto::v1::CheckFinding;
+use holdfast_restore_core::restorer::Restorer;
+use mirror::Mirrors;
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+pub(super) struct Git(pub Settings);
+
+/// The backup of a Git source, whose remotes have been looked up in `agent.toml`.
+#[derive(Clone)]
+struct GitCapture {
+    settings: Settings,
+    remotes: Vec<(Name, RemoteConfig)>,
+    notes: Vec<String>,
+}
+
+impl Git {
+    fn capture(&self, context: &JobContext, source: &SourceRef) -> Result<GitCapture> {
+        context.state.membership.check_owns(source)?;
+        self.0.check().map_err(AgentError::Invalid)?;
+        let remote = |name: &Name| match context.config.git.get(name) {
+            Some(remote) => Ok((name.clone(), remote.clone())),
+            None => Err(AgentError::NotAllowed(format!(
+                "agent.toml has no section [git.{name}]; add it with the repository's url and reload the agent"
+            ))),
+        };
+        Ok(GitCapture {
+            settings: self.0.clone(),
+            remotes: self.0.remotes.iter().map(remote).collect::<Result<_>>()?,
+            notes: Vec::new(),
+        })
+    }
+}
+
+#[async_trait]
+impl SourceKind for Git {
+    async fn prepare(&self, context: &JobContext, source: &SourceRef) -> Result<Box<dyn Capture>> {
+        Ok(Box::new(self.capture(context, source)?))
+    }
+
+    async fn check(&self, context: &JobContext, source: &SourceRef) -> Result<Vec<CheckFinding>> {
+        let capture = self.capture(context, source)?;
+        let mut findings = Vec::new();
+        let finding = |what: &str, why: String, fix: &str| CheckFinding {
+            what: holdfast_core::escape(what),
+            why,
+            fix: fix.into(),
+        };
+        if context.config.scratch.is_some() {
+            let program = git::Git::new(Path::new("/"), &context.cancel);
+            if let Err(error) = blocking(move || Ok(program.run(&["version"]))).await? {
+                findings.push(finding("git", error.to_string(), "test restores need Git"));
+            }
+        }
+        if capture.remotes.is_empty() {
+            let inventory = capture.discover(context).await?;
+            let fix = "correct it, or add the path to `exclude`";
+            let problems = inventory.all_problems().chain(inventory.warnings.iter().cloned());
+            findings.extend(problems.map(|(path, why)| finding(&path, why, fix)));
+        } else {
+            let mirrors = Mirrors::new(context, source);
+            let fix = "check the URL and credentials in that section of agent.toml";
+            let failures = blocking(move || mirrors.probe(&capture.remotes)).await?;
+            findings.extend(
+                failures
+                    .into_iter()
+                    .map(|(name, why)| finding(&format!("[git.{name}]"), why, fix)),
+            );
+        }
+        findings.truncate(LISTED_PROBLEMS_MAX);
+        Ok(findings)
+    }
+}
+
+/// Searches `roots` as a backup would, and returns the paths that it could not save, each with the reason. Blocks.
+pub fn find_problems(roots: &[String], allow: &[PathBuf], state_dir: &Path) -> Result<Vec<(String, String)>> {
+    let settings = Settings {
+        roots: roots.to_vec(),
+        ..Settings::default()
+    };
+    settings.check().map_err(AgentError::Invalid)?;
+    let inventory = Inventory::of_roots(&settings, allow, state_dir, &false.into())?;
+    Ok(inventory.all_problems().take(LISTED_PROBLEMS_MAX).collect())
+}
+
+impl GitCapture {
+    async fn discover(&self, context: &JobContext) -> Result<Inventory> {
+        let (settings, allow) = (self.settings.clone(), context.config.allow.clone());
+        let (state_dir, cancel) = (context.state.dir().to_owned(), Arc::clone(&context.cancel));
+        blocking(move || Inventory::of_roots(&settings, &allow, &state_dir, &cancel)).await
+    }
+}
+
+#[async_trait]
+impl Capture for GitCapture {
+    async fn read(&mut self, writer: &SnapshotWriter<'_>) -> Result<Outcome> {
+        let inventory = if self.remotes.is_empty() {
+            self.discover(writer.context).await?
+        } else {
+            let (mirrors, remotes) = (Mirrors::new(writer.context, writer.source), self.remotes.clone());
+            blocking(move || mirrors.update(&remotes)).await?
+        };
+        self.notes = inventory.notes();
+        capture::store(writer, inventory).await
+    }
+
+    fn notes(&self) -> Vec<String> {
+        self.notes.clone()
+    }
+}
+
+pub(super) fn restorer(
+    config: &Config,
+    server: Option<&str>,
+    mut restorer: GitRestorer,
+) -> Result<Box<dyn Restorer>> {
+    restorer.temporary_dir.clone_from(&config.scratch);
+    match server {
+        Some(_) => Err(AgentError::Invalid(
+            "a Git snapshot can only be restored to a directory".into(),
+        )),
+        None => Ok(Box::new(restorer)),
+    }
+}

@@ -1,0 +1,287 @@
+//! Mounts the directories of an instant restore, and runs the background process that completes them.
+
+use super::{
+    control::{LiveStatus, Phase, Status},
+    deferred,
+    state::{self, State},
+};
+use crate::restore::{files, marker, server::running};
+use holdfast_core::ErrorKind;
+use holdfast_net::retry::Backoff;
+use holdfast_restore_core::{
+    RestoreError, Result, Snapshot,
+    error::io_error,
+    fuse::{self, MARK_INTERVAL, Mount, refusal},
+    overlay::{DeferredFile, Extras, Overlay, PageMap, Pages},
+    read::ranges::{ContentCache, RangeReader},
+    target_dir,
+};
+use rustix::{
+    fs::{self, FlockOperation, OFlags},
+    io::Errno,
+    process::{Resource, getrlimit, setrlimit},
+};
+use std::{
+    os::fd::{AsFd as _, BorrowedFd, OwnedFd},
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
+    thread,
+    time::{Duration, Instant},
+};
+
+/// Interval between checks for the end of the process.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The background fetch waits at most this long for the server, whose start it would slow down.
+const START_WAIT: Duration = Duration::from_secs(30);
+/// The first and the longest pause after a failed attempt to fetch. Attempts continue until the process is stopped.
+const RETRY_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+
+/// The mounted directories of an instant restore. They are detached on drop.
+pub(crate) struct Served {
+    /// In both lists, the data directory comes first.
+    mounts: Vec<Mount>,
+    overlays: Vec<Arc<Overlay>>,
+    pages: Arc<Pages>,
+    state: State,
+    is_complete: Arc<AtomicBool>,
+    marking: tokio::task::JoinHandle<()>,
+}
+
+impl Drop for Served {
+    fn drop(&mut self) {
+        self.marking.abort();
+    }
+}
+
+impl Served {
+    /// Mounts the data directory `dir` and any tablespaces with deferred files. Must be called on a blocking thread of a tokio runtime.
+    pub(crate) fn mount(dir: &Path, snapshot: &Snapshot) -> Result<Self> {
+        let dir = &fuse::resolve(dir)?;
+        let data_dir = open(dir)?;
+        let (mut state, state_dir) = State::read(data_dir.as_fd(), dir)?;
+        if state.snapshot != snapshot.root().clear.snapshot {
+            return Err(RestoreError::Invalid(
+                "the directory was restored from another snapshot",
+            ));
+        }
+        // The data directory may have been renamed.
+        dir.clone_into(&mut state.trees[0].dir);
+        let maps = state::open(&state_dir, state::MAPS_FILE, OFlags::RDWR)?;
+        if fs::flock(&maps, FlockOperation::NonBlockingLockExclusive) == Err(Errno::WOULDBLOCK) {
+            return Err(refusal(
+                ErrorKind::Conflict,
+                format!("another process still serves {}", dir.display()),
+                "stop the programs that use its earlier mount, and try again",
+            ));
+        }
+        // The restore may have been interrupted just before it removed its marker.
+        files::remove(data_dir.as_fd(), marker::NAME.as_bytes())?;
+        let reader = RangeReader::new(snapshot.reader(), &ContentCache::new()?);
+        let pages = Arc::new(Pages::new(reader, maps));
+        let (mut opener, mut map_offset, mut loaded) = (snapshot.reader().opener()?, 0, Vec::new());
+        let mut total_bytes = 0;
+        for tree in &state.trees {
+            let root = open(&tree.dir)?;
+            let mut files = Vec::new();
+            for (path, stored) in deferred::select(&mut opener, snapshot, &tree.path)? {
+                let size = stored.size;
+                files.push(Arc::new(DeferredFile::load(
+                    &pages,
+                    root.as_fd(),
+                    path,
+                    stored,
+                    map_offset,
+                )?));
+                map_offset += PageMap::stored_len(size);
+                total_bytes += size;
+            }
+            loaded.push((root, files));
+        }
+
+        pages
+            .sync_maps()
+            .map_err(io_error("sync the page maps of", dir))?;
+
+        let is_complete = Arc::new(AtomicBool::new(false));
+        let all_files = loaded
+            .iter()
+            .flat_map(|(_, files)| files.iter().cloned())
+            .collect();
+        let mut extras = Some(extras(
+            (&state, state_dir),
+            total_bytes,
+            all_files,
+            &pages,
+            &is_complete,
+        ));
+        let overlays = loaded.into_iter();
+        let overlays: Vec<_> = overlays
+            .map(|(root, files)| Overlay::new(root, files, &pages, extras.take()))
+            .collect();
+        // The data directory is mounted last, because a server can start as soon as it is.
+        let mut mounts = Vec::new();
+        for (overlay, tree) in overlays.iter().zip(&state.trees).rev() {
+            mounts.insert(0, overlay.mount(&tree.dir, state.server.is_none())?);
+        }
+        let snapshot = snapshot.clone();
+        let marking = tokio::spawn(async move {
+            loop {
+                fuse::mark_in_use(snapshot.clone()).await;
+                tokio::time::sleep(MARK_INTERVAL).await;
+            }
+        });
+        Ok(Self {
+            mounts,
+            overlays,
+            pages,
+            state,
+            is_complete,
+            marking,
+        })
+    }
+
+    /// Why the last fetch failed.
+    pub(crate) fn last_error(&self) -> Option<String> {
+        self.pages.last_error()
+    }
+
+    /// The data directory below its mount.
+    fn data_dir(&self) -> BorrowedFd<'_> {
+        self.overlays[0].root.as_fd()
+    }
+
+    /// Fetches all missing pages on another thread, which ends when they are durable.
+    fn start_filling(&self) -> thread::JoinHandle<()> {
+        let overlay = Arc::clone(&self.overlays[0]);
+        thread::spawn(move || {
+            let started = Instant::now();
+            while started.elapsed() < START_WAIT && !running::answers_queries(overlay.root.as_fd()) {
+                thread::park_timeout(POLL_INTERVAL);
+            }
+            while is_paused_by_test() {
+                thread::park_timeout(POLL_INTERVAL);
+            }
+            let mut backoff = Backoff::between(RETRY_PAUSE);
+            while !overlay.fill() {
+                thread::park_timeout(backoff.advance());
+            }
+        })
+    }
+
+    /// Turns the directory below the mount into an ordinary data directory. All pages must be durable.
+    fn complete(&self) -> Result<()> {
+        let dir = &self.state.trees[0].dir;
+        self.overlays[0]
+            .end_alias()
+            .map_err(io_error("rename the control file in", dir))?;
+        state::remove(self.data_dir())?;
+        self.is_complete.store(true, SeqCst);
+        self.marking.abort();
+        Ok(())
+    }
+
+    /// Fetches in the background until the mount has ended, or the server has been stopped on request.
+    fn run(&self, should_stop: impl Fn() -> bool) -> Result<()> {
+        let (mount, mut filling) = (&self.mounts[0], Some(self.start_filling()));
+        while !mount.has_ended() {
+            if self.pages.has_sync_failed() {
+                return Err(io_error("sync", &self.state.trees[0].dir)(Errno::IO.into()));
+            }
+            if should_stop() {
+                return self.stop_server();
+            }
+            if let Some(filled) = filling.take_if(|filling| filling.is_finished()) {
+                filled.join().map_err(|_| RestoreError::Worker)?;
+                self.complete()?;
+            }
+            // This fails while the directory is in use, so a server that starts now keeps the mount.
+            if self.is_complete.load(SeqCst) && !running::has_pid_file(self.data_dir()) {
+                mount.try_unmount();
+            }
+            thread::park_timeout(POLL_INTERVAL);
+        }
+        Ok(())
+    }
+
+    fn stop_server(&self) -> Result<()> {
+        match &self.state.server {
+            Some(settings) if running::is_running(self.data_dir()) => {
+                running::stop(self.data_dir(), &self.state.trees[0].dir, settings.major)
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Whether the file that `HOLDFAST_TEST_PAUSE_FILL` names exists.
+fn is_paused_by_test() -> bool {
+    let file = std::env::var_os("HOLDFAST_TEST_PAUSE_FILL").filter(|_| cfg!(debug_assertions));
+    file.is_some_and(|file| Path::new(&file).exists())
+}
+
+fn open(dir: &Path) -> Result<OwnedFd> {
+    target_dir::open_existing(dir, None)?.ok_or_else(|| io_error("open", dir)(Errno::NOENT.into()))
+}
+
+fn extras(
+    (state, state_dir): (&State, OwnedFd),
+    total_bytes: u64,
+    files: Vec<Arc<DeferredFile>>,
+    pages: &Arc<Pages>,
+    is_complete: &Arc<AtomicBool>,
+) -> Extras {
+    let (state, pages, is_complete) = (state.clone(), Arc::clone(pages), Arc::clone(is_complete));
+    let status = move || {
+        let is_complete = is_complete.load(SeqCst);
+        let live = LiveStatus {
+            status: Status {
+                phase: if is_complete {
+                    Phase::Fetched
+                } else {
+                    Phase::Fetching
+                },
+                snapshot: Some(state.snapshot),
+                total_bytes: Some(total_bytes),
+                missing_bytes: Some(files.iter().map(|file| file.missing_bytes()).sum()),
+                error: pages.last_error().filter(|_| !is_complete),
+                pid: Some(std::process::id()),
+                // The reader determines this.
+                is_server_running: false,
+            },
+            server: state.server.clone(),
+        };
+        serde_json::to_vec(&live).unwrap_or_default()
+    };
+    Extras {
+        hidden: (state::DIR.as_bytes(), state_dir),
+        alias: (state::CONTROL_PATH.as_bytes(), state::CONTROL_NAME.as_bytes()),
+        status_name: state::STATUS_FILE.as_bytes(),
+        status: Box::new(status),
+    }
+}
+
+/// Serves the instant restore in `dir` until it is complete and no longer used. If `should_stop` returns true, it stops
+/// the server and returns earlier. Must be called on a blocking thread of a tokio runtime, in a process that exits
+/// afterwards.
+///
+/// # Errors
+/// If the directory cannot be mounted, or a sync fails.
+pub fn serve(dir: &Path, snapshot: &Snapshot, should_stop: impl Fn() -> bool) -> Result<()> {
+    // This process opens every file that any session of the server has open.
+    let mut limit = getrlimit(Resource::Nofile);
+    limit.current = limit.maximum;
+    let _ = setrlimit(Resource::Nofile, limit);
+
+    let served = Served::mount(dir, snapshot)?;
+    let outcome = served.run(should_stop);
+    // A server with `fsync = off` has not synced its writes, so their page maps are not saved yet.
+    let saved = served.overlays[0].sync().map_err(io_error("sync", dir));
+    if outcome.is_err() {
+        // Leave a disconnected mount, by which `launch` finds the server that may still be running.
+        std::mem::forget(served);
+    }
+    outcome.and(saved)
+}

@@ -1,0 +1,211 @@
+//! The files that an unfinished instant restore keeps in its data directory. The mount hides them.
+
+use super::deferred::DeferredFiles;
+use crate::restore::{
+    Network, Start, Until,
+    files::{self, Owner, failed},
+};
+use holdfast_core::{ErrorKind, SnapshotId, shell};
+use holdfast_fs::{is_ours_alone, open_below, open_dir};
+use holdfast_restore_core::{
+    RestoreError, Result,
+    fuse::{self, refusal},
+    overlay::PageMap,
+};
+use rustix::{
+    fs::{self, AtFlags, Mode, OFlags},
+    io::Errno,
+};
+use serde::{Deserialize, Serialize};
+use std::{
+    fs::File,
+    os::fd::{AsFd as _, BorrowedFd, OwnedFd},
+    path::{Path, PathBuf},
+};
+
+/// The directory with the state, the page maps and the log of the background process.
+pub(super) const DIR: &str = ".holdfast-instant";
+pub(super) const STATE_FILE: &str = "state.json";
+pub(super) const MAPS_FILE: &str = "pages";
+pub(super) const LOG_FILE: &str = "log";
+/// The file in which the mount reports its progress. It is not stored.
+pub(super) const STATUS_FILE: &str = ".holdfast-status";
+/// The name of the control file in `global` while pages are missing.
+pub(crate) const CONTROL_NAME: &str = "pg_control.instant";
+pub(super) const CONTROL_PATH: &str = "global/pg_control";
+/// Maximum length of the state and the status. It allows for thousands of tablespaces.
+pub(super) const LEN_MAX: usize = 4 << 20;
+const VERSION: u32 = 1;
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct State {
+    version: u32,
+    pub(super) snapshot: SnapshotId,
+    /// `None` for a temporary server.
+    pub(super) server: Option<Server>,
+    /// The data directory, followed by the tablespaces of a temporary server.
+    pub(super) trees: Vec<Tree>,
+}
+
+/// How the server is started.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Server {
+    pub(super) major: u32,
+    options: Option<String>,
+    until: Until,
+    for_others: bool,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Tree {
+    /// Its path in the snapshot.
+    pub path: String,
+    /// The resolved path of its directory.
+    pub dir: PathBuf,
+}
+
+impl Server {
+    pub(super) fn start(&self, dir: &Path) -> Start {
+        Start {
+            dir: dir.to_owned(),
+            major: self.major,
+            options: self.options.clone(),
+            until: self.until,
+            network: Network::Shared,
+            for_others: self.for_others,
+        }
+    }
+}
+
+impl State {
+    /// Writes the state, and page maps in which every page is missing.
+    pub fn create(
+        data_dir: BorrowedFd<'_>,
+        snapshot: SnapshotId,
+        server: Option<&Start>,
+        trees: Vec<(Tree, &DeferredFiles)>,
+    ) -> Result<()> {
+        let all_files = trees.iter().flat_map(|(_, files)| files.iter());
+        let maps_len: u64 = all_files.map(|(_, file)| PageMap::stored_len(file.size)).sum();
+        let state = Self {
+            version: VERSION,
+            snapshot,
+            server: server.map(|start| Server {
+                major: start.major,
+                options: start.options.clone(),
+                until: start.until,
+                for_others: start.for_others,
+            }),
+            trees: trees.into_iter().map(|(tree, _)| tree).collect(),
+        };
+        let bytes = serde_json::to_vec(&state)
+            .map_err(|_| RestoreError::Invalid("an instant restore requires paths that are valid UTF-8"))?;
+        remove(data_dir)?;
+        let dir = files::make_dir(data_dir, DIR.as_bytes())?;
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
+        let maps = open_below(&dir, MAPS_FILE.as_bytes(), flags, Mode::RUSR | Mode::WUSR);
+        // Allocate the maps now, so that they can be saved on a full disk.
+        let allocate = |maps: OwnedFd| match fs::fallocate(&maps, fs::FallocateFlags::empty(), 0, maps_len) {
+            Err(Errno::OPNOTSUPP | Errno::INVAL) => fs::ftruncate(&maps, maps_len),
+            outcome => outcome,
+        };
+        maps.and_then(allocate)
+            .map_err(failed("create", MAPS_FILE.as_bytes()))?;
+        let root = Owner {
+            uid: 0,
+            gid: 0,
+            group_reads: false,
+        };
+        files::write(dir.as_fd(), STATE_FILE.as_bytes(), &bytes, root)
+    }
+
+    /// Reads the state of the unmounted directory at `path`. Also returns the handle of the state's directory.
+    pub(super) fn read(data_dir: BorrowedFd<'_>, path: &Path) -> Result<(Self, OwnedFd)> {
+        let unusable = |kind, reason: &str| {
+            refusal(
+                kind,
+                format!("the state of the instant restore in {} {reason}", path.display()),
+                "run this command as the user who started the restore; without the state, restore again",
+            )
+        };
+        let dir = match open_dir(data_dir, DIR.as_bytes()) {
+            Ok(dir) if fs::fstat(&dir).is_ok_and(|stat| is_ours_alone(&stat)) => dir,
+            Ok(_) | Err(Errno::ACCESS) => return Err(unusable(ErrorKind::Denied, "belongs to another user")),
+            Err(errno) => {
+                return Err(unusable(
+                    ErrorKind::NotFound,
+                    &format!("cannot be opened: {errno}"),
+                ));
+            }
+        };
+        let bytes = files::read(dir.as_fd(), STATE_FILE.as_bytes(), LEN_MAX)?.unwrap_or_default();
+        match serde_json::from_slice::<Self>(&bytes) {
+            Ok(state) if state.version == VERSION && !state.trees.is_empty() => Ok((state, dir)),
+            _ => Err(unusable(
+                ErrorKind::Corrupt,
+                "is damaged, or from another version",
+            )),
+        }
+    }
+}
+
+/// Opens a file in the state's directory.
+pub(super) fn open(state_dir: &OwnedFd, name: &str, flags: OFlags) -> Result<File> {
+    let mode = if flags.contains(OFlags::CREATE) {
+        Mode::RUSR | Mode::WUSR
+    } else {
+        Mode::empty()
+    };
+    let file = open_below(state_dir, name.as_bytes(), flags, mode);
+    Ok(file
+        .map_err(failed("open", format!("{DIR}/{name}").as_bytes()))?
+        .into())
+}
+
+/// Removes the state's directory if it exists.
+pub(super) fn remove(data_dir: BorrowedFd<'_>) -> Result<()> {
+    let failed = || failed("remove", DIR.as_bytes());
+    let dir = match open_dir(data_dir, DIR.as_bytes()) {
+        Err(Errno::NOENT) => return Ok(()),
+        dir => dir.map_err(failed())?,
+    };
+    for (name, _) in files::list(dir.as_fd()).map_err(failed())? {
+        files::remove(dir.as_fd(), &name)?;
+    }
+    fs::unlinkat(data_dir, DIR, AtFlags::REMOVEDIR).map_err(failed())
+}
+
+/// Whether the unmounted directory at `path` lacks pages.
+pub(super) fn is_unfinished(path: &Path) -> bool {
+    path.join("global").join(CONTROL_NAME).symlink_metadata().is_ok()
+}
+
+/// Refuses to restore over an instant restore, which may have commits that exist nowhere else.
+pub(crate) fn refuse_overwrite(path: &Path) -> Result<()> {
+    let names = path.read_dir().into_iter().flatten().flatten();
+    if names.map(|entry| entry.file_name()).eq([DIR]) {
+        return Err(refusal(
+            ErrorKind::Conflict,
+            format!(
+                "{} still contains {DIR}, from a discarded instant restore",
+                path.display()
+            ),
+            "delete that directory",
+        ));
+    }
+    if !fuse::is_disconnected(path) && !is_unfinished(path) && !path.join(STATUS_FILE).exists() {
+        return Ok(());
+    }
+    let dir = shell::quoted(&path.to_string_lossy());
+    Err(refusal(
+        ErrorKind::Conflict,
+        format!(
+            "{} holds an unfinished instant restore, which may have new commits",
+            path.display()
+        ),
+        format!(
+            "on that host, continue it with `holdfastctl instant resume {dir}`; to discard it, run `holdfastctl instant \
+             stop {dir}` and delete the directory (holdfast-agent has the same commands)"
+        ),
+    ))
+}

@@ -1,0 +1,419 @@
+//! A temporary PostgreSQL server in a restore's directory, either empty or recovered from a physical backup.
+//!
+//! It uses the isolated settings of a test restore: no address, no archiving, no replication, and where
+//! possible no network. It never contacts an agent, so its timeline exists only in that directory.
+
+use super::{preload, running, scratch_settings};
+use crate::restore::{
+    Backup, DataDir, Network, RecoverTo, Request, ServerState, Start, Until, apply,
+    instant::{Deferral, served::Served},
+    programs, start,
+};
+use holdfast_core::{ErrorKind, HasKind as _, limits::PG_SETTINGS_MAX, shell};
+use holdfast_dump::{DumpError, Server, manifest::Database};
+use holdfast_postgres::{Lsn, PgError, SegmentSize, ServerRole, SettingsFile, StandbyLimits};
+use holdfast_process::RunAs;
+use holdfast_restore_core::{
+    RestoreError, Result,
+    error::{io_error, postgres::PostgresError},
+    fuse,
+    restorer::RestoreJob,
+    scratch_processes,
+};
+use std::{
+    ffi::OsString,
+    fs::{self, Permissions},
+    os::{
+        fd::AsFd as _,
+        unix::fs::{PermissionsExt as _, chown},
+    },
+    path::{Path, PathBuf},
+    sync::atomic::Ordering,
+};
+
+/// The superuser of an empty server. Its name must differ from the roles of a dump.
+pub(crate) const SUPERUSER: &str = "holdfast-scratch";
+/// The user that runs an empty server when this process is root. A dump can execute code, so `postgres`, which owns
+/// real clusters, is avoided.
+const NOBODY: RunAs = RunAs {
+    uid: 65534,
+    gid: 65534,
+};
+const INITDB_SEGMENT_LEN: u64 = 16 << 20;
+const DATA_DIR: &str = "data";
+const SOCKET_DIR: &str = "s";
+const SETTINGS: &str = "postgresql.conf";
+const AUTO_SETTINGS: &str = "postgresql.auto.conf";
+
+/// A WAL record at which replay stops.
+#[derive(Debug, Clone, Copy)]
+pub struct Stop {
+    /// The start of the record.
+    pub lsn: Lsn,
+    /// Whether the record itself is replayed.
+    pub is_inclusive: bool,
+}
+
+/// A running temporary server, which is stopped on drop. The caller removes the directory.
+pub struct ScratchServer {
+    dir: PathBuf,
+    is_detached: bool,
+    /// Whether the last start ended with a hot standby that has paused.
+    is_paused: bool,
+    /// The mounts through which a physical backup is read on demand. They are removed after the server has stopped.
+    served: Option<Served>,
+}
+
+impl Drop for ScratchServer {
+    fn drop(&mut self) {
+        if !self.is_detached
+            && let Err(error) = scratch_processes::stop(&self.dir)
+        {
+            tracing::error!(%error, dir = %self.dir.display(), "cannot stop the scratch server");
+        }
+    }
+}
+
+impl ScratchServer {
+    /// Starts an empty server that can load these databases under these names. It runs with `network` where the
+    /// host permits that.
+    pub fn init(
+        job: &RestoreJob<'_>,
+        major: u32,
+        databases: &[(&Database, &str)],
+        network: Network,
+    ) -> Result<Self> {
+        let scratch = Self::prepare(job)?;
+        let bin = find_programs(major)?;
+        let data = scratch.make_private_dir(DATA_DIR, NOBODY)?;
+        let mut command = NOBODY.command(&bin.join("initdb"), Network::Shared);
+        command.args([
+            "--no-sync",
+            "--auth=trust",
+            "--encoding=UTF8",
+            "--locale=C",
+            "--username",
+            SUPERUSER,
+        ]);
+        let output = command
+            .arg(&data)
+            .current_dir(&data)
+            .output()
+            .map_err(io_error("run initdb in", &data))?;
+        if !output.status.success() {
+            let message = format!(
+                "initdb failed in {}, which must be accessible to other users: {}",
+                scratch.dir.display(),
+                String::from_utf8_lossy(&output.stderr).trim()
+            );
+            return Err(DumpError::new(ErrorKind::Io, message).into());
+        }
+        let segment_size = SegmentSize::new(INITDB_SEGMENT_LEN).map_err(invalid_settings)?;
+        let extensions = preload::for_dump(&bin, databases).map_err(invalid_settings)?;
+        scratch.configure(major, segment_size, None, &extensions)?;
+        scratch.start(job, major, network, Until::Ready)?;
+        Ok(scratch)
+    }
+
+    /// Restores a physical backup and recovers it. Where FUSE is available, relation files are read on demand. Also returns warnings about the recovery.
+    pub fn recover(
+        job: &mut RestoreJob<'_>,
+        backup: &Backup,
+        recover_to: Option<RecoverTo>,
+        accept_loss: bool,
+    ) -> Result<(Self, Vec<String>)> {
+        Self::recover_until(job, backup, recover_to, accept_loss, None)
+    }
+
+    /// Like [`Self::recover`]. With `stop`, which must not be after the recovery target, replay ends there. If possible,
+    /// the server then remains a paused hot standby; see [`Self::is_paused`].
+    pub fn recover_until(
+        job: &mut RestoreJob<'_>,
+        backup: &Backup,
+        recover_to: Option<RecoverTo>,
+        accept_loss: bool,
+        stop: Option<Stop>,
+    ) -> Result<(Self, Vec<String>)> {
+        let refuse = |message: &str| Err(DumpError::new(ErrorKind::Conflict, message).into());
+        let manifest = &backup.manifest;
+        if manifest.lacks_files(job.snapshot.root().clear.partial) {
+            return refuse(
+                "the snapshot lacks files of the cluster, so rows could be missing; select another snapshot",
+            );
+        }
+        let mut scratch = Self::prepare(job)?;
+        find_programs(manifest.version)?;
+        let tablespaces = manifest
+            .tablespaces
+            .iter()
+            .filter(|tablespace| tablespace.is_outside());
+        let request = Request {
+            dir: scratch.dir.join(DATA_DIR),
+            tablespaces: tablespaces
+                .map(|tablespace| {
+                    let mut mapping = OsString::from(format!("{}=", tablespace.oid));
+                    mapping.push(scratch.dir.join(format!("tablespace-{}", tablespace.oid)));
+                    mapping
+                })
+                .collect(),
+            in_place: false,
+            recover_to,
+            guards_tablespaces: false,
+            accept_loss,
+            checks_space: !job.options.no_space_check,
+            allowed: None,
+            role: ServerRole::Copy,
+        };
+        let options = holdfast_restore_core::RestoreOptions {
+            dry_run: false,
+            ..job.options.clone()
+        };
+        let mut notes = Vec::new();
+        let deferral = match fuse::probe(&scratch.dir) {
+            Ok(()) => Deferral::OnDemand,
+            Err(error) => {
+                notes.push(format!(
+                    "the whole cluster was restored to scratch space ({error})"
+                ));
+                Deferral::Nothing
+            }
+        };
+        let restored =
+            apply::run_deferring(job.opener, &job.snapshot, backup, &request, &options, &deferral)?;
+        if !restored.complete {
+            let message = "files of the backup could not be restored; run `holdfastctl verify --read-data`, or select another snapshot";
+            return Err(DumpError::new(ErrorKind::Corrupt, message).into());
+        }
+        // Replay would create these tablespaces at their original locations, which the production server may be using.
+        let tablespaces_in_wal = &restored.made_elsewhere;
+        if !tablespaces_in_wal.is_empty() {
+            return refuse(
+                "a tablespace was created between the backup and the target; select an earlier time or a later backup",
+            );
+        }
+        let extensions = preload::for_backup(job.opener, &job.snapshot, manifest.version)?;
+        if let Deferral::OnDemand = deferral {
+            scratch.served = Some(Served::mount(&request.dir, &job.snapshot)?);
+        }
+        // A hot standby needs as many worker processes as the original, so it cannot keep the workers of preloaded
+        // libraries from starting.
+        let pauses = stop.is_some() && !preload::is_needed_for_tables(&extensions);
+        let (until, extensions) = if pauses {
+            (Until::Paused, "")
+        } else {
+            (Until::Ready, extensions.as_str())
+        };
+        let limits = (restored.way.as_ref())
+            .and_then(|path| path.limits)
+            .or(backup.standby_limits());
+        scratch.configure(manifest.version, manifest.wal_segment_size, limits, extensions)?;
+        if let Some(stop) = stop {
+            scratch.set_target(stop, until)?;
+        }
+        let started = scratch.start(job, manifest.version, Network::None, until);
+        scratch.is_paused = started.map_err(|error| scratch.explain(error))? == ServerState::Reading;
+        if let Some(recovery_path) = restored.way {
+            notes.extend(
+                recovery_path
+                    .missing
+                    .map(|missing| format!("the archive lacks WAL: {missing}")),
+            );
+            notes.extend(
+                recovery_path
+                    .notes
+                    .into_iter()
+                    .map(|note| format!("{}; {}", note.text, note.next)),
+            );
+        }
+        if manifest.damaged_count > 0 {
+            notes.push(format!(
+                "{} pages of the cluster had wrong checksums when it was backed up",
+                manifest.damaged_count
+            ));
+        }
+        Ok((scratch, notes))
+    }
+
+    /// Whether the server paused at its stop. PostgreSQL promotes itself instead if it cannot accept queries there, for
+    /// example while a transaction has many subtransactions.
+    pub fn is_paused(&self) -> bool {
+        self.is_paused
+    }
+
+    /// Restarts a paused server, which replays up to a later stop.
+    pub fn advance(&mut self, job: &RestoreJob<'_>, major: u32, stop: Stop) -> Result<()> {
+        let dir = self.dir.join(DATA_DIR);
+        let handle = fs::File::open(&dir).map_err(io_error("open", &dir))?;
+        // A clean shutdown makes a restartpoint, so only the WAL since the last checkpoint is replayed again.
+        running::stop(handle.as_fd(), &dir, major)?;
+        self.set_target(stop, Until::Paused)?;
+        let started = self.start(job, major, Network::None, Until::Paused);
+        self.is_paused = started.map_err(|error| self.explain(error))? == ServerState::Reading;
+        Ok(())
+    }
+
+    /// How to connect as `user`. A superuser's sessions ignore the restored settings of roles and databases.
+    pub fn server(&self, user: &str, is_superuser: bool) -> Server {
+        let options = if is_superuser {
+            scratch_settings::SESSION
+        } else {
+            ""
+        };
+        Server::scratch(&self.dir.join(SOCKET_DIR), scratch_settings::PORT, user, options)
+    }
+
+    /// Adds the cause to an error of the server, which sees a failed fetch only as an I/O error.
+    pub fn explain(&self, error: RestoreError) -> RestoreError {
+        match self.served.as_ref().and_then(Served::last_error) {
+            Some(cause) if error.kind() != ErrorKind::Interrupted => DumpError::new(
+                error.kind(),
+                format!("{error} (the backup could not be read: {cause})"),
+            )
+            .into(),
+            _ => error,
+        }
+    }
+
+    /// Leaves the server running.
+    pub fn detach(mut self) {
+        self.is_detached = true;
+    }
+
+    /// Checks the job's directory and lets other users traverse it. No server runs yet.
+    fn prepare(job: &RestoreJob<'_>) -> Result<Self> {
+        let dir = job.dir.canonicalize().map_err(io_error("resolve", &job.dir))?;
+        if !scratch_settings::fits_socket(&dir.join(SOCKET_DIR)) {
+            let message = format!(
+                "{} is too long for a socket; set TMPDIR, or scratch in agent.toml, to a shorter path",
+                dir.display()
+            );
+            return Err(DumpError::invalid(message).into());
+        }
+        set_mode(&dir, 0o711)?;
+        Ok(Self {
+            dir,
+            is_detached: false,
+            is_paused: false,
+            served: None,
+        })
+    }
+
+    fn make_private_dir(&self, name: &str, owner: RunAs) -> Result<PathBuf> {
+        let path = self.dir.join(name);
+        fs::create_dir(&path).map_err(io_error("create", &path))?;
+        set_mode(&path, 0o700)?;
+        if rustix::process::geteuid().is_root() {
+            chown(&path, Some(owner.uid), Some(owner.gid)).map_err(io_error("change the owner of", &path))?;
+        }
+        Ok(path)
+    }
+
+    /// Writes the isolated configuration.
+    fn configure(
+        &self,
+        major: u32,
+        segment_size: SegmentSize,
+        limits: Option<StandbyLimits>,
+        more_settings: &str,
+    ) -> Result<()> {
+        let dir = self.dir.join(DATA_DIR);
+        let data = DataDir::open(&dir)?;
+        let socket = self.make_private_dir(SOCKET_DIR, data.owner())?;
+        let (config, hba_file) = (self.dir.join(SETTINGS), self.dir.join("pg_hba.conf"));
+        let settings = scratch_settings::settings(major, segment_size, limits, &socket, &hba_file)
+            .map_err(invalid_settings)?
+            + more_settings;
+        for (path, text) in [
+            (&config, settings.as_str()),
+            (&hba_file, scratch_settings::ACCESS),
+        ] {
+            fs::write(path, text).map_err(io_error("write", path))?;
+            set_mode(path, 0o644)?;
+        }
+        let restored = data.read(AUTO_SETTINGS, PG_SETTINGS_MAX + 1)?.unwrap_or_default();
+        data.write(
+            AUTO_SETTINGS,
+            &scratch_settings::recovery_only(&restored).map_err(invalid_settings)?,
+        )
+    }
+
+    /// Replaces the recovery target.
+    fn set_target(&self, stop: Stop, until: Until) -> Result<()> {
+        let data = DataDir::open(&self.dir.join(DATA_DIR))?;
+        let text = data.read(AUTO_SETTINGS, PG_SETTINGS_MAX + 1)?.unwrap_or_default();
+        let mut file = SettingsFile::parse(&text).map_err(invalid_settings)?;
+        file.remove(|name| name.starts_with("recovery_target") && name != "recovery_target_timeline");
+        let pauses = until == Until::Paused;
+        for (name, value) in [
+            ("recovery_target_lsn", stop.lsn.to_string()),
+            ("recovery_target_inclusive", stop.is_inclusive.to_string()),
+            (
+                "recovery_target_action",
+                if pauses { "pause" } else { "promote" }.to_owned(),
+            ),
+            ("hot_standby", pauses.to_string()),
+        ] {
+            file.set(name, &value).map_err(invalid_settings)?;
+        }
+        data.write(AUTO_SETTINGS, file.render())
+    }
+
+    /// Starts the configured server, and waits until it has paused or accepts writes.
+    fn start(&self, job: &RestoreJob<'_>, major: u32, network: Network, until: Until) -> Result<ServerState> {
+        let dir = self.dir.join(DATA_DIR);
+        let data = DataDir::open(&dir)?;
+        let config = shell::quoted(&self.dir.join(SETTINGS).display().to_string());
+        let request = Start {
+            dir,
+            major,
+            options: Some(format!("-c config_file={config} -c archive_mode=off")),
+            until,
+            // Fall back to the host's network if the server cannot be isolated from it.
+            network: data
+                .owner()
+                .try_without_network()
+                .map_or(Network::Shared, |()| network),
+            for_others: true,
+        };
+        match start(&request, |_| !job.options.cancel.load(Ordering::Relaxed)) {
+            Ok(started) => Ok(started.state),
+            // Quote the log in the error, because the log file is about to be removed.
+            Err(RestoreError::Postgres(PostgresError::NotRecovered { said: output, .. })) => {
+                let reason = output
+                    .lines()
+                    .find(|line| line.contains("FATAL:") || line.contains("PANIC:"));
+                let message = format!(
+                    "the scratch server did not start: {}",
+                    reason.or(output.lines().next_back()).unwrap_or_default()
+                );
+                Err(DumpError::new(ErrorKind::Io, message).into())
+            }
+            Err(RestoreError::Postgres(PostgresError::Replaceable { above, .. })) => {
+                let message = format!(
+                    "the scratch server was not started, because other users can write to {above}; make root its only \
+                     writer, or change TMPDIR or scratch in agent.toml"
+                );
+                Err(DumpError::new(ErrorKind::Denied, message).into())
+            }
+            Err(error) => Err(error),
+        }
+    }
+}
+
+fn find_programs(major: u32) -> Result<PathBuf> {
+    programs(major, NOBODY).ok_or_else(|| {
+        let message = format!("this operation starts a scratch server; install the server programs of PostgreSQL {major} on this host, or add their directory to PATH (bin_dir selects only client programs)");
+        DumpError::new(ErrorKind::Unsupported, message).into()
+    })
+}
+
+fn invalid_settings(source: PgError) -> PostgresError {
+    PostgresError::File {
+        what: "the scratch server's settings".into(),
+        source,
+    }
+}
+
+fn set_mode(path: &Path, mode: u32) -> Result<()> {
+    fs::set_permissions(path, Permissions::from_mode(mode)).map_err(io_error("change the mode of", path))
+}

@@ -1,0 +1,109 @@
+//! Writes the WAL that a recovery needs into `pg_wal`.
+
+use crate::restore::{RecoveryPath, files::failed};
+use holdfast_fs::{open_below, open_file};
+use holdfast_postgres::{LastPart, SegmentSize, Switch};
+use holdfast_restore_core::{BlobOpener, RestoreError, Result, read::journal::Journal};
+use rustix::{
+    fs::{self, Mode, OFlags},
+    io::Errno,
+};
+use std::{
+    fs::File,
+    io::{self, Read as _, Seek as _, SeekFrom},
+    os::fd::BorrowedFd,
+};
+
+/// Writes the journal files of a recovery path into `pg_wal`. Each gets its final name only when it is complete. Other
+/// files there are kept.
+pub(crate) fn place(
+    opener: &mut BlobOpener,
+    journal: &Journal,
+    path: &RecoveryPath,
+    wal: BorrowedFd<'_>,
+    mut on_written: impl FnMut(u64) -> Result<()>,
+) -> Result<()> {
+    for name in &path.files {
+        let Some(expected) = journal.files().get(name) else {
+            continue;
+        };
+        let temporary = format!(".holdfast-{name}");
+        // PostgreSQL does not look for `.partial` files.
+        let final_name = name.strip_suffix(".partial").unwrap_or(name);
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC;
+        let file = open_below(wal, temporary.as_bytes(), flags, Mode::RUSR | Mode::WUSR)
+            .map_err(failed("create", name.as_bytes()))?;
+        let mut file = File::from(file);
+        let len = journal.write(opener, name, &mut file)?;
+        if len != expected.len {
+            return Err(RestoreError::Protocol(
+                "the length of a file differs from that in the catalog",
+            ));
+        }
+        fs::renameat(wal, &temporary, wal, final_name).map_err(failed("rename", name.as_bytes()))?;
+        if journal.streamed_file(name).is_some() && final_name != name.as_str() {
+            // Mark a streamed partial segment as archived. Otherwise the server would archive the zero-padded file as a
+            // finished segment.
+            let done = format!("archive_status/{final_name}.done");
+            open_below(wal, done.as_bytes(), flags, Mode::RUSR | Mode::WUSR)
+                .map_err(failed("create", done.as_bytes()))?;
+        }
+        on_written(len)?;
+    }
+    Ok(())
+}
+
+/// Zeroes the part of the last segment that is not on the recovery path, as a promotion does in its copy. The server
+/// would otherwise replay every readable record there.
+pub(crate) fn zero_remainder(part: LastPart, wal: BorrowedFd<'_>) -> Result<()> {
+    let LastPart {
+        segment,
+        until: Some(until),
+    } = part
+    else {
+        return Ok(());
+    };
+    let name = segment.to_string();
+    let flags = OFlags::WRONLY | OFlags::NONBLOCK;
+    let file =
+        open_below(wal, name.as_bytes(), flags, Mode::empty()).map_err(failed("open", name.as_bytes()))?;
+    let mut file = File::from(file);
+    let from = u64::from(segment.size().offset_at(until));
+    let zeros = io::repeat(0).take(u64::from(segment.size().bytes()) - from);
+    file.seek(SeekFrom::Start(from))
+        .and_then(|_| io::copy(&mut { zeros }, &mut file))
+        .map_err(|source| RestoreError::io("write", name, source))?;
+    Ok(())
+}
+
+/// Recreates the last segment of a timeline that ended in mid-segment, from the first segment of the next timeline.
+///
+/// Replay does not need this segment, but the WAL summarizer (`summarize_wal`) does. Without it the summarizer fails
+/// forever, and no WAL is removed. The file is marked as archived, because it is not a complete segment.
+pub(crate) fn recreate_last_segment(switch: Switch, size: SegmentSize, wal: BorrowedFd<'_>) -> Result<()> {
+    let [segment, next] = [switch.left, switch.begun].map(|timeline| size.segment_at(timeline, switch.at));
+    // There is nothing to do if the next timeline's segment is absent, or if the switch is at a segment boundary.
+    let (Ok(mut from), 1..) = (
+        open_file(wal, next.to_string().as_bytes()),
+        size.offset_at(switch.at),
+    ) else {
+        return Ok(());
+    };
+    let name = segment.to_string();
+    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
+    let create = |name: &str| open_below(wal, name.as_bytes(), flags, Mode::RUSR | Mode::WUSR);
+    let mut to = match create(&name) {
+        Err(Errno::EXIST) => return Ok(()),
+        file => File::from(file.map_err(failed("create", name.as_bytes()))?),
+    };
+    let done = format!("archive_status/{name}.done");
+    create(&done).map_err(failed("create", done.as_bytes()))?;
+    io::copy(&mut from, &mut to).map_err(|source| RestoreError::io("write", name, source))?;
+    zero_remainder(
+        LastPart {
+            segment,
+            until: Some(switch.at),
+        },
+        wal,
+    )
+}

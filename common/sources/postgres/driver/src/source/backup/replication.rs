@@ -1,0 +1,309 @@
+//! Takes a physical backup with the replication command `BASE_BACKUP`, for a server whose files the agent cannot read.
+//!
+//! The server sends its files and then the WAL that makes them consistent. They are stored as they arrive, in the same
+//! trees as a local backup. A temporary slot of the same connection retains the WAL, so the server releases everything
+//! when that connection ends.
+
+mod archives;
+mod backup_manifest;
+mod protocol;
+mod warnings;
+
+use super::{
+    BackupContext, check_control, configuration,
+    manifest::{self, Manifest},
+    manifest_tablespace, slot_name, standby,
+};
+use crate::source::{
+    connection::ReplicationConnection,
+    server::{Server, Tablespace},
+    session::{Session, column},
+};
+use archives::{Archives, ClusterFormat};
+use holdfast_core::{Clock as _, ErrorKind, SystemClock};
+use holdfast_engine::{
+    blocking::blocking,
+    engine::{Outcome, StreamWriter, record_problem},
+    error::{AgentError, Result},
+    job_context::Phase,
+    selection::postgres::pages::{DamagedPage, PageWatch},
+    sources::writer::SnapshotWriter,
+};
+use holdfast_postgres::{Lsn, PAGE_LEN, PageCheck, SegmentSize};
+use holdfast_proto::v1::WalRange;
+use protocol::BaseBackup;
+use std::{sync::Arc, time::Duration};
+
+/// The `application_name` of the connection. It does not match the agent's entry in `synchronous_standby_names`.
+const APPLICATION_NAME: &str = "holdfast backup";
+/// Queries what `pg_control` would tell, because that file arrives last. A tablespace with a relative location is an
+/// in-place tablespace.
+const FORMAT_QUERY: &str = "SELECT current_setting('block_size')::int4, current_setting('wal_segment_size'), \
+    (SELECT setting::int4 FROM pg_settings WHERE name = 'segment_size'), current_setting('data_checksums') = 'on', \
+    (SELECT min(spcname::text) FROM pg_tablespace \
+    WHERE spcname NOT IN ('pg_default', 'pg_global') AND pg_tablespace_location(oid) NOT LIKE '/%'), \
+    (pg_control_checkpoint()).redo_lsn::text";
+/// Timeout for the query that looks for the cause of a failed transfer.
+const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What the agent learns through SQL before the backup starts.
+struct Description {
+    server: Server,
+    format: ClusterFormat,
+    tablespaces: Vec<Tablespace>,
+    /// The redo position of the last checkpoint, from which a new slot retains WAL.
+    checkpoint: Lsn,
+    /// A `postgresql.conf` for a server that does not send one.
+    settings_file: Vec<u8>,
+    /// The description of configuration files outside the data directory.
+    external_config: configuration::Files,
+    /// A warning about a standby that may be stale.
+    staleness: Option<String>,
+    started_at_ms: u64,
+}
+
+/// The result of the transfer.
+struct Received {
+    wal: Option<WalRange>,
+    /// The path and the description of each problem.
+    problems: Vec<(String, String)>,
+    notes: Vec<String>,
+}
+
+/// Stores a backup, and returns its outcome and the notes on files that the server left out.
+///
+/// # Errors
+/// If the server reports an error or disconnects, anything that it sent fails validation, the engine fails, or the run
+/// is cancelled.
+pub(crate) async fn take(
+    request: &BackupContext,
+    writer: &SnapshotWriter<'_>,
+) -> Result<(Outcome, Vec<String>)> {
+    let (description, connection) = prepare(request).await.map_err(server_failure)?;
+    tracing::debug!(target: "holdfast::phase", phase = "backup-start");
+    let command = protocol::command(
+        description.server.version,
+        &request.label,
+        request.fast_checkpoint,
+    );
+    let (version, cancel) = (description.server.version, Arc::clone(&request.cancel));
+    let settings = request.settings.clone();
+    let mut backup =
+        blocking(move || BaseBackup::start(connection, &settings, version, &command, cancel)).await?;
+    let (start, server) = (backup.start, &description.server);
+    tracing::info!(%start, version = server.version_text, is_standby = server.is_standby, "PostgreSQL backup started");
+    writer.context.set_phase(Phase::Walk);
+    let retained_from = description.checkpoint;
+    let transfer = writer
+        .streams(move |streams| {
+            let result = receive(streams, &mut backup, &description);
+            // The engine reports a failed read as a file error. The connection's own error has the right kind.
+            result.map_err(|error| backup.take_failure().unwrap_or(error))
+        })
+        .await;
+    let (mut outcome, received) = match transfer {
+        Err(
+            error @ AgentError::Server {
+                kind: ErrorKind::Unavailable,
+                ..
+            },
+        ) if exceeds_slot_limit(request, retained_from).await => {
+            return Err(conflict(&format!(
+                "it wrote more WAL during the backup than max_slot_wal_keep_size allows; raise that setting, or back \
+                 up when the server is less busy ({error})"
+            )));
+        }
+        other => other?,
+    };
+    outcome.wal = received.wal;
+    for (path, reason) in received.problems {
+        record_problem(&request.stats, &mut outcome.problems, path.into_bytes(), &reason);
+    }
+    Ok((outcome, received.notes))
+}
+
+/// Whether the WAL since `retained_from` exceeds the limit at which a server ends the connection that holds a slot.
+async fn exceeds_slot_limit(request: &BackupContext, retained_from: Lsn) -> bool {
+    let sql = format!(
+        "SELECT pg_size_bytes(current_setting('max_slot_wal_keep_size')) BETWEEN 0 AND CASE WHEN pg_is_in_recovery() \
+         THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_lsn() END - '{retained_from}'::pg_lsn"
+    );
+    let query = async {
+        // The engine has set the job's flag to stop its workers.
+        let session = Session::open(&request.settings, &Arc::default()).await?;
+        column::<bool>(&session.last_row("query the WAL position", &sql).await?, 0)
+    };
+    matches!(tokio::time::timeout(DIAGNOSIS_TIMEOUT, query).await, Ok(Ok(true)))
+}
+
+/// Runs every step of a backup that precedes `BASE_BACKUP`, which would start a checkpoint.
+pub(crate) async fn check(request: &BackupContext) -> Result<()> {
+    prepare(request).await?.1.close().await;
+    Ok(())
+}
+
+/// Checks that the server can be backed up, and opens a replication connection whose slot retains the WAL.
+async fn prepare(request: &BackupContext) -> Result<(Description, ReplicationConnection)> {
+    let description = describe(request).await?;
+    let mut connection = ReplicationConnection::connect(&request.settings, APPLICATION_NAME).await?;
+    if connection.identify().await?.system_id != description.server.system_id {
+        return Err(conflict(
+            "two connections reached different clusters; set `connection` in agent.toml to a single server",
+        ));
+    }
+    connection.create_temporary_slot(&slot_name(&request.run)).await?;
+    Ok((description, connection))
+}
+
+async fn describe(request: &BackupContext) -> Result<Description> {
+    let started_at_ms = SystemClock.wall();
+    let session = Session::open(&request.settings, &request.cancel).await?;
+    let server = Server::query(&session, &request.settings.files).await?;
+    let tablespaces = Server::tablespaces(&session).await?;
+    let settings_file = configuration::generate(&session).await?;
+    let external_config = configuration::describe_isolated(&session, &server).await?;
+    let staleness = if server.is_standby {
+        standby::staleness_warning(&session).await?
+    } else {
+        None
+    };
+    let row = session
+        .last_row("query the PostgreSQL server's settings", FORMAT_QUERY)
+        .await?;
+    if usize::try_from(column::<i32>(&row, 0)?) != Ok(PAGE_LEN) {
+        return Err(failure(ErrorKind::Unsupported, "only 8 KiB pages are supported"));
+    }
+    // Some server versions leave such a tablespace out without a warning.
+    if let Some(name) = column::<Option<&str>>(&row, 4)? {
+        let message = format!("`method: replication` does not support the in-place tablespace {name}");
+        return Err(failure(ErrorKind::Unsupported, message));
+    }
+    let format = ClusterFormat {
+        segment_size: SegmentSize::from_setting(column(&row, 1)?)?,
+        blocks_per_file: column::<i32>(&row, 2)?.cast_unsigned(),
+        has_checksums: column(&row, 3)?,
+    };
+    Ok(Description {
+        server,
+        format,
+        tablespaces,
+        checkpoint: column::<&str>(&row, 5)?.parse()?,
+        settings_file,
+        external_config,
+        staleness,
+        started_at_ms,
+    })
+}
+
+/// Receives the whole backup, and verifies it before any tree is added to the snapshot. Blocks.
+fn receive(
+    streams: &mut StreamWriter<'_>,
+    backup: &mut BaseBackup,
+    description: &Description,
+) -> Result<Received> {
+    let Description { server, format, .. } = description;
+    let (start, timeline) = (backup.start, backup.timeline);
+    let watch = Arc::new(PageWatch::new(PageCheck::WITH_CHECKSUMS, start));
+    let mut archives = Archives::new(streams, server, *format, (start, timeline), &watch);
+    for tablespace in in_sending_order(&description.tablespaces, &backup.tablespaces)? {
+        archives.receive_tablespace(streams, backup, tablespace)?;
+    }
+    archives.receive_data_directory(streams, backup)?;
+    backup.next_part()?;
+    backup_manifest::verify(&mut *backup, &archives.listing)?;
+    tracing::debug!(target: "holdfast::phase", phase = "backup-stop");
+    let end = backup.finish()?;
+
+    let control = archives.control()?;
+    check_control(server, &control, start)?;
+    archives.check_label()?;
+    let stop = archives.standby_end.unwrap_or(end.position);
+    if end.timeline != timeline || stop > end.position {
+        return Err(conflict(
+            "its timeline changed during the backup; run the backup again",
+        ));
+    }
+    archives.check_wal(stop)?;
+    let (damaged, damaged_count) = damaged_pages(&watch, stop, end.has_damaged_pages);
+    let mut problems: Vec<_> = (damaged.iter())
+        .map(|page| (format!("/postgresql/{}", page.file), page.problem()))
+        .collect();
+    let unlocated = (end.has_damaged_pages && damaged.is_empty())
+        .then(|| "the server found damaged pages; its log lists them".to_owned());
+    let general = unlocated.into_iter().chain(description.staleness.clone());
+    problems.extend(general.map(|reason| ("/postgresql".to_owned(), reason)));
+    let manifest = Manifest {
+        holdfast_postgres_backup: manifest::version(server.is_standby),
+        system_id: server.system_id,
+        version: server.version.major(),
+        server_version: server.version_text.clone(),
+        wal_segment_size: format.segment_size.bytes(),
+        data_checksums: control.data_checksums,
+        timeline,
+        start_lsn: start,
+        stop_lsn: stop,
+        started_at_ms: description.started_at_ms,
+        tablespaces: description.tablespaces.iter().map(manifest_tablespace).collect(),
+        damaged,
+        damaged_count,
+        unreadable_count: 0,
+        data_directory: server.data_directory.display().to_string(),
+    };
+    let mut described = description.external_config.clone();
+    described.insert("backup.json", manifest.to_json()?);
+    let notes = archives.finish(streams, described, description.settings_file.clone())?;
+    Ok(Received {
+        wal: super::wal_range(format.segment_size, timeline, start, stop),
+        problems,
+        notes,
+    })
+}
+
+/// Orders the known tablespaces as the server will send them. Fails unless it sends exactly those.
+fn in_sending_order<'t>(known: &'t [Tablespace], sent: &[u32]) -> Result<Vec<&'t Tablespace>> {
+    let find = |oid: &u32| known.iter().find(|tablespace| tablespace.oid == *oid);
+    let ordered: Option<Vec<_>> = sent.iter().map(find).collect();
+    let are_all_sent = known.iter().all(|tablespace| sent.contains(&tablespace.oid));
+    ordered.filter(|_| are_all_sent).ok_or_else(|| {
+        conflict("a tablespace was created or dropped while the backup was starting; run the backup again")
+    })
+}
+
+/// Returns the first damaged pages and their number.
+///
+/// The agent cannot read a page again, so it cannot tell a damaged page from one that was being written. The server
+/// can, and its verdict decides. It does not verify a page whose LSN is later than the start of the backup, however,
+/// so such a page is damaged in any case if its LSN is also later than the end.
+fn damaged_pages(watch: &PageWatch, stop: Lsn, is_confirmed: bool) -> (Vec<DamagedPage>, u64) {
+    if !is_confirmed {
+        watch.forget_damaged();
+    }
+    watch.end(stop);
+    watch.damaged()
+}
+
+fn failure(kind: ErrorKind, message: impl Into<String>) -> AgentError {
+    AgentError::Server {
+        action: "back up the PostgreSQL server",
+        message: message.into(),
+        kind,
+    }
+}
+
+/// Attributes an error of the replication connection to the server. It would otherwise count as a lost connection to
+/// the controllers, which repeat the backup without reporting a failure.
+fn server_failure(error: AgentError) -> AgentError {
+    match error {
+        AgentError::Remote(fault) => failure(fault.kind, fault.to_string()),
+        other => other,
+    }
+}
+
+fn conflict(message: &str) -> AgentError {
+    failure(ErrorKind::Conflict, message)
+}
+
+/// The error for data that does not follow the protocol, or that changed in transit.
+fn invalid_response(what: impl std::fmt::Display) -> AgentError {
+    failure(ErrorKind::Io, format!("its response is invalid: {what}"))
+}

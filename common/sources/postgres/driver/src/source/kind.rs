@@ -1,0 +1,225 @@
+//! Implements the source kind traits for `postgres`, using the backup, check and streaming code in
+//! [`crate::source`].
+
+use super::{
+    backup::{self, configuration, replication, standby},
+    stale_standby,
+};
+use crate::source::{
+    self as postgres, BackupContext, BackupResources, FileCapture, Part, ServerIdentity, StoredBackup,
+    WalFollower,
+};
+use async_trait::async_trait;
+use holdfast_core::SourceRef;
+use holdfast_engine::{
+    config::{ServerFiles, postgres::uses_replication},
+    engine::Outcome,
+    error::{AgentError, Result},
+    follow::FollowerContext,
+    job_context::{JobContext, Phase},
+    selection::Selection,
+    sources::{
+        interface::{Capture, Follower, SourceKind},
+        writer::{Pass, SnapshotWriter},
+    },
+};
+use holdfast_proto::v1::{CheckFinding, PostgresSpec};
+use std::{path::Path, sync::Arc};
+
+/// The account name that a snapshot records for the files of an isolated server, whose real name the agent cannot see.
+const ISOLATED_OWNER: &str = "postgres";
+
+pub struct Postgres(pub PostgresSpec);
+
+#[async_trait]
+impl SourceKind for Postgres {
+    async fn prepare(&self, context: &JobContext, source: &SourceRef) -> Result<Box<dyn Capture>> {
+        let request = backup_request(context, source, &self.0)?;
+        let server = backup::identify_server(&request)
+            .await
+            .map_err(|error| explain_outage(context, source, error))?;
+        let mut notes: Vec<String> = server
+            .alone_at
+            .iter()
+            .map(|_| postgres::NOT_RECEIVING.into())
+            .collect();
+        if request.settings.files.is_isolated() {
+            notes.extend(configuration::unsaved_note(&request).await?);
+        }
+        Ok(Box::new(PostgresCapture {
+            notes,
+            skipped_files: Vec::new(),
+            request,
+            server,
+            resources: None,
+        }))
+    }
+
+    async fn check(&self, context: &JobContext, source: &SourceRef) -> Result<Vec<CheckFinding>> {
+        let spec = &self.0;
+        let request = backup_request(context, source, spec)?;
+        let (config, agent_name) = (&context.config, &context.state.membership.name);
+        // Find the source name that `archive_command` must use, and the name of the section in `agent.toml`. For
+        // another agent's source, both are the name of the local section.
+        let section = holdfast_engine::config::postgres::section_of(config, agent_name, source)
+            .filter(|_| source.agent != *agent_name);
+        let (push_name, name) = section
+            .map_or((source.source.as_str(), spec.cluster.as_str()), |(name, _)| {
+                (name.as_str(), name.as_str())
+            });
+        let check_request = postgres::CheckRequest {
+            source: push_name,
+            name,
+            cluster: holdfast_engine::config::postgres::cluster_of(
+                config,
+                agent_name,
+                source,
+                &spec.cluster,
+            )?,
+            config,
+            full_name: source,
+            streaming: &spec.streaming,
+        };
+        let mut problems = super::check::check(&request, check_request)
+            .await
+            .map_err(|error| explain_outage(context, source, error))?;
+        if request.settings.files.is_isolated() && !spec.streaming.is_empty() && spec.members.is_empty() {
+            problems.extend(standby::streaming_finding(&request).await?);
+        }
+        Ok(problems.into_iter().map(CheckFinding::from).collect())
+    }
+
+    fn follower(&self) -> Option<Box<dyn Follower>> {
+        Some(Box::new(WalFollower::of(&self.0)?))
+    }
+}
+
+#[async_trait]
+impl Follower for WalFollower {
+    async fn run(&self, context: &FollowerContext) -> Result<()> {
+        self.follow(context).await
+    }
+
+    async fn clean_up(&self, context: &FollowerContext) -> Result<()> {
+        self.remove(context).await
+    }
+}
+
+/// Adds the failing instant restores that may be the reason why the server is unreachable.
+fn explain_outage(context: &JobContext, source: &SourceRef, mut error: AgentError) -> AgentError {
+    if let AgentError::Server { message, .. } = &mut error {
+        let servers = &context.state.servers;
+        let own_dir = servers.get(source).and_then(|record| record.data_directory);
+        let restores = servers.instant_restores.borrow().clone();
+        for restore in restores.iter().filter(|restore| restore.is_failing) {
+            if own_dir.as_ref().is_none_or(|dir| dir == Path::new(&restore.dir)) {
+                *message = format!(
+                    "{message}; {}; on the agent's host, {}",
+                    restore.text, restore.remedy
+                );
+            }
+        }
+    }
+    error
+}
+
+fn backup_request(context: &JobContext, source: &SourceRef, spec: &PostgresSpec) -> Result<BackupContext> {
+    let agent_name = &context.state.membership.name;
+    let cluster =
+        holdfast_engine::config::postgres::cluster_of(&context.config, agent_name, source, &spec.cluster)?;
+    let servers = &context.state.servers;
+    servers.update(source, |record| record.section = spec.cluster.parse().ok());
+    servers.refresh.notify_one();
+    let settings = cluster.settings_for(spec)?;
+    if settings.files == ServerFiles::Inaccessible && !uses_replication(spec)? {
+        return Err(AgentError::Invalid(format!(
+            "the server of {source} is on another host, so the agent cannot read its files; set `method: replication` \
+             in the source, or `data_directory` in agent.toml if the server is a container with a volume on this host"
+        )));
+    }
+    Ok(BackupContext {
+        settings,
+        allow: context.config.allow.clone(),
+        state_dir: context.state.dir().to_owned(),
+        run: format!("{}_{}", hex::encode(context.job.as_bytes()), context.attempt),
+        label: format!("holdfast {source}"),
+        fast_checkpoint: spec.fast_checkpoint,
+        cancel: Arc::clone(&context.cancel),
+        stats: Arc::clone(&context.stats),
+    })
+}
+
+struct PostgresCapture {
+    request: BackupContext,
+    server: ServerIdentity,
+    /// The server session and staged files, retained until the commit.
+    resources: Option<BackupResources>,
+    /// Notes on the server's state and configuration.
+    notes: Vec<String>,
+    /// Notes on the files that the server left out of the last read.
+    skipped_files: Vec<String>,
+}
+
+#[async_trait]
+impl Capture for PostgresCapture {
+    fn instance_id(&self) -> Option<u64> {
+        Some(self.server.system_id.0)
+    }
+
+    async fn read(&mut self, writer: &SnapshotWriter<'_>) -> Result<Outcome> {
+        // A repeated read starts a new backup and reuses the staging directory.
+        drop(self.resources.take());
+        // `alone_at` is the segment that a standby is replaying, if it receives no WAL from a primary.
+        if let Some(replay_segment) = self.server.alone_at {
+            stale_standby::reject_if_stale(
+                &writer.connections[0],
+                writer.source,
+                replay_segment,
+                writer.session.now,
+            )
+            .await?;
+        }
+        if !self.request.fast_checkpoint {
+            writer.context.set_phase(Phase::Checkpoint);
+        }
+        let rows = postgres::rows::estimate(&self.request).await;
+        let mut outcome = if self.request.settings.files == ServerFiles::Inaccessible {
+            let (outcome, skipped_files) = replication::take(&self.request, writer).await?;
+            self.skipped_files = skipped_files;
+            outcome
+        } else {
+            let StoredBackup { outcome, held } = backup::take(&self.request, writer).await?;
+            self.resources = Some(held);
+            outcome
+        };
+        outcome.measures.items = rows.map(|rows| rows.live);
+        // A crash or a failover resets the statistics, and a table that was never analysed then appears to be empty. A
+        // drop in the row count may therefore be such a reset, unless the statistics also show many deleted rows.
+        outcome.measures.items_may_reset =
+            rows.is_some_and(|rows| rows.deleted <= rows.live.saturating_mul(2));
+        Ok(outcome)
+    }
+
+    fn foreign_owner(&self) -> Option<&str> {
+        self.request
+            .settings
+            .files
+            .is_isolated()
+            .then_some(ISOLATED_OWNER)
+    }
+
+    fn notes(&self) -> Vec<String> {
+        [&self.notes[..], &self.skipped_files].concat()
+    }
+}
+
+impl FileCapture for SnapshotWriter<'_> {
+    async fn pass(&self, selection: Selection, part: Part) -> Result<Outcome> {
+        self.context.set_phase(Phase::Walk);
+        let pass = match part {
+            Part::Data => Pass::First,
+            Part::End => Pass::Additional,
+        };
+        self.run(pass, Arc::new(selection), None).await
+    }
+}

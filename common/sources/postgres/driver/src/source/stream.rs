@@ -1,0 +1,510 @@
+//! WAL streaming: follows a source's primary through a physical replication slot.
+//!
+//! This file watches the server and manages the slot. `stream/transfer.rs` decides which WAL to request, and
+//! `stream/receiver.rs` stores it. A *run* is one attempt to stream, which lasts until an error or a stop. Every run
+//! resumes from the end of the source's journal.
+
+mod concerns;
+mod fork;
+mod receiver;
+mod segment_file;
+mod slot;
+mod transfer;
+
+pub use slot::{slot_name, test_login};
+
+use super::{
+    Finding,
+    backup::mapping,
+    connection::{ReplicationConnection, unavailable},
+    server::resolve_data_dir,
+    session::Session,
+};
+use concerns::{
+    Findings, finding, format_finding, is_filling_disk, leftover_findings, settings_findings,
+    streaming_findings,
+};
+use fork::Fork;
+use holdfast_core::{ErrorKind, HasKind as _, SourceRef};
+use holdfast_engine::{
+    config::{ServerSettings, postgres::cluster_of},
+    error::{AgentError, Result},
+    follow::{FollowerContext, FollowerState},
+    job_context::JobContext,
+    journal::{Resume, StreamWriter, WriterOptions},
+    selection::check_allowed,
+};
+use holdfast_net::durable;
+use holdfast_postgres::{Lsn, ServerIdentity, StandbyNames};
+use holdfast_proto::v1::PostgresSpec;
+use parking_lot::Mutex;
+use slot::{AUXILIARY_NAME, ServerView, SlotState, drop_slot};
+use std::{
+    convert::Infallible,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+use tokio::time::{Instant, sleep};
+use transfer::{Transfer, superseded};
+
+/// How often the server's settings and the slot are checked while streaming synchronously.
+const SYNCHRONOUS_POLL: Duration = Duration::from_secs(5);
+/// How often the server's settings and the slot are checked while streaming asynchronously.
+const ASYNCHRONOUS_POLL: Duration = Duration::from_secs(15);
+/// How often the agent checks whether a standby or a restored copy has become the primary.
+const STANDBY_POLL: Duration = Duration::from_secs(3);
+/// How often a server that is down is retried. Synchronous commits wait for the agent as soon as the server starts.
+const DOWN_POLL: Duration = Duration::from_secs(1);
+/// How long one run waits for a server that is down.
+const DOWN_WAIT_MAX: Duration = Duration::from_secs(60);
+/// The name of a marker file that exists while the server may have the slot. While the slot is known to exist, the file
+/// holds the system identifier and the timeline; otherwise it is empty.
+const SLOT_MARKER: &str = "slot";
+const SLOT_MARKER_MAX: usize = 64;
+
+/// Streams the WAL of one source.
+pub(crate) struct WalFollower {
+    spec: PostgresSpec,
+    is_synchronous: bool,
+    saved_state: Mutex<SavedState>,
+}
+
+/// The follower's state that persists from one run to the next.
+#[derive(Default)]
+struct SavedState {
+    /// The warnings and problems that were last reported, so that they do not disappear between runs.
+    warnings: Vec<String>,
+    problems: Vec<String>,
+    retained_bytes: u64,
+    /// The last detected timeline fork, which is reported as a warning.
+    fork: Option<Fork>,
+    /// Whether the journal has refused this server. No slot is created then, because it would only fill the server's
+    /// disk.
+    is_refused: bool,
+}
+
+/// The connection settings of a synchronous follower, published to jobs while it runs.
+struct SynchronousFollower(ServerSettings);
+
+/// One run of the follower.
+struct FollowerRun<'a> {
+    follower: &'a WalFollower,
+    context: &'a FollowerContext,
+    settings: ServerSettings,
+    slot_name: String,
+}
+
+impl WalFollower {
+    /// Returns the follower of a source, or `None` if the source is not streamed.
+    pub fn of(spec: &PostgresSpec) -> Option<Self> {
+        (!spec.streaming.is_empty()).then(|| Self {
+            spec: spec.clone(),
+            is_synchronous: spec.streaming == "sync",
+            saved_state: Mutex::default(),
+        })
+    }
+
+    /// Streams until the follower is stopped or something fails.
+    pub async fn follow(&self, context: &FollowerContext) -> Result<()> {
+        let run = self.prepare(context)?;
+        self.saved_state.lock().fork = Fork::load(&context.dir);
+        run.update_report();
+        if self.is_synchronous {
+            context.publish(Arc::new(SynchronousFollower(run.settings.clone())));
+        }
+        let work = async {
+            let view = run.wait_for_primary().await?;
+            let result = tokio::select! {
+                never = run.monitor() => match never {},
+                result = run.stream(&view) => result,
+            };
+            if result.is_err()
+                && is_filling_disk(&view)
+                && let Err(error) = run.release_stuck_slot(view.slot_state).await
+            {
+                tracing::warn!(source = %context.source, %error, "cannot release the replication slot");
+            }
+            result
+        };
+        tokio::select! {
+            () = context.stop.cancelled() => Ok(()),
+            result = work => result,
+        }
+    }
+
+    /// Drops the slot. Fails for as long as the server's settings make commits wait for the agent, so that the problem
+    /// stays visible.
+    pub async fn remove(&self, context: &FollowerContext) -> Result<()> {
+        let run = match self.prepare(context) {
+            // Without a marker file, the server has no slot to drop.
+            Err(_) if !context.dir.join(SLOT_MARKER).exists() => return Ok(()),
+            Err(error @ AgentError::NotAllowed(_)) => {
+                let slot = slot_name(&context.source);
+                tracing::warn!(%error, slot, "cannot drop the replication slot; drop it manually if the server still exists");
+                return Ok(());
+            }
+            run => run?,
+        };
+        drop_slot(&run.settings, &run.slot_name).await?;
+        let view = ServerView::query_with_fallback(&run.settings, &run.slot_name).await?;
+        match leftover_findings(&view, &run.slot_name).first() {
+            Some(leftover) => Err(AgentError::Invalid(format_finding(leftover))),
+            None => Ok(()),
+        }
+    }
+
+    /// Creates a run with the connection settings from `agent.toml`.
+    fn prepare<'a>(&'a self, context: &'a FollowerContext) -> Result<FollowerRun<'a>> {
+        let this_agent = &context.state.membership.name;
+        let section = cluster_of(&context.config, this_agent, &context.source, &self.spec.cluster)?;
+        Ok(FollowerRun {
+            follower: self,
+            context,
+            settings: section.settings_for(&self.spec)?,
+            slot_name: slot_name(&context.source),
+        })
+    }
+}
+
+impl FollowerRun<'_> {
+    /// Waits until the server is a primary, because only a primary is streamed. If a former primary has become a
+    /// standby, its slot is dropped, because it would retain WAL forever.
+    async fn wait_for_primary(&self) -> Result<ServerView> {
+        let mut last_reached = Instant::now();
+        loop {
+            match ServerView::query_with_fallback(&self.settings, &self.slot_name).await {
+                Ok(view) if view.is_standby => {
+                    if view.slot_state != SlotState::Missing {
+                        self.drop_slot().await?;
+                    }
+                    self.record_findings(Findings::default(), 0);
+                    self.context
+                        .report(|report| report.state = FollowerState::Standby);
+                    last_reached = Instant::now();
+                    sleep(STANDBY_POLL).await;
+                }
+                // A restored copy may be only a trial. Streaming it would switch the journal to its timeline and
+                // supersede the original server.
+                Ok(view) if view.is_restored => {
+                    self.report_server_state(&view);
+                    self.context.report(|report| report.state = FollowerState::Failed);
+                    last_reached = Instant::now();
+                    sleep(STANDBY_POLL).await;
+                }
+                Ok(view) => {
+                    self.report_server_state(&view);
+                    self.context
+                        .report(|report| report.state = FollowerState::Starting);
+                    return Ok(view);
+                }
+                Err(error) if error.kind().is_transient() && last_reached.elapsed() < DOWN_WAIT_MAX => {
+                    self.context.report(|report| {
+                        report.state = FollowerState::Failed;
+                        report.problems = vec![error.to_string()];
+                    });
+                    sleep(DOWN_POLL).await;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Drops a slot that is about to fill the disk, unless it has advanced from `before`, its state when the failed run
+    /// started. The next run creates a new slot.
+    async fn release_stuck_slot(&self, before: SlotState) -> Result<()> {
+        let view = ServerView::query_with_fallback(&self.settings, &self.slot_name).await?;
+        if view.slot_state != before || !is_filling_disk(&view) {
+            return Ok(());
+        }
+        tracing::error!(
+            source = %self.context.source, retained = view.retained_bytes, free = view.free_bytes,
+            "dropping the replication slot before it fills the server's disk; WAL that was not stored may be lost"
+        );
+        self.drop_slot().await
+    }
+
+    /// Periodically reports on the slot and the server's settings. It does not depend on the controllers.
+    async fn monitor(&self) -> Infallible {
+        let is_synchronous = self.follower.is_synchronous;
+        loop {
+            sleep(if is_synchronous {
+                SYNCHRONOUS_POLL
+            } else {
+                ASYNCHRONOUS_POLL
+            })
+            .await;
+            match ServerView::query(&self.settings, &self.slot_name).await {
+                Ok(view) => self.report_server_state(&view),
+                Err(error) => {
+                    self.update_report();
+                    self.context.report(|report| {
+                        if is_synchronous {
+                            report
+                                .problems
+                                .push(format!("cannot verify that commits wait for the agent: {error}"));
+                        } else {
+                            report
+                                .warnings
+                                .push(format!("cannot check the replication slot: {error}"));
+                        }
+                    });
+                }
+            }
+        }
+    }
+
+    /// Derives the current warnings and problems from the server's state, and reports them.
+    fn report_server_state(&self, view: &ServerView) {
+        self.record_findings(
+            streaming_findings(view, &self.slot_name, self.follower.is_synchronous),
+            view.retained_bytes,
+        );
+    }
+
+    /// Logs new findings, saves them for later runs and updates the report.
+    fn record_findings(&self, found: Findings, retained_bytes: u64) {
+        {
+            let mut state = self.follower.saved_state.lock();
+            // The texts contain sizes that change with every poll, so log them only when their number grows.
+            if found.warnings.len() > state.warnings.len() || found.problems.len() > state.problems.len() {
+                for finding in found.problems.iter().chain(&found.warnings) {
+                    tracing::warn!(source = %self.context.source, "{}", format_finding(finding));
+                }
+            }
+            state.warnings = found.warnings.iter().map(format_finding).collect();
+            state.problems = found.problems.iter().map(format_finding).collect();
+            state.retained_bytes = retained_bytes;
+        }
+        self.update_report();
+    }
+
+    /// Copies the saved findings into the follower's report.
+    fn update_report(&self) {
+        let (state, now) = (self.follower.saved_state.lock(), self.context.now());
+        let fork = state.fork.as_ref().and_then(|fork| fork.warning(now));
+        self.context.report(|report| {
+            report.warnings = fork.into_iter().chain(state.warnings.iter().cloned()).collect();
+            report.problems.clone_from(&state.problems);
+            report.retained_bytes = state.retained_bytes;
+        });
+    }
+
+    /// Connects to the primary, sets up the slot and the journal's writer, and transfers WAL.
+    async fn stream(&self, view: &ServerView) -> Result<()> {
+        let data_dir = view.data_directory.as_deref().map(resolve_data_dir).transpose()?;
+        if let Some(data_dir) = &data_dir {
+            check_allowed(data_dir, &self.context.config.allow)?;
+        }
+        let mut connection = ReplicationConnection::connect(&self.settings, &self.slot_name).await?;
+        let identity = connection.identify().await?;
+        let history = connection.history(identity.timeline).await?;
+        // Create the slot before opening the journal, so that it retains WAL while the controllers are unreachable. If
+        // the journal refused this server last time, open the journal first.
+        let was_refused = self.follower.saved_state.lock().is_refused;
+        let early_slot_start = if was_refused {
+            None
+        } else {
+            Some(
+                self.ensure_slot(&mut connection, view.slot_state, &identity)
+                    .await?,
+            )
+        };
+        let (writer, resume) = self.open_journal(&identity, view.slot_state).await?;
+        self.follower.saved_state.lock().is_refused = false;
+        let slot_start = match early_slot_start {
+            Some(start) => start,
+            None => {
+                self.ensure_slot(&mut connection, view.slot_state, &identity)
+                    .await?
+            }
+        };
+        // A wrong directory must not interrupt the stream, on which commits may wait. Backups report it.
+        let is_own = |dir: &PathBuf| {
+            !self.settings.files.is_isolated() || mapping::check_slot(dir, &self.slot_name).is_ok()
+        };
+        let wal_dir = data_dir.filter(is_own).map(|dir| dir.join("pg_wal"));
+        let transfer = Transfer {
+            context: self.context,
+            settings: &self.settings,
+            slot: &self.slot_name,
+            slot_start,
+            writer,
+            resume,
+            identity,
+            history,
+            segment_size: view.segment_size,
+            wal_dir,
+        };
+        // Save the warning before streaming: once the new timeline is in the journal, the fork can no longer be
+        // detected.
+        if let Some(text) = transfer.fork_warning() {
+            tracing::warn!(source = %self.context.source, "{text}");
+            let fork = Fork {
+                at: self.context.now(),
+                text,
+            };
+            fork.save(&self.context.dir)?;
+            self.follower.saved_state.lock().fork = Some(fork);
+            self.update_report();
+        }
+        transfer.run(connection).await
+    }
+
+    /// Opens the journal's writer. A server on a later timeline has been promoted, and takes the journal over from a
+    /// former primary that is still connected. A server on an earlier timeline has been superseded, and is refused.
+    async fn open_journal(
+        &self,
+        identity: &ServerIdentity,
+        slot_state: SlotState,
+    ) -> Result<(StreamWriter, Option<Resume>)> {
+        let timeline = u64::from(identity.timeline.get());
+        let journal_timeline = self.context.journal_end().await?.map(|end| end.stream.0);
+        if journal_timeline > Some(timeline) {
+            self.follower.saved_state.lock().is_refused = true;
+            self.drop_slot().await?;
+            return Err(superseded(&self.context.source, identity.timeline));
+        }
+        let options = WriterOptions {
+            system_id: identity.system_id.0,
+            is_synchronous: self.follower.is_synchronous,
+            is_wal: true,
+            take_over: journal_timeline.is_some_and(|journal_timeline| journal_timeline < timeline),
+        };
+        match self.context.open_writer(options).await {
+            // The journal belongs to another cluster or another primary. Drop a slot that this run has created, but
+            // keep one that existed before, because its WAL may still be needed.
+            Err(error) if error.kind() == ErrorKind::Conflict => {
+                self.follower.saved_state.lock().is_refused = true;
+                if !matches!(slot_state, SlotState::Retains(_)) {
+                    self.drop_slot().await?;
+                }
+                Err(error)
+            }
+            opened => opened,
+        }
+    }
+
+    /// Creates the slot unless a valid one exists, and returns the position from which it retains WAL.
+    async fn ensure_slot(
+        &self,
+        connection: &mut ReplicationConnection,
+        mut slot_state: SlotState,
+        identity: &ServerIdentity,
+    ) -> Result<Lsn> {
+        let expected_marker = format!("{} {}", identity.system_id, identity.timeline);
+        let marker = durable::read(&self.context.dir.join(SLOT_MARKER), SLOT_MARKER_MAX);
+        let mut marker_matches = marker.is_ok_and(|marker| marker == expected_marker.as_bytes());
+        if !matches!(slot_state, SlotState::Retains(_)) {
+            if slot_state == SlotState::Missing && marker_matches {
+                // The slot has disappeared, so the server may have run with `wal_level = minimal` in the meantime. WAL
+                // replay cannot pass such a period, so a new backup is needed.
+                tracing::warn!(source = %self.context.source, "the replication slot was dropped; requesting a backup");
+                self.context.request_backup();
+            }
+            self.write_marker("")?;
+            if slot_state == SlotState::Invalid {
+                connection.drop_slot(&self.slot_name).await?;
+            }
+            marker_matches = false;
+            connection.create_slot(&self.slot_name).await?;
+            tracing::info!(source = %self.context.source, slot = self.slot_name, "created the replication slot");
+            slot_state = ServerView::query_with_fallback(&self.settings, &self.slot_name)
+                .await?
+                .slot_state;
+        }
+        let SlotState::Retains(start) = slot_state else {
+            return Err(unavailable("the new replication slot was dropped or invalidated"));
+        };
+        if !marker_matches {
+            self.write_marker(&expected_marker)?;
+        }
+        Ok(start)
+    }
+
+    async fn drop_slot(&self) -> Result<()> {
+        self.write_marker("")?;
+        drop_slot(&self.settings, &self.slot_name).await
+    }
+
+    fn write_marker(&self, text: &str) -> Result<()> {
+        let path = self.context.dir.join(SLOT_MARKER);
+        Ok(durable::write(&path, text.as_bytes(), durable::PRIVATE_FILE)?)
+    }
+}
+
+/// Whether this agent alone can confirm the commits of the standby in `data_dir` after its promotion. `setting` is the
+/// standby's `synchronous_standby_names`.
+pub async fn will_confirm(context: &JobContext, source: &SourceRef, data_dir: &Path, setting: &str) -> bool {
+    let (slot, names) = (slot_name(source), StandbyNames::parse(setting));
+    // Strip the count in `N (names)`. A bare list requires one confirmation, so the setting requires one only if it
+    // parses the same without its count.
+    let list = setting.split_once('(').map_or(setting, |(_, list)| list);
+    if !names.matches(&slot) || names != StandbyNames::parse(list) {
+        return false;
+    }
+    let Some(follower) = context.state.followers.get::<SynchronousFollower>(source) else {
+        return false;
+    };
+    // The standby was built on this host, so it cannot be a server whose paths mean nothing here.
+    if follower.0.files.is_isolated() {
+        return false;
+    }
+    // Check that the server that this agent follows is the standby in `data_dir`.
+    let followed_data_dir = async {
+        let mut connection = ReplicationConnection::connect(&follower.0, AUXILIARY_NAME).await?;
+        let reported_dir = connection.show("data_directory").await;
+        connection.close().await;
+        let data = resolve_data_dir(Path::new(&reported_dir?))?;
+        check_allowed(&data, &context.config.allow).map(|()| data)
+    };
+    followed_data_dir.await.is_ok_and(|data| {
+        data_dir
+            .canonicalize()
+            .is_ok_and(|standby_dir| standby_dir == data)
+    })
+}
+
+/// Returns the streaming problems that `check` reports. `streaming` is the source's setting.
+pub(super) async fn check(
+    session: &Session,
+    settings: &ServerSettings,
+    source: &SourceRef,
+    streaming: &str,
+) -> Result<Vec<Finding>> {
+    let slot = slot_name(source);
+    let view = ServerView::in_session(session, &settings.files, &slot).await?;
+    if streaming.is_empty() {
+        return Ok(leftover_findings(&view, &slot));
+    }
+    let Findings {
+        warnings,
+        mut problems,
+    } = streaming_findings(&view, &slot, streaming == "sync");
+    problems.extend(warnings);
+    problems.extend(settings_findings(&view));
+    match ReplicationConnection::connect(settings, AUXILIARY_NAME).await {
+        Ok(mut connection) => connection.close().await,
+        Err(error) => {
+            let mut found = connection_finding("replication connection", settings, &error);
+            if found.fix.is_empty() {
+                found.fix = "if no WAL sender is free, raise max_wal_senders and restart the server".into();
+            }
+            problems.push(found);
+        }
+    }
+    Ok(problems)
+}
+
+/// Converts the failure of a replication connection, with a fix if the server refused the login.
+pub(super) fn connection_finding(what: &str, settings: &ServerSettings, error: &AgentError) -> Finding {
+    let role = settings.get_user().unwrap_or_default();
+    let fix = match error {
+        AgentError::Remote(fault) if fault.kind == ErrorKind::Denied => settings.repair_advice.clone().unwrap_or_else(|| format!(
+            "copy the line of pg_hba.conf that admits {role}, with `replication` as the database, and run:\n\
+             SELECT pg_reload_conf();"
+        )),
+        _ => "see the server's log, and check max_wal_senders and max_replication_slots".into(),
+    };
+    finding(what, error.to_string(), fix)
+}

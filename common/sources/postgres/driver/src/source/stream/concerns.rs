@@ -1,0 +1,350 @@
+//! Derives the findings that `status` and `check` report about a server whose WAL is streamed. It does no I/O.
+//!
+//! A *finding* names a setting or a slot, what is wrong with it, and the fix. Its severity is *warning* or *problem*.
+
+use super::slot::{ServerView, SlotState};
+use crate::source::Finding;
+use holdfast_core::{count_of, format_size};
+use holdfast_postgres::RESTORED_SETTING;
+
+/// A slot that keeps up retains less than this many segments.
+const NORMAL_RETAINED_SEGMENTS: u64 = 2;
+/// A warning appears when the retained WAL exceeds this fraction of the free space (a quarter).
+const FREE_SPACE_DIVISOR: u64 = 4;
+/// The agent drops the slot when it retains more than this many times the free space.
+const RELEASE_FACTOR: u64 = 9;
+/// A slot that retains fewer bytes than this is never dropped: with the default `max_wal_size`, dropping it would free
+/// nothing.
+const RELEASE_MIN_BYTES: u64 = 1 << 30;
+/// The suggested slot limit in MiB when the free space is unknown.
+const DEFAULT_LIMIT_MIB: u64 = 10 << 10;
+const STANDBY_NAMES_SETTING: &str = "synchronous_standby_names";
+
+/// Findings by severity.
+#[derive(Debug, Default)]
+pub(super) struct Findings {
+    pub warnings: Vec<Finding>,
+    pub problems: Vec<Finding>,
+}
+
+/// Returns the findings for a source that is streamed. `slot` is the name of both its replication slot and its
+/// connection.
+pub(super) fn streaming_findings(view: &ServerView, slot: &str, is_synchronous: bool) -> Findings {
+    let mut found = Findings::default();
+    if view.is_restored {
+        found.problems.push(finding(
+            RESTORED_SETTING,
+            "the server is a restored copy, so it is not streamed",
+            format!("if it replaces the original, run:\nALTER SYSTEM RESET {RESTORED_SETTING};\nSELECT pg_reload_conf();"),
+        ));
+    }
+    check_retention(view, slot, &mut found);
+    if view.is_unbounded {
+        found.warnings.push(finding(
+            "max_slot_wal_keep_size",
+            "it is unlimited, and the agent cannot see the server's free space: if streaming stops, the slot retains \
+             WAL until the disk is full and the server stops",
+            format!(
+                "set it to about half of the free space, on the server's command line if it is set there, or with:\n{}",
+                alter_system("max_slot_wal_keep_size", &format!("{DEFAULT_LIMIT_MIB}MB"))
+            ),
+        ));
+    }
+    if is_synchronous {
+        check_synchronous(view, slot, &mut found);
+    } else if view.standby_names.matches(slot) {
+        let why = "it matches the agent, which streams asynchronously: commits wait for its delayed confirmation, and \
+                   it can take the place of a standby, also for synchronous_commit = remote_apply";
+        let fix = format!(
+            "list only the standbys, by name, without * or {slot}; or set `streaming: sync` in the source"
+        );
+        found.problems.push(finding(STANDBY_NAMES_SETTING, why, fix));
+    }
+    found
+}
+
+/// Whether the slot is about to fill the server's disk.
+pub(super) fn is_filling_disk(view: &ServerView) -> bool {
+    view.retained_bytes > RELEASE_MIN_BYTES
+        && view
+            .free_bytes
+            .is_some_and(|free| view.retained_bytes / RELEASE_FACTOR > free)
+}
+
+/// Returns findings about settings that only `check` reports.
+pub(super) fn settings_findings(view: &ServerView) -> Vec<Finding> {
+    let mut found = Vec::new();
+    let capacity = view
+        .free_bytes
+        .map(|free| free.saturating_add(view.retained_bytes));
+    let why = match (view.slot_limit, capacity) {
+        // `streaming_findings` reports an unbounded slot.
+        (None, _) if !view.is_unbounded => Some("it is unlimited".to_owned()),
+        (Some(limit), Some(capacity)) if limit > capacity => Some(format!(
+            "it exceeds the {} available for WAL",
+            format_size(capacity)
+        )),
+        _ => None,
+    };
+    if let Some(why) = why {
+        // Suggest half of the capacity, in MiB.
+        let suggested_mib = capacity.map_or(DEFAULT_LIMIT_MIB, |capacity| {
+            (capacity >> 21).clamp(1, i32::MAX as u64)
+        });
+        found.push(finding(
+            "max_slot_wal_keep_size",
+            format!(
+                "{why}: if streaming stops, the slot retains WAL until the disk is full and the server stops"
+            ),
+            alter_system("max_slot_wal_keep_size", &format!("{suggested_mib}MB")),
+        ));
+    }
+    if view.lacks_archive_command {
+        found.push(finding(
+            "archive_mode",
+            "it is on without an archive_command, so the server never removes WAL",
+            "ALTER SYSTEM SET archive_mode = off; then restart the server",
+        ));
+    }
+    found
+}
+
+/// Returns the slot and settings that streaming has left behind on a server that is no longer streamed.
+pub(super) fn leftover_findings(view: &ServerView, slot: &str) -> Vec<Finding> {
+    let mut found = Vec::new();
+    if view.slot_state != SlotState::Missing {
+        found.push(finding(
+            &format!("slot {slot}"),
+            "the source is not streamed, so the slot retains WAL indefinitely",
+            format!("SELECT pg_drop_replication_slot('{slot}');"),
+        ));
+    }
+    if view.standby_names.lists(slot) {
+        found.push(finding(
+            STANDBY_NAMES_SETTING,
+            format!("it lists {slot}, but the source is not streamed, so commits can wait indefinitely"),
+            format!(
+                "remove {slot} from it; if it lists no standby, run:\n{}",
+                alter_system(STANDBY_NAMES_SETTING, "")
+            ),
+        ));
+    }
+    found
+}
+
+/// Formats a finding as one line.
+pub(super) fn format_finding(finding: &Finding) -> String {
+    let Finding { what, why, fix } = finding;
+    format!("{what}: {why}. Fix: {}", fix.replace('\n', " "))
+}
+
+/// Reports a slot that retains a large part of the free space, or more than half of `max_slot_wal_keep_size`.
+fn check_retention(view: &ServerView, slot: &str, found: &mut Findings) {
+    let retained_bytes = view.retained_bytes;
+    if retained_bytes <= NORMAL_RETAINED_SEGMENTS * u64::from(view.segment_size.bytes()) {
+        return;
+    }
+    let (what, size) = (format!("slot {slot}"), format_size(retained_bytes));
+    if let Some(free) = view
+        .free_bytes
+        .filter(|free| retained_bytes > free / FREE_SPACE_DIVISOR)
+    {
+        let list = if retained_bytes > free {
+            &mut found.problems
+        } else {
+            &mut found.warnings
+        };
+        list.push(finding(
+            &what,
+            format!(
+                "it retains {size} of WAL, and {} are free; the server stops when its disk is full",
+                format_size(free)
+            ),
+            "resume streaming, free disk space, or lower max_slot_wal_keep_size",
+        ));
+    }
+    if let Some(limit) = view.slot_limit.filter(|limit| retained_bytes > limit / 2) {
+        found.warnings.push(finding(
+            &what,
+            format!(
+                "it retains {size} of WAL; beyond max_slot_wal_keep_size ({}), the server removes WAL that was not streamed",
+                format_size(limit)
+            ),
+            "resume streaming, or raise max_slot_wal_keep_size",
+        ));
+    }
+}
+
+/// Reports the settings that let a commit finish without the agent's confirmation.
+fn check_synchronous(view: &ServerView, slot: &str, found: &mut Findings) {
+    let names = &view.standby_names;
+    let sync_state = view.sync_state.as_deref();
+    let fix = alter_system(STANDBY_NAMES_SETTING, &names.with_first(slot));
+    if !names.matches(slot) {
+        let why = format!("it does not list {slot}, so commits do not wait for the agent and can be lost");
+        found.problems.push(finding(STANDBY_NAMES_SETTING, why, fix));
+    } else if !names.requires(slot) {
+        let fix = format!(
+            "list only {slot} and the standbys that every commit must wait for, and require all of them"
+        );
+        if sync_state == Some("sync") {
+            let why = "another connection takes the agent's place whenever the agent disconnects; commits can then be lost";
+            found.warnings.push(finding(STANDBY_NAMES_SETTING, why, fix));
+        } else {
+            let why = "another connection can confirm commits in the agent's place, so they can be lost";
+            found.problems.push(finding(STANDBY_NAMES_SETTING, why, fix));
+        }
+    } else if sync_state == Some("potential") {
+        found.problems.push(finding(
+            "sync_state",
+            format!("commits wait for another connection named {slot} instead of the agent, and can be lost"),
+            "stop or rename that connection; see pg_stat_replication",
+        ));
+    }
+    if matches!(view.synchronous_commit.as_str(), "off" | "local") {
+        found.problems.push(finding(
+            "synchronous_commit",
+            format!(
+                "it is {}, so commits do not wait for the agent and can be lost",
+                view.synchronous_commit
+            ),
+            alter_system("synchronous_commit", "on"),
+        ));
+    }
+    if view.async_commit_overrides > 0 {
+        found.problems.push(finding(
+            "synchronous_commit",
+            format!(
+                "it is off or local in {}; those commits do not wait for the agent and can be lost",
+                count_of(view.async_commit_overrides, "role or database setting")
+            ),
+            "list them with \\drds in psql, then use ALTER ROLE or ALTER DATABASE with RESET synchronous_commit",
+        ));
+    }
+}
+
+/// Returns the SQL that changes a setting and reloads the configuration.
+fn alter_system(name: &str, value: &str) -> String {
+    let value = value.replace('\'', "''");
+    format!("ALTER SYSTEM SET {name} = '{value}';\nSELECT pg_reload_conf();")
+}
+
+pub(super) fn finding(what: &str, why: impl Into<String>, fix: impl Into<String>) -> Finding {
+    Finding {
+        what: what.to_owned(),
+        why: why.into(),
+        fix: fix.into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_postgres::{Lsn, SegmentSize, StandbyNames};
+
+    const GIB: u64 = 1 << 30;
+
+    fn healthy() -> ServerView {
+        ServerView {
+            is_standby: false,
+            data_directory: Some("/srv/pg".into()),
+            is_unbounded: false,
+            segment_size: SegmentSize::MIN,
+            slot_state: SlotState::Retains(Lsn(1)),
+            retained_bytes: 100,
+            slot_limit: Some(50 * GIB),
+            free_bytes: Some(100 * GIB),
+            standby_names: StandbyNames::parse("agent"),
+            synchronous_commit: "on".into(),
+            async_commit_overrides: 0,
+            sync_state: Some("sync".into()),
+            lacks_archive_command: false,
+            is_restored: false,
+        }
+    }
+
+    #[test]
+    fn each_risk_has_its_severity() {
+        type Change = fn(&mut ServerView);
+        // Each case has a change, and the expected numbers of warnings and problems.
+        let cases: [(Change, usize, usize); 13] = [
+            (|_| {}, 0, 0),
+            (|view| view.sync_state = None, 0, 0),
+            (|view| view.free_bytes = Some(0), 0, 0),
+            (|view| view.retained_bytes = 20 * GIB, 0, 0),
+            (
+                |view| (view.retained_bytes, view.free_bytes) = (GIB, Some(3 * GIB)),
+                1,
+                0,
+            ),
+            (
+                |view| (view.retained_bytes, view.free_bytes) = (2 * GIB, Some(GIB)),
+                0,
+                1,
+            ),
+            (
+                |view| (view.retained_bytes, view.slot_limit) = (2 * GIB, Some(3 * GIB)),
+                1,
+                0,
+            ),
+            (|view| view.standby_names = StandbyNames::default(), 0, 1),
+            (|view| view.standby_names = StandbyNames::parse("*"), 1, 0),
+            (
+                |view| {
+                    view.standby_names = StandbyNames::parse("ANY 1 (agent, b)");
+                    view.sync_state = Some("quorum".into());
+                },
+                0,
+                1,
+            ),
+            (|view| view.sync_state = Some("potential".into()), 0, 1),
+            (|view| view.synchronous_commit = "local".into(), 0, 1),
+            (|view| view.async_commit_overrides = 2, 0, 1),
+        ];
+        for (change, warnings, problems) in cases {
+            let mut view = healthy();
+            change(&mut view);
+            let found = streaming_findings(&view, "agent", true);
+            assert_eq!(
+                (found.warnings.len(), found.problems.len()),
+                (warnings, problems),
+                "{view:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn only_a_large_slot_on_a_nearly_full_disk_is_released() {
+        for (retained_bytes, free_bytes, is_released) in [
+            (10 * GIB, Some(GIB), true),
+            (8 * GIB, Some(GIB), false),
+            (10 * GIB, None, false),
+            (GIB, Some(0), false),
+        ] {
+            let view = ServerView {
+                retained_bytes,
+                free_bytes,
+                ..healthy()
+            };
+            assert_eq!(is_filling_disk(&view), is_released, "{view:?}");
+        }
+    }
+
+    #[test]
+    fn an_asynchronous_agent_must_not_be_waited_for() {
+        assert_eq!(streaming_findings(&healthy(), "agent", false).problems.len(), 1);
+        assert!(streaming_findings(&healthy(), "other", false).problems.is_empty());
+    }
+
+    #[test]
+    fn the_slot_limit_must_fit_the_disk() {
+        assert!(settings_findings(&healthy()).is_empty());
+        for slot_limit in [None, Some(200 * GIB)] {
+            let view = ServerView {
+                slot_limit,
+                ..healthy()
+            };
+            assert!(settings_findings(&view)[0].fix.contains("'51200MB'"));
+        }
+    }
+}

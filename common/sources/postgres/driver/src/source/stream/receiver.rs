@@ -1,0 +1,400 @@
+//! Receives the WAL of one timeline over one connection, stores it, and confirms to the server what is durable.
+//!
+//! The source's journal stores WAL in two forms. WAL in the segment that the server is still writing is appended to the
+//! journal's *stream* as records. A finished segment is *archived* as a file before any later WAL is read, so the
+//! journal never has a hole. If the server has already finished a segment when it is received, only the file is stored.
+//!
+//! The controllers *acknowledge* WAL to the agent, which then *confirms* it to the server in a status update.
+
+use super::segment_file::SegmentFile;
+use crate::source::connection::{ReplicationConnection, failure, server_error, unavailable};
+use holdfast_core::{
+    Clock as _, ErrorKind, HasKind as _, SourceRef, StreamId, StreamPosition, SystemClock, UnixMillis,
+};
+use holdfast_engine::{
+    error::{AgentError, Result},
+    follow::{FollowerContext, FollowerState},
+    journal::{APPEND_MAX, StreamWriter},
+};
+use holdfast_postgres::{Leg, Lsn, ServerMessage, WalFile};
+use std::{path::Path, pin::pin, time::Duration};
+use tokio::{
+    sync::watch,
+    time::{Instant, MissedTickBehavior},
+};
+
+/// The interval of status updates, and of heartbeats on an idle server.
+const STATUS_INTERVAL: Duration = Duration::from_secs(1);
+/// The agent disconnects if storing WAL makes no progress for this long. Otherwise a server that is shutting down would
+/// keep waiting for the agent's confirmation.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time without a message from the server, which is asked for a reply every second.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Minimum interval between replies that report no progress. A server that is shutting down requests another reply as
+/// soon as it receives one.
+const REPLY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The start of a segment, up to `end`, that the journal already has. Streaming restarts at the beginning of that
+/// segment, and the server's WAL must match the journal before anything is stored or confirmed.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Overlap {
+    pub end: Lsn,
+    /// The hash of the segment up to `end`, from the stream's cursor.
+    pub digest: Option<[u8; 32]>,
+}
+
+/// Streaming state that is carried over from one connection to the next.
+pub(super) struct Progress {
+    pub overlap: Option<Overlap>,
+    /// All WAL before this position is durable.
+    pub confirmed: Lsn,
+    /// The slot's position when streaming started. Confirming an earlier position would move the slot back.
+    pub slot_start: Lsn,
+    /// The end of the server's WAL, as last reported.
+    pub server_end: Lsn,
+    /// Every commit up to this time was received.
+    pub complete_at: Option<UnixMillis>,
+}
+
+/// Why a connection ended without a failure. In each case the transfer continues on a new connection.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum EndReason {
+    /// Streaming resumes at this segment boundary. Either the timeline ended here, or archiving took too long to stay
+    /// connected.
+    ResumeAt(Lsn),
+    /// The server no longer has the segment that starts here.
+    Removed(Lsn),
+    /// The slot is in use, usually by the previous connection.
+    SlotBusy,
+}
+
+/// One running `START_REPLICATION`.
+pub(super) struct Receiver<'a> {
+    pub context: &'a FollowerContext,
+    pub writer: &'a StreamWriter,
+    /// The position up to which the controllers have acknowledged the stream.
+    pub durable: watch::Receiver<Option<StreamPosition>>,
+    pub progress: &'a mut Progress,
+    pub connection: ReplicationConnection,
+    /// The timeline and the range of WAL that was requested.
+    pub leg: Leg,
+    pub file: SegmentFile,
+    /// The server's `pg_wal`, if the agent can read it.
+    pub wal_dir: Option<&'a Path>,
+    /// When the last status update was sent.
+    pub last_reply: Instant,
+}
+
+impl Receiver<'_> {
+    /// Streams until the connection should be replaced.
+    pub async fn run(mut self) -> Result<EndReason> {
+        let reason = self.receive().await;
+        self.connection.close().await;
+        reason
+    }
+
+    async fn receive(&mut self) -> Result<EndReason> {
+        let mut ticks = tokio::time::interval_at(Instant::now() + STATUS_INTERVAL, STATUS_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let writer = self.writer;
+        let mut failed = pin!(writer.failed());
+        let (mut last_message, mut last_progress) = (Instant::now(), Instant::now());
+        let mut has_started = false;
+        loop {
+            tokio::select! {
+                biased;
+                error = &mut failed => return Err(error),
+                Ok(()) = self.durable.changed() => {
+                    last_progress = Instant::now();
+                    if self.update_confirmed() {
+                        self.send_status(false).await?;
+                    }
+                }
+                _ = ticks.tick() => {
+                    // With nothing waiting for an acknowledgement, the stream is idle, not stalled.
+                    if *self.durable.borrow() >= writer.position() {
+                        last_progress = Instant::now();
+                    }
+                    if last_progress.elapsed() > STALL_TIMEOUT {
+                        return Err(stalled());
+                    }
+                    if last_message.elapsed() > SILENCE_TIMEOUT {
+                        return Err(failure(ErrorKind::Timeout, "the server stopped responding"));
+                    }
+                    if has_started {
+                        self.send_status(true).await?;
+                        self.report();
+                    }
+                }
+                message = self.connection.receive() => {
+                    let message = message?;
+                    let confirmed_before = self.progress.confirmed;
+                    if let Some(reason) = self.handle_message(ServerMessage::parse(&message)?).await? {
+                        return Ok(reason);
+                    }
+                    last_message = Instant::now();
+                    if self.progress.confirmed > confirmed_before {
+                        last_progress = last_message;
+                    }
+                    if !has_started {
+                        has_started = true;
+                        // Request a reply at once. The server's keepalive gives an idle stream its first heartbeat.
+                        self.send_status(true).await?;
+                    }
+                }
+            }
+        }
+    }
+
+    /// Handles one message from the server. Returns a reason if the connection must be replaced.
+    async fn handle_message(&mut self, message: ServerMessage<'_>) -> Result<Option<EndReason>> {
+        match message {
+            ServerMessage::Wal {
+                start,
+                server_end,
+                sent_at,
+                bytes,
+            } => {
+                if start != self.file.end() {
+                    let expected = self.file.end();
+                    return Err(unavailable(format!(
+                        "the server sent WAL at {start} instead of {expected}"
+                    )));
+                }
+                self.progress.server_end = self.progress.server_end.max(server_end);
+                self.store_wal(bytes, sent_at).await
+            }
+            ServerMessage::Keepalive {
+                sent_end,
+                sent_at,
+                wants_reply,
+            } => {
+                // The server is idle and all its WAL has been received, so the stream is complete up to the keepalive's
+                // time.
+                if sent_end == self.file.end() && self.is_caught_up() && self.progress.overlap.is_none() {
+                    self.align_writer(sent_end).await?;
+                    let time = self.update_complete_time(sent_at);
+                    self.writer.heartbeat_at(time);
+                }
+                if wants_reply && self.last_reply.elapsed() >= REPLY_INTERVAL {
+                    self.send_status(false).await?;
+                }
+                Ok(None)
+            }
+            ServerMessage::Error { code, text } => {
+                let (error, segment_start) = (server_error(&code, text), self.file.segment().start());
+                match error.kind() {
+                    ErrorKind::NotFound => Ok(Some(EndReason::Removed(segment_start))),
+                    // SQLSTATE `object_in_use`: another connection uses the slot.
+                    _ if code == "55006" => Ok(Some(EndReason::SlotBusy)),
+                    _ => Err(error),
+                }
+            }
+            ServerMessage::Done => Err(unavailable(
+                "the server ended the stream, usually because it is shutting down",
+            )),
+            _ => Ok(None),
+        }
+    }
+
+    /// Adds received WAL to the segment file, in pieces that end at the segment's end and at the overlap's end. A piece
+    /// is also appended to the stream if it is new and the server is still writing its segment.
+    async fn store_wal(&mut self, mut bytes: &[u8], sent_at: UnixMillis) -> Result<Option<EndReason>> {
+        while !bytes.is_empty() {
+            let start = self.file.end();
+            let overlap_len = self
+                .progress
+                .overlap
+                .map(|overlap| overlap.end.0.saturating_sub(start.0));
+            let len_max = self.file.missing_len().min(overlap_len.unwrap_or(u64::MAX));
+            let (piece, rest) = bytes.split_at(bytes.len().min(APPEND_MAX).min(len_max as usize));
+            bytes = rest;
+            self.file.push(piece);
+            if let Some(overlap) = self.progress.overlap {
+                self.check_overlap(overlap).await?;
+            } else if self.file.segment().holds(self.progress.server_end) && self.file.missing_len() > 0 {
+                self.align_writer(start).await?;
+                let (time, cursor) = (self.update_complete_time(sent_at), self.file.digest());
+                let append = self.writer.append_at(time, piece, Some(&cursor));
+                tokio::time::timeout(STALL_TIMEOUT, append)
+                    .await
+                    .map_err(|_| stalled())??;
+            }
+            self.file.flush_if_due().await?;
+            if self.file.missing_len() == 0
+                && let Some(reason) = self.archive_segment().await?
+            {
+                return Ok(Some(reason));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Once the WAL up to the journal's end has been received again, checks that it matches the journal.
+    async fn check_overlap(&mut self, overlap: Overlap) -> Result<()> {
+        if self.file.end() < overlap.end {
+            return Ok(());
+        }
+        if overlap.digest.is_some_and(|digest| digest != self.file.digest()) {
+            let detail = format!(
+                "the server's WAL in {} differs from the journal",
+                self.file.segment()
+            );
+            return Err(diverged(&self.context.source, &detail));
+        }
+        self.progress.overlap = None;
+        self.update_confirmed();
+        self.send_status(false).await
+    }
+
+    /// Archives the finished segment, and confirms it.
+    async fn archive_segment(&mut self) -> Result<Option<EndReason>> {
+        let (writer, path, end) = (self.writer, self.file.path().to_owned(), self.file.end());
+        let name = WalFile::Segment(self.file.segment());
+        match self.wal_dir {
+            Some(wal_dir) => self.file.copy_mtime(wal_dir).await?,
+            // The server has only just finished the segment, so the time of receipt is right.
+            None if self.is_caught_up() => {}
+            None => {
+                self.file
+                    .set_mtime_from_commits(self.progress.complete_at)
+                    .await?
+            }
+        }
+        let mut archived = pin!(writer.archive(name, &path));
+        // If archiving outlasts `STALL_TIMEOUT` or the connection, disconnect and let it finish afterwards.
+        let is_connected = tokio::select! {
+            result = &mut archived => {
+                result?;
+                true
+            }
+            _ = tokio::time::timeout(STALL_TIMEOUT, self.keep_alive()) => false,
+        };
+        if !is_connected {
+            self.connection.close().await;
+            archived.await?;
+        }
+        tracing::debug!(source = %self.context.source, file = %name, "archived streamed WAL");
+        self.progress.confirmed = self.progress.confirmed.max(end);
+        if is_connected {
+            self.send_status(false).await?;
+        }
+        if !is_connected || self.leg.to == Some(end) {
+            return Ok(Some(EndReason::ResumeAt(end)));
+        }
+        self.file.advance()?;
+        Ok(None)
+    }
+
+    /// Keeps sending confirmations of earlier records while a segment is archived. Returns only if the connection
+    /// fails.
+    async fn keep_alive(&mut self) {
+        loop {
+            tokio::select! {
+                Ok(()) = self.durable.changed() => {}
+                () = tokio::time::sleep(STATUS_INTERVAL) => {}
+            }
+            self.update_confirmed();
+            if self.send_status(false).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Moves the writer to `at`, after a timeline switch or after segments that were stored only as files.
+    async fn align_writer(&mut self, at: Lsn) -> Result<()> {
+        let position = self.stream_position(at);
+        if self.writer.position() == Some(position) {
+            return Ok(());
+        }
+        if at != self.file.segment().start() {
+            return Err(AgentError::Internal(format!(
+                "the WAL stream would have a hole before {at}"
+            )));
+        }
+        let switch = self.writer.switch(position, None);
+        tokio::time::timeout(STALL_TIMEOUT, switch)
+            .await
+            .map_err(|_| stalled())?
+    }
+
+    /// Advances the confirmed position to the one that the controllers have acknowledged. Returns whether it advanced.
+    fn update_confirmed(&mut self) -> bool {
+        let durable = *self.durable.borrow();
+        // Accept the acknowledged position only under two conditions. This connection must have received the WAL up to
+        // it, so that the journal's old end is not confirmed before the server has sent the same bytes again. It must
+        // also lie inside the current segment, because a segment's end is confirmed only once the segment is archived.
+        let received = self.stream_position(self.leg.from)..=self.stream_position(self.file.end());
+        let segment = self.file.segment();
+        match durable.filter(|durable| received.contains(durable) && segment.holds(Lsn(durable.offset))) {
+            Some(durable) if durable.offset > self.progress.confirmed.0 => {
+                self.progress.confirmed = Lsn(durable.offset);
+                true
+            }
+            _ => false,
+        }
+    }
+
+    /// Sends a status update. It reports position zero until the confirmed position has reached `slot_start`.
+    async fn send_status(&mut self, wants_reply: bool) -> Result<()> {
+        let confirmed = if self.progress.confirmed >= self.progress.slot_start {
+            self.progress.confirmed
+        } else {
+            Lsn::ZERO
+        };
+        self.last_reply = Instant::now();
+        self.connection.confirm(confirmed, wants_reply).await
+    }
+
+    /// Whether all of the server's WAL has been received.
+    fn is_caught_up(&self) -> bool {
+        self.leg.to.is_none() && self.file.end() >= self.progress.server_end
+    }
+
+    /// Returns the time up to which every commit has been received, by the controllers' clock. It advances to the
+    /// message's send time only if all of the server's WAL has been received.
+    fn update_complete_time(&mut self, sent_at: UnixMillis) -> UnixMillis {
+        // The message may have waited in the socket. Its age is measured by the server's clock. If that clock is
+        // slow, the stream only appears older than it is.
+        let age = SystemClock.wall().saturating_sub(sent_at);
+        let sent = self.writer.now().saturating_sub(age);
+        if self.is_caught_up() {
+            self.progress.complete_at = Some(sent);
+        }
+        self.progress.complete_at.unwrap_or(sent)
+    }
+
+    fn stream_position(&self, lsn: Lsn) -> StreamPosition {
+        StreamPosition {
+            stream: StreamId(u64::from(self.leg.timeline.get())),
+            offset: lsn.0,
+        }
+    }
+
+    fn report(&self) {
+        let lag = self.progress.server_end.bytes_since(self.file.end());
+        self.context.report(|report| {
+            report.state = FollowerState::Streaming;
+            report.lag_bytes = lag.unwrap_or(0);
+            report.detail = format!("timeline {}", self.leg.timeline);
+        });
+    }
+}
+
+/// The error for a server whose history differs from the journal's.
+pub(super) fn diverged(source: &SourceRef, detail: &str) -> AgentError {
+    failure(
+        ErrorKind::Conflict,
+        format!(
+            "{detail}. The server was rolled back or cloned. If it is the correct server, stop any others and run \
+             `holdfastctl journal reset {source}`"
+        ),
+    )
+}
+
+fn stalled() -> AgentError {
+    failure(
+        ErrorKind::Timeout,
+        "the controllers are not acknowledging WAL; the agent has disconnected from the server, whose slot retains it",
+    )
+}

@@ -1,0 +1,145 @@
+//! A private file that collects the WAL segment that is being received.
+//!
+//! The file is never synced: after a restart, the segment is received again from its start.
+
+use holdfast_core::UnixMillis;
+use holdfast_engine::{
+    blocking::blocking,
+    error::{AgentError, Result},
+};
+use holdfast_postgres::{Lsn, Segment, WalSurvey};
+use std::{
+    fs::{self, File},
+    os::unix::fs::{FileExt as _, OpenOptionsExt as _},
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::{Duration, UNIX_EPOCH},
+};
+
+/// The number of bytes that are buffered before a write, so that a commit never waits for the local disk.
+const BUFFER_LEN: usize = 1 << 20;
+
+/// The received prefix of one segment.
+pub(super) struct SegmentFile {
+    path: PathBuf,
+    file: Arc<File>,
+    segment: Segment,
+    written: u64,
+    buffer: Vec<u8>,
+    hasher: blake3::Hasher,
+}
+
+impl SegmentFile {
+    /// Creates an empty file for `segment`.
+    pub fn create(path: PathBuf, segment: Segment) -> Result<Self> {
+        let mut options = File::options();
+        options.write(true).create(true).truncate(true).mode(0o600);
+        let file = options.open(&path).map_err(AgentError::io("create", &path))?;
+        Ok(Self {
+            path,
+            file: Arc::new(file),
+            segment,
+            written: 0,
+            buffer: Vec::new(),
+            hasher: blake3::Hasher::new(),
+        })
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    pub fn segment(&self) -> Segment {
+        self.segment
+    }
+
+    /// The position after the last received byte.
+    pub fn end(&self) -> Lsn {
+        Lsn(self.segment.start().0 + self.written + self.buffer.len() as u64)
+    }
+
+    /// The number of bytes still needed to complete the segment.
+    pub fn missing_len(&self) -> u64 {
+        u64::from(self.segment.size().bytes()) - self.written - self.buffer.len() as u64
+    }
+
+    /// The hash of the received bytes.
+    pub fn digest(&self) -> [u8; 32] {
+        *self.hasher.finalize().as_bytes()
+    }
+
+    /// Adds bytes to the buffer. The caller must not add more than [`Self::missing_len`].
+    pub fn push(&mut self, bytes: &[u8]) {
+        self.hasher.update(bytes);
+        self.buffer.extend_from_slice(bytes);
+    }
+
+    /// Writes the buffer if it is full or the segment is complete.
+    pub async fn flush_if_due(&mut self) -> Result<()> {
+        if self.buffer.len() < BUFFER_LEN && self.missing_len() > 0 {
+            return Ok(());
+        }
+        let (file, buffer, offset) = (
+            Arc::clone(&self.file),
+            std::mem::take(&mut self.buffer),
+            self.written,
+        );
+        let written = blocking(move || Ok(file.write_all_at(&buffer, offset).map(|()| buffer))).await?;
+        self.buffer = written.map_err(AgentError::io("write", &self.path))?;
+        self.written += self.buffer.len() as u64;
+        self.buffer.clear();
+        Ok(())
+    }
+
+    /// Copies the modification time from the server's copy of the segment in `wal_dir`. That time is reported as the
+    /// latest recoverable time. The time of receipt would be too late while the agent is catching up.
+    pub async fn copy_mtime(&self, wal_dir: &Path) -> Result<()> {
+        let (file, original) = (Arc::clone(&self.file), wal_dir.join(self.segment.to_string()));
+        let path = self.path.clone();
+        blocking(
+            move || match fs::metadata(original).and_then(|metadata| metadata.modified()) {
+                Ok(time) => file
+                    .set_modified(time)
+                    .map_err(AgentError::io("set the time of", &path)),
+                // The server has just recycled its copy.
+                Err(_) => Ok(()),
+            },
+        )
+        .await
+    }
+
+    /// Sets the modification time to that of the segment's last commit, for a server whose files the agent cannot read.
+    /// `complete_at` is a time up to which all commits were received earlier, and applies if it is later.
+    pub async fn set_mtime_from_commits(&self, complete_at: Option<UnixMillis>) -> Result<()> {
+        let (file, path, segment) = (Arc::clone(&self.file), self.path.clone(), self.segment);
+        blocking(move || {
+            let mut survey = WalSurvey::replayed_from(segment.start());
+            survey.begin(segment);
+            let read = File::open(&path).and_then(|mut file| std::io::copy(&mut file, &mut survey));
+            read.map_err(AgentError::io("read", &path))?;
+            let Some(time) = survey.commits().map(|(_, last)| last.at).max(complete_at) else {
+                return Ok(());
+            };
+            file.set_modified(UNIX_EPOCH + Duration::from_millis(time))
+                .map_err(AgentError::io("set the time of", &path))
+        })
+        .await
+    }
+
+    /// Reuses the file for the following segment.
+    pub fn advance(&mut self) -> Result<()> {
+        let next = self.segment.next();
+        self.segment =
+            next.ok_or_else(|| AgentError::Invalid("the WAL has reached its last segment".into()))?;
+        self.written = 0;
+        self.hasher.reset();
+        Ok(())
+    }
+}
+
+impl Drop for SegmentFile {
+    fn drop(&mut self) {
+        // Remove the file, because it contains unencrypted WAL.
+        let _ = fs::remove_file(&self.path);
+    }
+}

@@ -1,0 +1,382 @@
+//! The replication slot of a source, and the server state that matters for streaming.
+//!
+//! Commits that wait for the agent can occupy every SQL connection, and they keep their locks. Every operation that
+//! streaming depends on therefore also works over a replication connection, which has its own connection limit.
+
+use crate::source::{
+    backup::mapping,
+    connection::{ReplicationConnection, unavailable},
+    session::{Session, column},
+};
+use holdfast_core::{ErrorKind, HasKind as _, SourceRef};
+use holdfast_engine::{
+    blocking::blocking,
+    config::{ServerFiles, ServerSettings},
+    error::{AgentError, Result},
+};
+use holdfast_postgres::{Lsn, RESTORED_SETTING, SegmentSize, StandbyNames};
+use std::{
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+use tokio_postgres::Row;
+
+/// PostgreSQL's limit for slot and application names.
+const NAME_MAX: usize = 63;
+/// Length of the hexadecimal suffix that keeps the slot names of different sources distinct.
+const HASH_LEN: usize = 8;
+/// Timeout for a query, including the login.
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout for a query when a replication connection is available as a fallback.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The first version with `READ_REPLICATION_SLOT`, as in `server_version_num`.
+const READ_SLOT_SINCE: u32 = 150_000;
+/// A slot's state file starts with this magic number, and has `restart_lsn` at the offset below.
+const STATE_MAGIC: u32 = 0x0105_1CA1;
+const STATE_RESTART_LSN_OFFSET: usize = 96;
+/// The `application_name` of auxiliary connections. It does not match the agent's entry in `synchronous_standby_names`.
+pub(super) const AUXILIARY_NAME: &str = "holdfast";
+const ACTION: &str = "query the PostgreSQL server's replication state";
+
+/// The name of the source's slot, and the `application_name` of its connection. It is the same on every agent that
+/// serves the source, and safe to use in SQL.
+pub fn slot_name(source: &SourceRef) -> String {
+    let text = format!("holdfast/{source}");
+    let mut name = text.replace(|char: char| !char.is_ascii_alphanumeric(), "_");
+    // Append a hash if the name is too long, or if another source could map to the same name.
+    if name.len() > NAME_MAX || name.replace('_', "/") != text {
+        name.truncate(NAME_MAX - HASH_LEN - 1);
+        name.push('_');
+        name.push_str(&blake3::hash(text.as_bytes()).to_hex()[..HASH_LEN]);
+    }
+    name
+}
+
+/// The state of the slot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum SlotState {
+    Missing,
+    /// The server has removed WAL that the slot needed.
+    Invalid,
+    /// The slot retains the WAL from this position on.
+    Retains(Lsn),
+}
+
+/// The replication state and settings that a server reports.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct ServerView {
+    pub is_standby: bool,
+    /// The data directory's path on this host, if the agent can read it.
+    pub data_directory: Option<PathBuf>,
+    pub segment_size: SegmentSize,
+    pub slot_state: SlotState,
+    /// Bytes of WAL that the slot retains.
+    pub retained_bytes: u64,
+    /// `max_slot_wal_keep_size` in bytes, if it is set.
+    pub slot_limit: Option<u64>,
+    /// Free bytes on the file system of `pg_wal`, if the agent can see it.
+    pub free_bytes: Option<u64>,
+    /// Whether neither `max_slot_wal_keep_size` nor the agent, which cannot see the free space, bounds the slot.
+    pub is_unbounded: bool,
+    pub standby_names: StandbyNames,
+    pub synchronous_commit: String,
+    /// The number of roles and databases whose `synchronous_commit` does not wait for standbys.
+    pub async_commit_overrides: u64,
+    /// The `sync_state` of the slot's connection. It is visible only with `pg_read_all_stats`.
+    pub sync_state: Option<String>,
+    /// Whether `archive_mode` is on, but there is neither a command nor a library.
+    pub lacks_archive_command: bool,
+    /// Whether the server was restored from a backup and has not been returned to production.
+    pub is_restored: bool,
+}
+
+impl ServerView {
+    /// Queries the server in a session that is closed at once, because an open session would block a smart shutdown.
+    pub async fn query(settings: &ServerSettings, slot: &str) -> Result<Self> {
+        Self::from_row(
+            &query_once(settings, ACTION, &Self::sql(slot), TIMEOUT).await?,
+            &settings.files,
+            slot,
+        )
+        .await
+    }
+
+    /// As [`Self::query`], but over a replication connection if SQL fails or is slow. Fields that only SQL shows are
+    /// then empty.
+    pub async fn query_with_fallback(settings: &ServerSettings, slot: &str) -> Result<Self> {
+        let sql_error = match query_once(settings, ACTION, &Self::sql(slot), SHORT_TIMEOUT).await {
+            Ok(row) => return Self::from_row(&row, &settings.files, slot).await,
+            Err(error) => error,
+        };
+        let mut connection = match ReplicationConnection::connect(settings, AUXILIARY_NAME).await {
+            Ok(connection) => connection,
+            // SQL was only slow, so try it again with the full timeout.
+            Err(_) if sql_error.kind() == ErrorKind::Timeout => return Self::query(settings, slot).await,
+            // Both connections failed. Prefer the SQL error, which includes advice about logins and poolers, unless
+            // only the replication error is permanent.
+            Err(_) if !sql_error.kind().is_transient() => return Err(sql_error),
+            Err(error) if error.kind().is_transient() => return Err(sql_error),
+            Err(error) => return Err(error),
+        };
+        let view = Self::from_replication(&mut connection, settings, slot).await;
+        connection.close().await;
+        view
+    }
+
+    async fn from_replication(
+        connection: &mut ReplicationConnection,
+        settings: &ServerSettings,
+        slot: &str,
+    ) -> Result<Self> {
+        let data_directory = settings
+            .files
+            .data_dir(Path::new(&connection.show("data_directory").await?));
+        let version = connection.show("server_version_num").await?;
+        let slot_state = if version
+            .parse()
+            .is_ok_and(|version: u32| version >= READ_SLOT_SINCE)
+        {
+            match connection.read_slot(slot).await? {
+                (false, _) => SlotState::Missing,
+                (true, start) => start.map_or(SlotState::Invalid, SlotState::Retains),
+            }
+        } else if let Some(dir) = data_directory.as_ref().filter(|_| !settings.files.is_isolated()) {
+            let path = dir.join("pg_replslot").join(slot).join("state");
+            blocking(move || read_slot_state(&path)).await?
+        } else {
+            query_slot_state(settings, slot).await?
+        };
+        let free_bytes = free_space(data_directory.clone(), &settings.files, slot).await;
+        let wal_end = connection.identify().await?.position;
+        Ok(Self {
+            is_standby: connection.show("transaction_read_only").await? == "on",
+            segment_size: SegmentSize::from_setting(&connection.show("wal_segment_size").await?)?,
+            slot_state,
+            retained_bytes: match slot_state {
+                SlotState::Retains(start) => wal_end.bytes_since(start).unwrap_or(0),
+                _ => 0,
+            },
+            slot_limit: None,
+            free_bytes,
+            is_unbounded: is_space_unknown(&settings.files, slot_state != SlotState::Missing, free_bytes)
+                && connection.show("max_slot_wal_keep_size").await? == "-1",
+            standby_names: StandbyNames::parse(&connection.show("synchronous_standby_names").await?),
+            synchronous_commit: connection.show("synchronous_commit").await?,
+            async_commit_overrides: 0,
+            sync_state: None,
+            lacks_archive_command: false,
+            is_restored: connection.show(RESTORED_SETTING).await? == "on",
+            data_directory,
+        })
+    }
+
+    /// Queries the server in an existing session.
+    pub async fn in_session(session: &Session, files: &ServerFiles, slot: &str) -> Result<Self> {
+        Self::from_row(&session.row(ACTION, &Self::sql(slot), &[]).await?, files, slot).await
+    }
+
+    /// The query whose row `from_row` parses.
+    fn sql(slot: &str) -> String {
+        format!(
+            "SELECT pg_is_in_recovery(), current_setting('data_directory'), current_setting('wal_segment_size'), \
+             s.slot_name IS NOT NULL, CASE WHEN s.wal_status <> 'lost' THEN s.restart_lsn::text END, \
+             (CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_lsn() END \
+             - s.restart_lsn)::int8, pg_size_bytes(current_setting('max_slot_wal_keep_size')), \
+             current_setting('synchronous_standby_names'), current_setting('synchronous_commit'), \
+             (SELECT count(*) FROM pg_db_role_setting, unnest(setconfig) AS setting \
+             WHERE setting ~* '^synchronous_commit=(off|local|false|no|0)$'), r.sync_state, \
+             current_setting('archive_mode') <> 'off' AND current_setting('archive_command') = '' \
+             AND coalesce(current_setting('archive_library', true), '') = '', \
+             coalesce(current_setting('{RESTORED_SETTING}', true), '') = 'on' \
+             FROM (SELECT) AS server LEFT JOIN pg_replication_slots s ON s.slot_name = '{slot}' \
+             LEFT JOIN pg_stat_replication r ON r.pid = s.active_pid"
+        )
+    }
+
+    async fn from_row(row: &Row, files: &ServerFiles, slot: &str) -> Result<Self> {
+        let unsigned_column = |index| {
+            let number: Option<i64> = column(row, index)?;
+            Ok::<_, AgentError>(number.and_then(|number| u64::try_from(number).ok()))
+        };
+        let data_directory = files.data_dir(Path::new(column::<&str>(row, 1)?));
+        let free_bytes = free_space(data_directory.clone(), files, slot).await;
+        Ok(Self {
+            is_unbounded: is_space_unknown(files, column(row, 3)?, free_bytes)
+                && unsigned_column(6)?.is_none(),
+            is_standby: column(row, 0)?,
+            data_directory,
+            segment_size: SegmentSize::from_setting(column(row, 2)?)?,
+            slot_state: match (column::<bool>(row, 3)?, column::<Option<&str>>(row, 4)?) {
+                (false, _) => SlotState::Missing,
+                (true, None) => SlotState::Invalid,
+                (true, Some(start)) => SlotState::Retains(start.parse()?),
+            },
+            retained_bytes: unsigned_column(5)?.unwrap_or(0),
+            slot_limit: unsigned_column(6)?,
+            free_bytes,
+            standby_names: StandbyNames::parse(column(row, 7)?),
+            synchronous_commit: column(row, 8)?,
+            async_commit_overrides: unsigned_column(9)?.unwrap_or(0),
+            sync_state: column(row, 10)?,
+            lacks_archive_command: column(row, 11)?,
+            is_restored: column(row, 12)?,
+        })
+    }
+}
+
+/// Whether the agent cannot watch the server's disk. A mapped directory can be judged only once the slot exists.
+fn is_space_unknown(files: &ServerFiles, has_slot: bool, free_bytes: Option<u64>) -> bool {
+    match files {
+        ServerFiles::AsReported => false,
+        ServerFiles::Mapped(_) => has_slot && free_bytes.is_none(),
+        ServerFiles::Inaccessible => true,
+    }
+}
+
+/// The free space for WAL. A mapped directory counts only if it holds the slot, because the space of another server's
+/// disk must not decide when the slot is dropped.
+async fn free_space(data_directory: Option<PathBuf>, files: &ServerFiles, slot: &str) -> Option<u64> {
+    let (dir, is_mapped, slot) = (data_directory?, files.is_isolated(), slot.to_owned());
+    let space = tokio::task::spawn_blocking(move || {
+        let is_own = !is_mapped || mapping::check_slot(&dir, &slot).is_ok();
+        rustix::fs::statvfs(dir.join("pg_wal")).ok().filter(|_| is_own)
+    });
+    let space = space.await.ok().flatten()?;
+    Some(space.f_bavail.saturating_mul(space.f_frsize))
+}
+
+/// Queries a slot's state in a WAL sender, for servers that lack `READ_REPLICATION_SLOT` and whose files the agent cannot
+/// read. The session is in a user's database, so the query names the schema of everything that it uses.
+async fn query_slot_state(settings: &ServerSettings, slot: &str) -> Result<SlotState> {
+    let sql = format!(
+        "SELECT wal_status, restart_lsn FROM pg_catalog.pg_replication_slots WHERE slot_name OPERATOR(pg_catalog.=) '{slot}'"
+    );
+    Ok(
+        match &ReplicationConnection::query_database(settings, AUXILIARY_NAME, &sql).await?[..] {
+            [] => SlotState::Missing,
+            [Some(status), Some(start)] if status != "lost" => SlotState::Retains(start.parse()?),
+            _ => SlotState::Invalid,
+        },
+    )
+}
+
+/// Reads a slot's state file, for servers that lack `READ_REPLICATION_SLOT`. The file is written only when the slot is
+/// created and at checkpoints. That is recent enough, because the server removes WAL only at checkpoints. Blocks.
+fn read_slot_state(path: &Path) -> Result<SlotState> {
+    let mut head = [0; STATE_RESTART_LSN_OFFSET + 8];
+    match std::fs::File::open(path).and_then(|mut file| io::Read::read_exact(&mut file, &mut head)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(SlotState::Missing),
+        read => read.map_err(AgentError::io("read", path))?,
+    }
+    match head.last_chunk().map(|bytes| Lsn(u64::from_ne_bytes(*bytes))) {
+        Some(start) if head.starts_with(&STATE_MAGIC.to_ne_bytes()) => Ok(if start.is_zero() {
+            SlotState::Invalid
+        } else {
+            SlotState::Retains(start)
+        }),
+        _ => Err(unavailable(format!(
+            "{} is not the state of a replication slot",
+            path.display()
+        ))),
+    }
+}
+
+/// Drops the slot if it exists. This fails while a connection uses it.
+pub(super) async fn drop_slot(settings: &ServerSettings, slot: &str) -> Result<()> {
+    let sql = format!(
+        "SELECT count(pg_drop_replication_slot(slot_name)) FROM pg_replication_slots WHERE slot_name = '{slot}'"
+    );
+    let was_dropped =
+        if let Ok(mut connection) = ReplicationConnection::connect(settings, AUXILIARY_NAME).await {
+            let dropped = connection.drop_slot(slot).await;
+            connection.close().await;
+            dropped?
+        } else {
+            let row = query_once(settings, "drop the replication slot", &sql, TIMEOUT).await?;
+            column::<i64>(&row, 0)? > 0
+        };
+    if was_dropped {
+        tracing::info!(slot, "dropped the replication slot");
+    }
+    Ok(())
+}
+
+/// Logs in as a backup does and, if `is_streamed`, as a stream does.
+pub async fn test_login(settings: &ServerSettings, is_streamed: bool) -> Result<()> {
+    query_once(settings, "test the login", "SELECT 1", TIMEOUT).await?;
+    if is_streamed {
+        ReplicationConnection::connect(settings, AUXILIARY_NAME)
+            .await?
+            .close()
+            .await;
+    }
+    Ok(())
+}
+
+async fn query_once(
+    settings: &ServerSettings,
+    action: &'static str,
+    sql: &str,
+    limit: Duration,
+) -> Result<Row> {
+    let query = async {
+        let session = Session::open(settings, &Arc::default()).await?;
+        session.last_row(action, sql).await
+    };
+    tokio::time::timeout(limit, query).await.unwrap_or_else(|_| {
+        Err(AgentError::Server {
+            action,
+            message: "the server did not respond in time".into(),
+            kind: ErrorKind::Timeout,
+        })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeSet;
+
+    #[test]
+    fn a_slot_is_read_from_its_state_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("state");
+        assert_eq!(read_slot_state(&path).unwrap(), SlotState::Missing);
+        let mut state = [0; 200];
+        std::fs::write(&path, state).unwrap();
+        assert!(read_slot_state(&path).is_err());
+        state[..4].copy_from_slice(&STATE_MAGIC.to_ne_bytes());
+        for (start, slot) in [(0_u64, SlotState::Invalid), (77, SlotState::Retains(Lsn(77)))] {
+            state[96..104].copy_from_slice(&start.to_ne_bytes());
+            std::fs::write(&path, state).unwrap();
+            assert_eq!(read_slot_state(&path).unwrap(), slot);
+        }
+    }
+
+    #[test]
+    fn different_sources_have_different_valid_slot_names() {
+        let name = |source: &str| slot_name(&source.parse().unwrap());
+        assert_eq!(name("db1/main"), "holdfast_db1_main");
+        let long = "x".repeat(63);
+        let long = [format!("{long}/a"), format!("{long}/b")];
+        let sources = [
+            "a/b_c",
+            "a_b/c",
+            "a-b/c",
+            "a.b/c",
+            long[0].as_str(),
+            long[1].as_str(),
+        ];
+        let names: BTreeSet<String> = sources.map(name).into();
+        assert_eq!(names.len(), sources.len());
+        for name in names {
+            assert!(name.len() <= NAME_MAX, "{name}");
+            assert!(
+                name.bytes()
+                    .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+            );
+        }
+    }
+}

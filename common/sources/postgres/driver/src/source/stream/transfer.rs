@@ -1,0 +1,348 @@
+//! Decides which WAL to request from the server. Streaming starts at the journal's end, follows the server's timeline
+//! history, and skips WAL that the server has removed.
+//!
+//! WAL is requested in *legs*, one for each timeline on the way to the server's current position. The ID of the
+//! journal's stream is the timeline's number, and an offset in the stream is an LSN.
+
+use super::{
+    receiver::{EndReason, Overlap, Progress, Receiver, diverged},
+    segment_file::SegmentFile,
+};
+use crate::source::{
+    connection::{ReplicationConnection, failure, unavailable},
+    wal::is_spooled,
+};
+use holdfast_core::{ErrorKind, HasKind as _, SourceRef, limits::JOURNAL_NAMES_ASKED};
+use holdfast_engine::{
+    config::ServerSettings,
+    error::{AgentError, Result},
+    follow::{FollowerContext, Gap},
+    journal::{Resume, StreamWriter, wire, within},
+    remote::data_client,
+};
+use holdfast_net::{
+    Fault,
+    client::{ConnectOptions, connect},
+    durable,
+};
+use holdfast_postgres::{
+    Lsn, Segment, SegmentSize, ServerIdentity, StreamStart, TimelineHistory, TimelineId, WalFile,
+    streamed_leg,
+};
+use holdfast_proto::v1::FindJournalRequest;
+use std::{collections::BTreeSet, path::PathBuf, time::Duration};
+use tokio::time::Instant;
+
+/// Number of attempts to use a busy slot, and the pause between them.
+const SLOT_BUSY_ATTEMPTS: usize = 20;
+const SLOT_BUSY_PAUSE: Duration = Duration::from_millis(250);
+/// Timeout for the controllers to list files.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A WAL transfer from a primary with a valid slot into an open journal.
+pub(super) struct Transfer<'a> {
+    pub context: &'a FollowerContext,
+    pub settings: &'a ServerSettings,
+    pub slot: &'a str,
+    /// The slot retains the WAL from here on.
+    pub slot_start: Lsn,
+    pub writer: StreamWriter,
+    /// Where the journal's stream ends, or `None` if nothing was streamed yet.
+    pub resume: Option<Resume>,
+    pub identity: ServerIdentity,
+    pub history: TimelineHistory,
+    pub segment_size: SegmentSize,
+    /// The server's `pg_wal`, if the agent can read it.
+    pub wal_dir: Option<PathBuf>,
+}
+
+impl Transfer<'_> {
+    /// Streams until an error occurs.
+    pub async fn run(&self, mut connection: ReplicationConnection) -> Result<()> {
+        let (mut from, overlap) = self.start_position()?;
+        self.check_current_segment(&mut connection).await?;
+        let mut progress = Progress {
+            overlap,
+            confirmed: Lsn::ZERO,
+            slot_start: self.slot_start,
+            server_end: self.identity.position,
+            complete_at: self.resume.as_ref().map(|resume| resume.time),
+        };
+        let (mut timeline, mut busy_attempts) = (TimelineId::FIRST, 0);
+        loop {
+            let leg = streamed_leg(&self.history, from, self.segment_size);
+            if leg.timeline != timeline {
+                timeline = leg.timeline;
+                self.archive_histories(&mut connection, timeline).await?;
+            }
+            tracing::info!(source = %self.context.source, %timeline, %from, "streaming WAL");
+            connection.start(self.slot, leg).await?;
+            let receiver = Receiver {
+                context: self.context,
+                writer: &self.writer,
+                durable: self.writer.durable(),
+                progress: &mut progress,
+                connection,
+                leg,
+                file: SegmentFile::create(self.context.dir.join("segment"), self.segment_at(from))?,
+                wal_dir: self.wal_dir.as_deref(),
+                last_reply: Instant::now(),
+            };
+            match receiver.run().await? {
+                EndReason::ResumeAt(next) => (from, busy_attempts) = (next, 0),
+                EndReason::Removed(segment_start) => {
+                    from = self.skip_removed(self.segment_at(segment_start)).await?;
+                    progress.overlap = None;
+                }
+                EndReason::SlotBusy if busy_attempts < SLOT_BUSY_ATTEMPTS => {
+                    busy_attempts += 1;
+                    tokio::time::sleep(SLOT_BUSY_PAUSE).await;
+                }
+                EndReason::SlotBusy => {
+                    let message = format!(
+                        "another connection uses the slot {}; see pg_replication_slots",
+                        self.slot
+                    );
+                    return Err(failure(ErrorKind::Conflict, message));
+                }
+            }
+            connection = self.reconnect(progress.server_end).await?;
+        }
+    }
+
+    /// A warning if the journal ends with WAL that the server's timeline does not include.
+    pub fn fork_warning(&self) -> Option<String> {
+        let position = self.resume.as_ref()?.position;
+        let journal_timeline = TimelineId::new(u32::try_from(position.stream.0).ok()?)?;
+        let (end, server_timeline) = (Lsn(position.offset), self.identity.timeline);
+        let start = StreamStart::find(
+            (journal_timeline, end),
+            &self.history,
+            self.identity.position,
+            self.segment_size,
+        );
+        if !matches!(start, StreamStart::Forks(_)) {
+            return None;
+        }
+        let mut branches = self.history.branches().iter();
+        let fork = branches
+            .rfind(|branch| branch.timeline <= journal_timeline)?
+            .left_at;
+        Some(format!(
+            "the server's timeline {server_timeline} forked at {fork}, but timeline {journal_timeline} was stored up to {end}. Any commits in \
+             between are missing from the server. To recover them before retention deletes them, restore a copy with \
+             --timeline {journal_timeline}"
+        ))
+    }
+
+    /// Returns the start of the first segment to request, and the part of that segment that the journal already has.
+    fn start_position(&self) -> Result<(Lsn, Option<Overlap>)> {
+        let (source, server) = (&self.context.source, self.identity);
+        let Some(resume) = &self.resume else {
+            return Ok((self.segment_at(self.slot_start).start(), None));
+        };
+        let timeline = u32::try_from(resume.position.stream.0)
+            .ok()
+            .and_then(TimelineId::new);
+        let timeline =
+            timeline.ok_or_else(|| failure(ErrorKind::Corrupt, "the journal's stream is not a timeline"))?;
+        let end = Lsn(resume.position.offset);
+        let is_boundary = self.segment_size.offset_at(end) == 0;
+        match StreamStart::find((timeline, end), &self.history, server.position, self.segment_size) {
+            // The journal ends at a segment boundary, and the slot is at the same position. That shows that this
+            // server sent the last segment, so it is not requested again; the server may have removed it since.
+            StreamStart::Continues(_) if is_boundary && self.slot_start == end => Ok((end, None)),
+            StreamStart::Continues(from) => {
+                // An overlap is needed only if the journal ends inside a segment of the same timeline. A finished
+                // segment is compared when it is archived, and on a new timeline the segment is a new file.
+                let overlaps = !is_boundary && self.segment_at(from).timeline() == timeline;
+                let digest = resume.cursor.as_slice().try_into().ok();
+                Ok((from, overlaps.then_some(Overlap { end, digest })))
+            }
+            StreamStart::Forks(from) => Ok((from, None)),
+            StreamStart::RolledBack => {
+                let detail = format!(
+                    "the server's WAL ends at {}, but the journal reaches {end}",
+                    server.position
+                );
+                Err(diverged(source, &detail))
+            }
+            StreamStart::Superseded => Err(superseded(source, server.timeline)),
+        }
+    }
+
+    /// Refuses a server that is still writing a segment which the journal already has in full. Such a server was rolled
+    /// back or cloned.
+    async fn check_current_segment(&self, connection: &mut ReplicationConnection) -> Result<()> {
+        let current = self.segment_at(self.identity.position);
+        let is_archived = !find_archived(self.context, &[WalFile::Segment(current)])
+            .await?
+            .is_empty();
+        // Query the position again, because the server may have finished and pushed the segment in the meantime.
+        if is_archived && current.holds(connection.identify().await?.position) {
+            let detail = format!("the server is still writing {current}, but the journal reaches beyond it");
+            return Err(diverged(&self.context.source, &detail));
+        }
+        Ok(())
+    }
+
+    /// Returns the position at which to continue after the server has removed a segment. Reports a gap if the archive
+    /// lacks the segment too.
+    async fn skip_removed(&self, removed: Segment) -> Result<Lsn> {
+        let removed_start = removed.start();
+        // Continue at the slot's first segment. If the slot is not past the removed segment, continue at the end of its
+        // timeline: a restored server may have no segments of earlier timelines, regardless of the slot's position.
+        let slot_segment_start = self.segment_at(self.slot_start).start();
+        let next_available = if slot_segment_start > removed_start {
+            Some(slot_segment_start)
+        } else {
+            streamed_leg(&self.history, removed_start, self.segment_size).to
+        };
+        let Some(next_available) = next_available else {
+            return Err(unavailable(format!(
+                "the server has no segment {removed}, although the slot retains it"
+            )));
+        };
+        let Some(resume) = &self.resume else {
+            return Ok(next_available);
+        };
+        // The journal ends with this segment, which was requested only for comparison. Nothing is missing.
+        if removed.end() == Some(Lsn(resume.position.offset))
+            && resume.position.stream.0 == u64::from(removed.timeline().get())
+        {
+            return Ok(Lsn(resume.position.offset));
+        }
+        // Check the spool before the journal, because files move from the spool to the journal.
+        let is_spooled = is_spooled(
+            &self.context.state,
+            &self.context.source,
+            WalFile::Segment(removed),
+        );
+        let first_unarchived = self
+            .first_unarchived_segment(removed_start, next_available)
+            .await?;
+        // The archive has the removed segment, so continue at the first segment that it lacks.
+        if first_unarchived > removed_start {
+            return Ok(first_unarchived);
+        }
+        if is_spooled {
+            return Err(unavailable(format!("waiting for the spool to upload {removed}")));
+        }
+        self.context.request_backup();
+        self.context.report_gap(Gap {
+            from: resume.time,
+            to: self.context.now(),
+            reason: format!(
+                "the server removed WAL segment {removed} before it was stored; streaming resumed at {}",
+                self.segment_at(next_available)
+            ),
+        });
+        Ok(next_available)
+    }
+
+    /// The start of the first segment in `from..to` that is not archived, or `to`.
+    async fn first_unarchived_segment(&self, from: Lsn, to: Lsn) -> Result<Lsn> {
+        let mut segments = self.segment_size.segments_between(TimelineId::FIRST, from, to);
+        loop {
+            let batch = segments.by_ref().take(JOURNAL_NAMES_ASKED);
+            let batch: Vec<Segment> = batch.map(|segment| self.segment_at(segment.start())).collect();
+            if batch.is_empty() {
+                return Ok(to);
+            }
+            let names: Vec<WalFile> = batch.iter().copied().map(WalFile::Segment).collect();
+            let found = find_archived(self.context, &names).await?;
+            if let Some(missing) = batch.iter().find(|segment| !found.contains(&segment.to_string())) {
+                return Ok(missing.start());
+            }
+        }
+    }
+
+    /// Archives the history files of a timeline and its ancestors, which PostgreSQL recovery needs to follow the
+    /// timeline. The timeline's own file is always submitted, so that a different timeline with the same number is
+    /// detected.
+    async fn archive_histories(
+        &self,
+        connection: &mut ReplicationConnection,
+        timeline: TimelineId,
+    ) -> Result<()> {
+        let ancestors = self.history.branches().iter().rev().map(|branch| branch.timeline);
+        let mut timelines: Vec<TimelineId> = ancestors
+            .filter(|ancestor| *ancestor != TimelineId::FIRST && *ancestor < timeline)
+            .take(JOURNAL_NAMES_ASKED)
+            .collect();
+        let names: Vec<WalFile> = timelines.iter().copied().map(WalFile::History).collect();
+        let found = find_archived(self.context, &names).await?;
+        timelines.retain(|ancestor| !found.contains(&WalFile::History(*ancestor).to_string()));
+        // The list is newest first and is processed from its end, so ancestors are archived before their descendants.
+        timelines.insert(0, timeline);
+        let path = self.context.dir.join("history");
+        while let Some(timeline) = timelines.pop() {
+            match connection.history_file(timeline).await {
+                Ok(content) => {
+                    durable::write(&path, &content, durable::PRIVATE_FILE)?;
+                    self.writer.archive(WalFile::History(timeline), &path).await?;
+                }
+                Err(error) if error.kind() == ErrorKind::NotFound => tracing::warn!(
+                    source = %self.context.source, %timeline,
+                    "the server has no history file for this timeline; push it if a copy exists"
+                ),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// Opens a new connection. Fails if the server's cluster or timeline has changed, or its WAL now ends before
+    /// `server_end`.
+    async fn reconnect(&self, server_end: Lsn) -> Result<ReplicationConnection> {
+        let mut connection = ReplicationConnection::connect(self.settings, self.slot).await?;
+        let (current, original) = (connection.identify().await?, self.identity);
+        if (current.system_id, current.timeline) != (original.system_id, original.timeline)
+            || current.position < server_end
+        {
+            return Err(unavailable("the server changed between two connections"));
+        }
+        Ok(connection)
+    }
+
+    /// The server's segment that contains `lsn`.
+    fn segment_at(&self, lsn: Lsn) -> Segment {
+        // Segment boundaries are the same on every timeline, so any timeline serves to find the start.
+        let start = self.segment_size.segment_at(TimelineId::FIRST, lsn).start();
+        let timeline = streamed_leg(&self.history, start, self.segment_size).timeline;
+        self.segment_size.segment_at(timeline, lsn)
+    }
+}
+
+/// Returns the names of those `files` that are in the journal.
+async fn find_archived(context: &FollowerContext, files: &[WalFile]) -> Result<BTreeSet<String>> {
+    if files.is_empty() {
+        return Ok(BTreeSet::new());
+    }
+    let request = FindJournalRequest {
+        source: Some(wire(&context.source)),
+        names: files.iter().map(WalFile::to_string).collect(),
+        ..FindJournalRequest::default()
+    };
+    let lookup = async {
+        let connection = connect(&context.state.addresses, &context.tls, &ConnectOptions::default()).await?;
+        let found = data_client(connection)
+            .find_journal(request)
+            .await
+            .map_err(Fault::from)?;
+        Ok::<_, AgentError>(found.into_inner().files)
+    };
+    let found = within(LOOKUP_TIMEOUT, lookup).await?;
+    Ok(found.into_iter().map(|file| file.name).collect())
+}
+
+/// The error for a former primary.
+pub(super) fn superseded(source: &SourceRef, timeline: TimelineId) -> AgentError {
+    failure(
+        ErrorKind::Conflict,
+        format!(
+            "the server is a primary on timeline {timeline}, but the journal continues on a later one. Stop it if it is a \
+             former primary; if it is the correct server, run `holdfastctl journal reset {source}`"
+        ),
+    )
+}

@@ -1,0 +1,339 @@
+//! The commands that PostgreSQL runs to push a WAL file to the local agent, or to fetch one from it.
+//!
+//! The exit codes follow PostgreSQL's conventions. For `archive_command`, any code but 0 means *retry*; a code above
+//! 125 would terminate the archiver, so it is never used. For `restore_command`, 1 means *no such file*, which ends WAL
+//! replay, and a code above 125 means *abort*. A failed fetch therefore exits with 126, unless the catalog confirms
+//! that the file does not exist or the server is a standby.
+
+use super::protocol::{HANDLES_MAX, Request, Response, receive, send};
+use holdfast_core::{ErrorKind, message};
+use holdfast_engine::error::{AgentError, Result};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags};
+use std::{
+    fs::{self, File},
+    io,
+    os::{
+        fd::{AsFd as _, AsRawFd as _, OwnedFd},
+        unix::fs::{FileExt as _, MetadataExt as _},
+    },
+    path::{Path, PathBuf},
+    time::Duration,
+};
+use tokio::{net::UnixStream, time::Instant};
+
+/// The pause between attempts to reach an agent that is not running.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// How much longer a client waits for a response than the agent itself keeps trying.
+const RESPONSE_GRACE: Duration = Duration::from_secs(30);
+/// Timeout for the response to a push.
+const PUSH_TIMEOUT: Duration = Duration::from_secs(180);
+/// The buffer size for comparing two segments.
+const COMPARE_BUFFER_LEN: usize = 256 * 1024;
+
+/// A file to push.
+#[derive(Debug)]
+pub struct Push {
+    /// The agent's socket.
+    pub socket: PathBuf,
+    /// The name of the source.
+    pub source: String,
+    /// The file's path as the server passes it: `%p`.
+    pub path: PathBuf,
+}
+
+/// A file to fetch.
+#[derive(Debug)]
+pub struct Fetch {
+    /// The agent's socket.
+    pub socket: PathBuf,
+    /// The name of the source.
+    pub source: String,
+    /// The file's name: `%f`.
+    pub name: String,
+    /// The destination path: `%p`.
+    pub path: PathBuf,
+    /// How long to keep retrying.
+    pub patience: Duration,
+    /// Whether the server is a standby. A file that is currently unavailable is then reported as absent, because a
+    /// standby retries automatically.
+    pub standby: bool,
+    /// Treat a file as absent even if it may be in the spool of an unreachable agent.
+    pub accept_loss: bool,
+}
+
+/// Pushes a file and returns the exit code.
+pub async fn push(push: Push) -> u8 {
+    match tokio::time::timeout(PUSH_TIMEOUT, try_push(&push)).await {
+        Ok(Ok(())) => 0,
+        Ok(Err(error)) => report_error(&error, 1),
+        Err(_) => report_error(&failure("the request timed out; the server will retry"), 1),
+    }
+}
+
+async fn try_push(push: &Push) -> Result<()> {
+    let data = std::env::current_dir().map_err(AgentError::io("find", Path::new(".")))?;
+    let request = Request::Push {
+        source: push.source.clone(),
+        data,
+        path: push.path.clone(),
+    };
+    // A push receives no file descriptors, so only the response is used.
+    match send_request(&push.socket, &request, &[]).await?.0 {
+        Response::Kept => Ok(()),
+        Response::Failed { why } => Err(failure(&why)),
+        Response::File { .. } | Response::Unfinished { .. } | Response::Absent => {
+            Err(failure("unexpected response; upgrade the agent"))
+        }
+    }
+}
+
+/// Fetches a file and returns the exit code.
+pub async fn fetch(fetch: Fetch) -> u8 {
+    let deadline = Instant::now() + fetch.patience;
+    let failure_code = if fetch.standby { 1 } else { 126 };
+    loop {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let error = match tokio::time::timeout(remaining + RESPONSE_GRACE, try_fetch(&fetch, remaining)).await
+        {
+            Ok(Ok(true)) => return 0,
+            Ok(Ok(false)) => return 1,
+            Ok(Err(FetchError {
+                error,
+                is_retryable: true,
+            })) if Instant::now() + RETRY_PAUSE < deadline => {
+                // The agent is restarting, or has not started yet.
+                tokio::time::sleep(RETRY_PAUSE).await;
+                tracing::debug!(%error, "retrying");
+                continue;
+            }
+            Ok(Err(FetchError { error, .. })) => error,
+            Err(_) => failure("the request timed out"),
+        };
+        return report_error(&error, failure_code);
+    }
+}
+
+struct FetchError {
+    error: AgentError,
+    is_retryable: bool,
+}
+
+/// Fetches the file to its destination. Returns `false` if it is absent.
+async fn try_fetch(fetch: &Fetch, timeout: Duration) -> std::result::Result<bool, FetchError> {
+    let request = Request::Fetch {
+        source: fetch.source.clone(),
+        name: fetch.name.clone(),
+        patience_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
+        accept_loss: fetch.accept_loss,
+    };
+    let retryable = |error| FetchError {
+        error,
+        is_retryable: true,
+    };
+    let tmpfiles = create_tmpfiles(&fetch.path);
+    let (response, mut handles) = send_request(&fetch.socket, &request, &tmpfiles)
+        .await
+        .map_err(retryable)?;
+    let len = match response {
+        Response::File { len } => len,
+        Response::Unfinished { len, filled } => {
+            // The fetched segment is unfinished. Report it as absent if the server has its own copy, because the server
+            // would replace that copy and lose any later WAL that it has received into it.
+            if let Some(fetched) = handles.last()
+                && server_has_copy(fetch, fetched, filled).map_err(retryable)?
+            {
+                return Ok(false);
+            }
+            len
+        }
+        Response::Absent => return Ok(false),
+        // The agent has already retried for the whole timeout.
+        Response::Failed { why } => {
+            return Err(FetchError {
+                error: failure(&why),
+                is_retryable: false,
+            });
+        }
+        Response::Kept => {
+            return Err(FetchError {
+                error: failure("unexpected response; upgrade the agent"),
+                is_retryable: false,
+            });
+        }
+    };
+    let installed = match handles.pop() {
+        Some(handle) => install_file(File::from(handle), len, &fetch.path),
+        None => Err(failure("it returned no file; restart it")),
+    };
+    installed.map(|()| true).map_err(retryable)
+}
+
+/// Whether the server's `pg_wal` has this segment, with the same first `filled` bytes as the fetched file. If the fetch
+/// reports the segment as absent, the server reads that copy.
+fn server_has_copy(fetch: &Fetch, fetched: &OwnedFd, filled: u64) -> Result<bool> {
+    let path = fetch.path.with_file_name(&fetch.name);
+    // If the destination has the segment's name, a file there is an earlier download, not the server's copy.
+    if path == fetch.path {
+        return Ok(false);
+    }
+    let compare = || -> io::Result<bool> {
+        let (server_copy, fetched) = (File::open(&path)?, File::from(fetched.try_clone()?));
+        let (mut server_bytes, mut fetched_bytes) =
+            (vec![0; COMPARE_BUFFER_LEN], vec![0; COMPARE_BUFFER_LEN]);
+        for offset in (0..filled).step_by(COMPARE_BUFFER_LEN) {
+            let len = usize::try_from(filled - offset)
+                .map_or(COMPARE_BUFFER_LEN, |left| left.min(COMPARE_BUFFER_LEN));
+            server_copy.read_exact_at(&mut server_bytes[..len], offset)?;
+            fetched.read_exact_at(&mut fetched_bytes[..len], offset)?;
+            if server_bytes[..len] != fetched_bytes[..len] {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    };
+    match compare() {
+        Err(error)
+            if matches!(
+                error.kind(),
+                io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof
+            ) =>
+        {
+            Ok(false)
+        }
+        compared => compared.map_err(AgentError::io("read", &path)),
+    }
+}
+
+/// Creates empty, unnamed files in the directory of `path`, which the agent fills with the requested file and with
+/// prefetched ones. The list is empty if the file system does not support `O_TMPFILE`.
+fn create_tmpfiles(path: &Path) -> Vec<OwnedFd> {
+    let dir = match path.parent() {
+        Some(dir) if !dir.as_os_str().is_empty() => dir,
+        _ => Path::new("."),
+    };
+    let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
+    // As for any new file, the server's umask decides who else may read it.
+    let mode = Mode::from_raw_mode(0o666);
+    let make = |_| rustix::fs::open(dir, flags, mode).ok();
+    (0..HANDLES_MAX).map_while(make).collect()
+}
+
+/// Links the file to `path`, or copies it if that is not possible.
+fn install_file(mut file: File, len: u64, path: &Path) -> Result<()> {
+    let metadata = file.metadata().map_err(AgentError::io("inspect", path))?;
+    if metadata.len() != len {
+        return Err(failure("the returned file does not have the announced length"));
+    }
+    // Link only a file that this user owns, because the server later overwrites and reuses its segment files.
+    let is_own_tmpfile = metadata.nlink() == 0 && metadata.uid() == rustix::process::geteuid().as_raw();
+    if is_own_tmpfile && link_file(&file, path).is_ok() {
+        return Ok(());
+    }
+    let written = File::create(path).and_then(|mut out| io::copy(&mut file, &mut out));
+    match written {
+        Ok(written) if written == len => Ok(()),
+        written => {
+            let _ = fs::remove_file(path);
+            written.map_err(AgentError::io("write", path))?;
+            Err(failure("the returned file is truncated"))
+        }
+    }
+}
+
+/// Links an unnamed file to `path`. Fails if the path exists.
+fn link_file(file: &File, path: &Path) -> rustix::io::Result<()> {
+    let fd_path = format!("/proc/self/fd/{}", file.as_raw_fd());
+    rustix::fs::linkat(CWD, fd_path, CWD, path, AtFlags::SYMLINK_FOLLOW)
+}
+
+async fn send_request(
+    socket: &Path,
+    request: &Request,
+    tmpfiles: &[OwnedFd],
+) -> Result<(Response, Vec<OwnedFd>)> {
+    let connection = UnixStream::connect(socket).await.map_err(|error| {
+        failure(&format!(
+            "{}: {error}; check that the agent is running on this host with this `socket` in agent.toml",
+            socket.display()
+        ))
+    })?;
+    let tmpfiles: Vec<_> = tmpfiles.iter().map(|tmpfile| tmpfile.as_fd()).collect();
+    send(&connection, request, &tmpfiles).await?;
+    let mut handles = Vec::new();
+    let response = receive(&connection, &mut handles).await?;
+    Ok((response, handles))
+}
+
+fn failure(why: &str) -> AgentError {
+    AgentError::Server {
+        action: "contact the Holdfast agent",
+        message: why.to_owned(),
+        kind: ErrorKind::Unavailable,
+    }
+}
+
+/// Prints an error to standard error, which the server writes to its log, and returns `code`.
+fn report_error(error: &AgentError, code: u8) -> u8 {
+    message!("holdfast-agent: {error}");
+    code
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::{Seek as _, Write as _};
+
+    fn with_content(mut file: File) -> File {
+        file.write_all(b"segment").unwrap();
+        file.rewind().unwrap();
+        file
+    }
+
+    #[test]
+    fn own_tmpfile_is_linked_and_other_files_are_copied() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("RECOVERYXLOG");
+        let mut all = create_tmpfiles(&path);
+        assert_eq!(all.len(), HANDLES_MAX);
+        let tmpfile = with_content(File::from(all.pop().unwrap()));
+        let inode = tmpfile.metadata().unwrap().ino();
+        install_file(tmpfile, 7, &path).unwrap();
+        let metadata = fs::metadata(&path).unwrap();
+        assert_eq!((metadata.ino(), metadata.nlink()), (inode, 1));
+
+        // An existing, longer file is replaced.
+        fs::write(&path, b"what was there before").unwrap();
+        install_file(with_content(File::from(all.pop().unwrap())), 7, &path).unwrap();
+        assert_eq!(fs::read(&path).unwrap(), b"segment");
+
+        // A file that has a name keeps it, and is copied. So is a file on another file system.
+        let named = with_content(
+            File::options()
+                .read(true)
+                .write(true)
+                .create_new(true)
+                .open(dir.path().join("named"))
+                .unwrap(),
+        );
+        for (number, other) in [named, with_content(tempfile::tempfile_in("/dev/shm").unwrap())]
+            .into_iter()
+            .enumerate()
+        {
+            let path = dir.path().join(number.to_string());
+            let inode = other.metadata().unwrap().ino();
+            install_file(other, 7, &path).unwrap();
+            assert_eq!(fs::read(&path).unwrap(), b"segment");
+            assert_ne!(fs::metadata(&path).unwrap().ino(), inode);
+        }
+        assert!(dir.path().join("named").exists());
+    }
+
+    #[test]
+    fn file_with_an_unexpected_length_is_not_installed() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("RECOVERYXLOG");
+        let tmpfile = with_content(File::from(create_tmpfiles(&path).pop().unwrap()));
+        assert!(install_file(tmpfile, 8, &path).is_err());
+        assert!(!path.exists());
+    }
+}

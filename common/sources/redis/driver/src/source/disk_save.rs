@@ -1,0 +1,52 @@
+//! Describes the side effects of a backup on a server that writes the RDB file to its own disk.
+
+use holdfast_core::HasKind as _;
+use holdfast_engine::error::AgentError;
+use holdfast_redis::{Connection, Method, RedisError};
+
+/// The settings of a server that matter for a save.
+pub(super) struct DiskSave {
+    has_save_points: bool,
+    loads_rdb_at_start: bool,
+    stops_writes_on_error: bool,
+}
+
+impl DiskSave {
+    /// Returns `None` if the method writes no file on the server, or its settings are unknown.
+    pub fn of<'c>(method: Method, setting: impl Fn(&str) -> Option<&'c str>) -> Option<Self> {
+        let writes_file = match method {
+            Method::Bgsave => true,
+            Method::Replication => setting("repl-diskless-sync")? == "no",
+            Method::Aof | Method::Scan => false,
+        };
+        writes_file.then_some(Self {
+            has_save_points: !setting("save")?.is_empty(),
+            loads_rdb_at_start: setting("appendonly")? == "no",
+            stops_writes_on_error: setting("stop-writes-on-bgsave-error")? == "yes",
+        })
+    }
+
+    /// Returns a warning if the server has no persistence. It would normally start empty, but now loads the backup's
+    /// RDB file.
+    pub fn note(&self) -> Option<&'static str> {
+        (!self.has_save_points && self.loads_rdb_at_start).then_some(
+            "the server has no persistence, but loads the RDB file of this backup at its next start, so deleted keys \
+             can return; use `method: replication` with `repl-diskless-sync yes`",
+        )
+    }
+
+    /// Adds the effect on the application to the error of a backup, if the failed save makes the server refuse writes.
+    pub fn explain(&self, error: AgentError, server: Option<Connection>) -> AgentError {
+        let info = server.and_then(|mut server| server.info().ok());
+        let has_failed = info.is_some_and(|info| info.text("rdb_last_bgsave_status") == "err");
+        if !(has_failed && self.has_save_points && self.stops_writes_on_error) {
+            return error;
+        }
+        let message = format!(
+            "the server could not save its RDB file and NOW REFUSES ALL WRITES; free space in its directory and run \
+             BGSAVE, or run CONFIG SET stop-writes-on-bgsave-error no. With `method: replication` and \
+             `repl-diskless-sync yes`, backups write no file there. The backup failed with: {error}"
+        );
+        RedisError::new(error.kind(), message).into()
+    }
+}

@@ -1,0 +1,24 @@
+//! Backs up and restores sources of the kind `volumes`.
+
+#![forbid(unsafe_code)]
+#![cfg_attr(
+    test,
+    allow(
+        clippy::unwrap_used,
+        clippy::expect_used,
+        clippy::panic,
+        reason = "tests fail by panicking"
+    )
+)]
+
+mod agent;
+mod client;
+pub mod restore;
+mod setup;
+pub mod source;
+pub mod suspended;
+
+pub use holdfast_volumes_spec::KIND;
+
+/// The driver of the kind.
+pub struct Driver;

@@ -1,0 +1,95 @@
+//! Reads data while its applications are suspended, and resumes them in every case.
+
+use crate::source::{client::failure, pending::Pending};
+use holdfast_core::{ErrorKind, HasKind as _};
+use holdfast_engine::{
+    cancel::CANCEL_POLL_INTERVAL,
+    engine::Outcome,
+    error::{AgentError, Result},
+    job_context::JobContext,
+    sources::{hooks::refuse_snapshots, writer::SnapshotWriter},
+};
+use std::{pin::pin, sync::atomic::Ordering, time::Duration};
+
+/// Waits until no other job has suspended containers, and resumes what an earlier backup has left suspended. A failure
+/// of that is reported after the next attempt, by [`read`].
+pub async fn lock(writer: &SnapshotWriter<'_>) -> Result<Pending> {
+    let context = writer.context;
+    refuse_snapshots(
+        &context.config,
+        &context.state,
+        writer.source,
+        "`quiesce` or commands in containers",
+    )?;
+    while !context.is_cancelled() {
+        if let Some(mut pending) = Pending::try_lock(context.state.dir())? {
+            pending.resume().await;
+            return Ok(pending);
+        }
+        tokio::time::sleep(CANCEL_POLL_INTERVAL).await;
+    }
+    Err(AgentError::Interrupted("the job was cancelled".into()))
+}
+
+/// Runs `suspend` and then `read`, for at most `limit` together, and resumes what `suspend` has recorded in the list
+/// that it returns. Both can return warnings.
+pub async fn read(
+    context: &JobContext,
+    limit: Duration,
+    suspend: impl Future<Output = (Pending, Result<Vec<String>>)>,
+    read: impl Future<Output = Result<(Outcome, Vec<String>)>>,
+) -> Result<(Outcome, Vec<String>)> {
+    let mut deadline = pin!(tokio::time::sleep(limit));
+    let mut is_late = false;
+    let mut cancel_for_limit = || {
+        is_late = true;
+        context.cancel.store(true, Ordering::Relaxed);
+    };
+    let mut suspending = pin!(suspend);
+    let (mut pending, suspended) = tokio::select! {
+        suspended = &mut suspending => suspended,
+        () = &mut deadline => {
+            cancel_for_limit();
+            suspending.await
+        }
+    };
+    let mut reading = pin!(async {
+        let earlier = suspended?;
+        let (outcome, warnings) = read.await?;
+        Ok((outcome, [earlier, warnings].concat()))
+    });
+    // A read that hangs, on a disk or on the controllers, must not delay the resumption.
+    let finished: Option<Result<(Outcome, Vec<String>)>> = tokio::select! {
+        biased;
+        result = &mut reading => Some(result),
+        () = context.cancelled() => None,
+        () = &mut deadline => {
+            cancel_for_limit();
+            None
+        }
+    };
+    let failures = pending.resume().await;
+    drop(pending);
+    let result = match finished {
+        Some(result) => result,
+        // The last files may have been read after the resumption.
+        None => reading
+            .await
+            .and(Err(AgentError::Interrupted("the job was cancelled".into()))),
+    };
+    let result = result.map_err(|error| match is_late {
+            true => failure(ErrorKind::Timeout, format!(
+                "the backup was stopped after {} s to resume the containers; raise `backup_timeout` in agent.toml if they can wait longer",
+                limit.as_secs_f64()
+            )),
+            false => error,
+        });
+    match result {
+        Ok((outcome, warnings)) => Ok((outcome, [failures, warnings].concat())),
+        Err(error) if failures.is_empty() => Err(error),
+        Err(error) => Err(failure(
+            error.kind(),
+            format!("{}; in addition, {error}", failures.join("; ")),
+        )),
+    }
+}
