@@ -5,41 +5,20 @@ pub use crate::compat::in_sources::*;
 pub use holdfast_driver_postgres::source as postgres;
 pub use holdfast_engine::sources::*;
 
-use holdfast_core::Name;
-use holdfast_driver_bucket::source as bucket;
-use holdfast_driver_command::source as command;
-use holdfast_driver_dump::source as postgres_dump;
-use holdfast_driver_files::source as files;
+pub(crate) use holdfast_driver_dump::source as postgres_dump;
 pub(crate) use holdfast_driver_files::source::live::changed_files_note;
-use holdfast_driver_git::source as git;
-use holdfast_driver_kubernetes::source as kubernetes;
-use holdfast_driver_logs::source as logs;
-use holdfast_driver_redis::source as redis;
-use holdfast_driver_volumes::source as volumes;
-use holdfast_engine::{
-    error::{AgentError, Result},
-    job_context::JobContext,
-};
+pub(crate) use holdfast_driver_kubernetes::source as kubernetes;
+pub(crate) use holdfast_driver_redis::source as redis;
+use holdfast_engine::{driver::AgentDriver, error::Result, job_context::JobContext};
 use holdfast_restore_core::{Snapshot, restorer::Restorer};
-use postgres::kind;
+
+fn driver(kind: &str) -> Result<&'static dyn AgentDriver> {
+    holdfast_drivers::agent(kind).ok_or_else(|| unsupported(kind))
+}
 
 /// Selects the implementation of a source and validates its settings.
 pub(crate) fn open(work: Work) -> Result<Box<dyn SourceKind>> {
-    Ok(match work {
-        Work::Files(spec) => Box::new(files::Files(spec)),
-        Work::Postgres(spec) => Box::new(kind::Postgres(spec)),
-        Work::Other(spec) => match spec.kind.as_str() {
-            holdfast_git_spec::KIND => Box::new(git::Git(parse(&spec.settings)?)),
-            holdfast_command_spec::KIND => Box::new(command::Command::new(parse(&spec.settings)?)),
-            holdfast_redis::KIND => Box::new(redis::Redis(parse(&spec.settings)?)),
-            holdfast_logs::KIND => Box::new(logs::Logs::new(parse(&spec.settings)?)?),
-            holdfast_dump::KIND => Box::new(postgres_dump::PostgresDump(parse(&spec.settings)?)),
-            holdfast_kubernetes::KIND => Box::new(kubernetes::Kubernetes(parse(&spec.settings)?)),
-            holdfast_volumes_spec::KIND => Box::new(volumes::Volumes(parse(&spec.settings)?)),
-            holdfast_bucket_spec::KIND => Box::new(bucket::Bucket(parse(&spec.settings)?)),
-            kind => return Err(unsupported(kind)),
-        },
-    })
+    driver(work.kind())?.open(work)
 }
 
 /// Fails if the restore of a Redis snapshot needs a server program and this host has no compatible one. `loads`
@@ -64,27 +43,11 @@ pub(crate) fn restorer(
     server: Option<&str>,
     options: &str,
 ) -> Result<Option<Box<dyn Restorer>>> {
-    let (config, source) = (&context.config, &snapshot.root().clear.source);
-    Ok(match snapshot.root().sealed.source_kind().map(Name::as_str) {
-        Some(holdfast_command_spec::KIND) => Some(Box::new(command::restorer(context, source, server)?)),
-        None | Some(holdfast_volumes_spec::KIND) => None,
-        Some(holdfast_bucket_spec::KIND) => bucket::restorer(context, source, server, options)?,
-        Some(holdfast_git_spec::KIND) => Some(git::restorer(config, server, parse(options)?)?),
-        Some(holdfast_redis::KIND) => Some(Box::new(redis::restorer(config, server, parse(options)?)?)),
-        Some(holdfast_dump::KIND) => Some(Box::new(postgres_dump::restorer(
-            context,
-            source,
-            server,
-            parse(options)?,
-        )?)),
-        Some(holdfast_kubernetes::KIND) => Some(Box::new(kubernetes::restorer(
-            context,
-            source,
-            server,
-            parse(options)?,
-        )?)),
-        Some(kind) => return Err(unsupported(kind)),
-    })
+    let root = snapshot.root();
+    match root.sealed.source_kind() {
+        Some(kind) => driver(kind.as_str())?.restorer(context, &root.clear.source, server, options),
+        None => Ok(None),
+    }
 }
 
 /// The restorer for a dump that a drill loads into a server of its own.
@@ -96,15 +59,10 @@ pub(crate) fn dump_restorer(
     postgres_dump::restorer(context, source, None, parse(options)?)
 }
 
-fn unsupported(kind: &str) -> AgentError {
-    AgentError::Invalid(format!(
-        "this agent does not support sources of kind {kind:?}; upgrade it"
-    ))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use holdfast_proto::v1::SourceSpec;
 
     #[test]
     fn unknown_kinds_and_settings_are_rejected() {

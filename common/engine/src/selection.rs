@@ -48,7 +48,7 @@ pub struct Root {
     /// The number and the size of the unchanged files that the engine has found below the root.
     pub(crate) kept_files: AtomicU64,
     pub(crate) kept_bytes: AtomicU64,
-    pub databases: Databases,
+    pub(crate) databases: Databases,
     mounts: MountPoints,
     /// If the root is read from a file system snapshot, the mount points below the original.
     original_mounts: Option<MountPoints>,

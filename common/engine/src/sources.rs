@@ -43,6 +43,27 @@ impl Work {
         }
     }
 
+    /// The name of the source's kind.
+    #[must_use]
+    pub fn kind(&self) -> &str {
+        match self {
+            Self::Files(_) => "files",
+            Self::Postgres(_) => "postgres",
+            Self::Other(spec) => &spec.kind,
+        }
+    }
+
+    /// Parses the JSON settings of a kind other than files and PostgreSQL.
+    ///
+    /// # Errors
+    /// `Invalid` if this agent does not support them.
+    pub fn settings<T: DeserializeOwned>(&self) -> Result<T> {
+        match self {
+            Self::Other(spec) => parse(&spec.settings),
+            _ => Err(unsupported(self.kind())),
+        }
+    }
+
     /// Whether the source consists of directory trees, which can be read from a file system snapshot.
     pub fn reads_trees(&self) -> bool {
         match self {
@@ -80,4 +101,12 @@ pub fn parse<T: DeserializeOwned>(json: &str) -> Result<T> {
             "this agent does not support the settings; upgrade it: {error}"
         ))
     })
+}
+
+/// The error for a kind that this agent does not have.
+#[must_use]
+pub fn unsupported(kind: &str) -> AgentError {
+    AgentError::Invalid(format!(
+        "this agent does not support sources of kind {kind:?}; upgrade it"
+    ))
 }

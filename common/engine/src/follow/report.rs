@@ -52,7 +52,7 @@ pub struct Gap {
 
 /// The parts of a follower's report that are kept only in memory.
 #[derive(Default)]
-pub(crate) struct Status {
+pub struct Status {
     current: FollowerReport,
     /// The last report of a failed run, with its error. It is shown until a later run is streaming or on standby, so
     /// that the state does not alternate between "failed" and "starting".

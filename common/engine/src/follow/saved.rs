@@ -37,7 +37,7 @@ impl SavedReport {
 }
 
 /// A [`SavedReport`] and the file in which it is stored.
-pub(crate) struct SavedFile {
+pub struct SavedFile {
     path: PathBuf,
     saved: Mutex<SavedReport>,
     /// Held while the file is written, so that reports do not wait for the disk.

@@ -11,7 +11,7 @@ use tracing::Span;
 
 /// The open spans of a running job.
 #[derive(Default)]
-pub(crate) struct JobTrace(Mutex<Option<Spans>>);
+pub struct JobTrace(Mutex<Option<Spans>>);
 
 struct Spans {
     job: Span,

@@ -210,7 +210,7 @@ impl StreamWriter {
         !self.shared.ended.is_cancelled()
     }
 
-    pub fn status(&self) -> WriterStatus {
+    pub(crate) fn status(&self) -> WriterStatus {
         self.shared.status()
     }
 

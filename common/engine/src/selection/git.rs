@@ -25,7 +25,7 @@ pub struct GitRules {
     /// The paths outside Git directories that are backed up.
     pub outside: BTreeSet<Vec<u8>>,
     /// Whether the root is an *alternate*: an object directory that repositories borrow objects from.
-    pub(crate) is_alternate: bool,
+    pub is_alternate: bool,
     /// The result for each repository or alternate that has been read, by its path.
     pub results: Mutex<BTreeMap<Vec<u8>, ReadResult>>,
 }

@@ -10,7 +10,7 @@ const WINDOW_MS: u64 = 30_000;
 /// The controllers' time, extrapolated with this host's boot clock. Before the first observation, it is this host's
 /// date.
 #[derive(Default)]
-pub(crate) struct ControllerClock(Mutex<Option<Estimate>>);
+pub struct ControllerClock(Mutex<Option<Estimate>>);
 
 impl ControllerClock {
     pub fn now(&self) -> UnixMillis {

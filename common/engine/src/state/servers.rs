@@ -19,7 +19,7 @@ const SOURCES_MAX: usize = 1024;
 
 /// The saved details of a source's server.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ServerRecord {
+pub struct ServerRecord {
     /// The section of `agent.toml` that the source's document names.
     pub section: Option<Name>,
     /// The name of the last WAL segment in which `wal_level` became `minimal`.
@@ -29,7 +29,7 @@ pub(crate) struct ServerRecord {
 }
 
 /// The records of all monitored servers, backed by a file in the state directory.
-pub(crate) struct Servers {
+pub struct Servers {
     file: PathBuf,
     records: Mutex<BTreeMap<SourceRef, ServerRecord>>,
     /// Notified to trigger an immediate query of the servers' state.

@@ -4,7 +4,7 @@
 //! Only accidents that a backup precedes are found, because only those can be undone.
 
 mod files;
-mod findings;
+pub mod findings;
 mod id;
 mod listing;
 mod recurring;

@@ -46,7 +46,7 @@ pub struct Mount {
 
 impl Mount {
     /// Mounts a file system over the directory `dir`, whose resolved path is `path`.
-    pub fn new(
+    pub(crate) fn new(
         filesystem: impl Filesystem + Send + 'static,
         dir: BorrowedFd<'_>,
         path: &Path,

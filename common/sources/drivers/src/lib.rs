@@ -2,6 +2,8 @@
 //!
 //! Each role has its own table, so that a program contains only the code of the roles that it uses.
 
+#![forbid(unsafe_code)]
+
 use holdfast_engine::{driver::AgentDriver, setup::SetupDriver};
 use holdfast_restore_core::client::ClientDriver;
 

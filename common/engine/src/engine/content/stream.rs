@@ -27,8 +27,8 @@ pub type StreamProducer = Box<dyn FnOnce(&mut StreamWriter<'_>) -> Result<()> + 
 
 /// Adds streams to a snapshot.
 pub struct StreamWriter<'w> {
-    pub shared: &'w Shared,
-    pub sink: &'w mut Sink,
+    pub(crate) shared: &'w Shared,
+    pub(crate) sink: &'w mut Sink,
     pub(crate) top: Arc<Section>,
 }
 
@@ -118,7 +118,7 @@ impl StreamWriter<'_> {
     }
 
     /// Reads and counts a file that is stored as one chunk. The caller stores the returned bytes.
-    pub fn read_small(&self, options: &StreamOptions<'_>, input: &mut dyn Read) -> Result<Vec<u8>> {
+    pub(crate) fn read_small(&self, options: &StreamOptions<'_>, input: &mut dyn Read) -> Result<Vec<u8>> {
         let (shared, size, mut bytes) = (self.shared, options.size.unwrap_or(0), Vec::new());
         fill(shared, options.path, input, &mut bytes, size as usize)?;
         if let Some(relation) = &options.relation {
@@ -133,7 +133,7 @@ impl StreamWriter<'_> {
     }
 
     /// Returns a file's entry once all its pieces are stored. This thread helps, because it may be the only worker.
-    pub fn wait_for(&mut self, file: &PendingFile) -> Result<Entry> {
+    pub(crate) fn wait_for(&mut self, file: &PendingFile) -> Result<Entry> {
         loop {
             self.shared.check_cancelled()?;
             if let Some(entry) = file.take_entry() {

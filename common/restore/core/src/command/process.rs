@@ -145,7 +145,7 @@ impl Process {
 
     /// Sets the kind of error for a non-zero exit status. A status that indicates a problem of this host, such as a
     /// missing program, is always reported as `Io`.
-    pub(super) fn set_failure_kind(&mut self, kind: ErrorKind) {
+    pub fn set_failure_kind(&mut self, kind: ErrorKind) {
         self.failure_kind = kind;
     }
 

@@ -62,7 +62,7 @@ impl Entry {
 
 /// The transactions and incidents that were found, including those before the period.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Listing {
+pub struct Listing {
     pub filter: Filter,
     /// Each transaction, with the ID of the incident to which it belongs if that is in `groups`.
     singles: BTreeMap<(UnixMillis, EventId), (Entry, EventId)>,

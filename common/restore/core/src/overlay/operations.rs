@@ -25,11 +25,11 @@ const PERMITTED_MODE: u32 = 0o1777;
 /// The differences between the mounted view and the directory below it.
 pub struct Extras {
     /// The name and the handle of a top-level directory that the mount hides.
-    pub(crate) hidden: (&'static [u8], OwnedFd),
+    pub hidden: (&'static [u8], OwnedFd),
     /// A path that the mount shows, and the name that this file has in the same directory below the mount.
-    pub(crate) alias: (&'static [u8], &'static [u8]),
+    pub alias: (&'static [u8], &'static [u8]),
     /// The top-level name of a read-only file that is not listed, and the function that generates its content.
-    pub(crate) status_name: &'static [u8],
+    pub status_name: &'static [u8],
     pub status: Box<dyn Fn() -> Vec<u8> + Send + Sync>,
 }
 

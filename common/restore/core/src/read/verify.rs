@@ -81,7 +81,7 @@ impl Verifier {
 }
 
 /// Stops blocking work when the future that waits for it is dropped.
-pub struct CancelOnDrop(pub(crate) Option<Arc<AtomicBool>>);
+pub struct CancelOnDrop(pub Option<Arc<AtomicBool>>);
 
 impl CancelOnDrop {
     /// Lets the guard be dropped without cancelling, once the work has finished.

@@ -27,7 +27,7 @@ pub enum Wanted {
 
 /// A trie of excluded paths. A name without children is excluded together with its subtree.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Exceptions(BTreeMap<Vec<u8>, Rc<Exceptions>>);
+pub struct Exceptions(BTreeMap<Vec<u8>, Rc<Exceptions>>);
 
 impl Exceptions {
     fn add(&mut self, path: &[Vec<u8>]) {
@@ -159,7 +159,12 @@ pub(crate) struct Matches {
 impl Snapshot {
     /// Finds all entries that match a pattern. The pattern is first treated as absolute and then, unless it starts with
     /// a slash, as relative to each tree.
-    pub fn matches(&self, opener: &mut BlobOpener, path: &[u8], cancel: &AtomicBool) -> Result<Matches> {
+    pub(crate) fn matches(
+        &self,
+        opener: &mut BlobOpener,
+        path: &[u8],
+        cancel: &AtomicBool,
+    ) -> Result<Matches> {
         let pattern = Pattern::new(path);
         let mut found = Matches {
             trees: BTreeMap::new(),

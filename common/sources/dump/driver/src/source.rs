@@ -167,7 +167,7 @@ impl Capture for Backup {
 }
 
 /// Builds the restorer for a dump. Addresses, credentials and programs come from `agent.toml`; a job cannot supply SQL.
-pub(crate) fn restorer(
+pub fn restorer(
     context: &JobContext,
     source: &SourceRef,
     server: Option<&str>,

@@ -3,7 +3,7 @@
 pub mod live;
 mod lost;
 
-pub(super) use lost::record_missing;
+pub use lost::record_missing;
 
 use async_trait::async_trait;
 use holdfast_core::SourceRef;
@@ -68,7 +68,7 @@ impl Capture for FilesCapture {
 }
 
 /// Stores the selection, measures each root, and reports the roots that have lost most of their files.
-pub(super) async fn read_trees(writer: &SnapshotWriter<'_>, selection: &Arc<Selection>) -> Result<Outcome> {
+pub async fn read_trees(writer: &SnapshotWriter<'_>, selection: &Arc<Selection>) -> Result<Outcome> {
     let stats = &writer.context.stats;
     let selection = &live::redirected(writer, selection).await?;
     items::reset(selection);

@@ -3,7 +3,7 @@
 
 mod claims;
 mod directory;
-pub(crate) mod drill;
+pub mod drill;
 
 use crate::restore::KubernetesRestorer;
 use async_trait::async_trait;

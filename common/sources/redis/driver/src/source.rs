@@ -149,7 +149,7 @@ fn with_login_advice(error: AgentError, instance: &InstanceConfig) -> AgentError
 
 /// Builds the restorer for a Redis snapshot. Addresses, credentials and programs come from `agent.toml`, never from the
 /// job.
-pub(crate) fn restorer(config: &Config, server: Option<&str>, options: Options) -> Result<RedisRestorer> {
+pub fn restorer(config: &Config, server: Option<&str>, options: Options) -> Result<RedisRestorer> {
     let into = server.map(|name| match instance(config, name)? {
         instance if instance.allow_restore => Ok(instance.clone()),
         _ => Err(AgentError::NotAllowed(format!(
@@ -166,7 +166,7 @@ pub(crate) fn restorer(config: &Config, server: Option<&str>, options: Options) 
 }
 
 /// Returns the Redis server programs: those named in `agent.toml`, then the installed ones.
-pub(super) fn programs(config: &Config) -> Vec<PathBuf> {
+pub fn programs(config: &Config) -> Vec<PathBuf> {
     let configured = config
         .redis
         .values()

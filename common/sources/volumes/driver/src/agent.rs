@@ -1,6 +1,14 @@
 //! The jobs of an agent.
 
-use crate::Driver;
-use holdfast_engine::driver::AgentDriver;
+use crate::{Driver, source};
+use holdfast_engine::{
+    driver::AgentDriver,
+    error::Result,
+    sources::{SourceKind, Work},
+};
 
-impl AgentDriver for Driver {}
+impl AgentDriver for Driver {
+    fn open(&self, work: Work) -> Result<Box<dyn SourceKind>> {
+        Ok(Box::new(source::Volumes(work.settings()?)))
+    }
+}

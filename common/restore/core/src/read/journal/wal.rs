@@ -26,7 +26,7 @@ pub(super) struct StreamedFiles {
 
 /// A file whose beginning comes from a stream.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct StreamedFile {
+pub struct StreamedFile {
     pub streamed: StreamedSegment,
     /// Whether a promoted server also archived a `.partial` file of this segment. That file then supplies the bytes
     /// after the streamed ones.

@@ -110,7 +110,7 @@ impl StoreSource {
     }
 
     /// Lists all packs of a store.
-    pub async fn list(store: &dyn Store) -> Result<Vec<Candidate>> {
+    pub(crate) async fn list(store: &dyn Store) -> Result<Vec<Candidate>> {
         let (mut packs, mut last) = (Vec::new(), None);
         loop {
             let page = store.list(Area::Packs, last.as_ref(), LIST_PAGE).await?;

@@ -90,7 +90,7 @@ pub(super) fn report(
 }
 
 /// Records the loss of a tree that the previous backup had, unless it was empty.
-pub(in super::super) fn record_missing(previous: &RootTree, outcome: &mut Outcome) {
+pub fn record_missing(previous: &RootTree, outcome: &mut Outcome) {
     let count = FileCount {
         path: previous.path.clone().into(),
         files: file_count(previous),

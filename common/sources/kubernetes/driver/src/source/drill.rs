@@ -29,7 +29,7 @@ struct Request {
 }
 
 /// Builds the restorer. Returns `None` if the step's cluster does not allow drills.
-pub(crate) async fn restorer(
+pub async fn restorer(
     context: &JobContext,
     source: &SourceRef,
     plan: &Name,
@@ -71,7 +71,7 @@ pub(crate) async fn restorer(
 }
 
 /// Deletes the namespaces of the plan's drill.
-pub(crate) async fn clean_up(context: &JobContext, plan: &Name) -> Result<()> {
+pub async fn clean_up(context: &JobContext, plan: &Name) -> Result<()> {
     let entries = fs::read_dir(context.state.dir().join(DIR))
         .into_iter()
         .flatten()

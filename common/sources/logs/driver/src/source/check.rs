@@ -2,7 +2,7 @@
 
 use super::{
     journal_files::JournalFiles,
-    journald::{NOT_ALLOWED, STDERR_MAX},
+    journald::{self, NOT_ALLOWED, STDERR_MAX},
     scan::{Scanner, is_missing},
 };
 use holdfast_engine::config::journald::JournaldConfig;
@@ -77,7 +77,7 @@ pub(super) async fn journal(settings: &JournaldSettings, config: &JournaldConfig
             "[journald]\nallow = true",
         ));
     }
-    let mut command = match config.command(settings) {
+    let mut command = match journald::command(config, settings) {
         Ok(command) => tokio::process::Command::from(command),
         Err(why) => return Some(finding("journald", why.into(), "remove one of the two settings")),
     };

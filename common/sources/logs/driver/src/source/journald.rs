@@ -38,31 +38,29 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(super) const NOT_ALLOWED: &str = "reading the systemd journal is not allowed on this host; set `allow = true` under [journald] in agent.toml";
 
-impl JournaldConfig {
-    /// A `journalctl` command that exports every entry.
-    pub(super) fn command(&self, settings: &JournaldSettings) -> Result<Command, &'static str> {
-        let mut command = Command::new("journalctl");
-        command
-            .env_clear()
-            .envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
-        // Without --merge, --follow shows only the current boot.
-        command.args(["--output=export", "--all", "--merge", "--no-pager"]);
-        match (&self.directory, settings.other_namespace()) {
-            (Some(_), Some(_)) => {
-                return Err(
-                    "`namespace` cannot be used together with `directory` under [journald] in agent.toml",
-                );
-            }
-            (Some(directory), None) => command.arg("--directory").arg(directory),
-            (None, Some(namespace)) => command.arg(format!("--namespace={namespace}")),
-            (None, None) => &mut command,
-        };
-        command
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped());
-        Ok(command)
-    }
+/// A `journalctl` command that exports every entry.
+pub(super) fn command(config: &JournaldConfig, settings: &JournaldSettings) -> Result<Command, &'static str> {
+    let mut command = Command::new("journalctl");
+    command
+        .env_clear()
+        .envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+    // Without --merge, --follow shows only the current boot.
+    command.args(["--output=export", "--all", "--merge", "--no-pager"]);
+    match (&config.directory, settings.other_namespace()) {
+        (Some(_), Some(_)) => {
+            return Err(
+                "`namespace` cannot be used together with `directory` under [journald] in agent.toml",
+            );
+        }
+        (Some(directory), None) => command.arg("--directory").arg(directory),
+        (None, Some(namespace)) => command.arg(format!("--namespace={namespace}")),
+        (None, None) => &mut command,
+    };
+    command
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    Ok(command)
 }
 
 /// A reader of the systemd journal. It runs `journalctl`, and restarts it after a failure.
@@ -184,7 +182,7 @@ impl Journal {
         if !self.config.allow {
             return Err(NOT_ALLOWED.to_owned());
         }
-        let command = self.config.command(&self.settings)?;
+        let command = command(&self.config, &self.settings)?;
         Process::start(command, tracker.resume_journal(&self.files.headers))
             .map_err(|error| format!("cannot run journalctl: {error}"))
     }

@@ -47,7 +47,7 @@ use std::{
 };
 
 /// The parameters of a backup of any server. [`super::BackupRequest`] describes the fields.
-pub(crate) struct BackupContext {
+pub struct BackupContext {
     pub settings: ServerSettings,
     pub allow: Vec<PathBuf>,
     pub state_dir: PathBuf,

@@ -62,7 +62,7 @@ pub struct Container {
     /// Whether it has processes, which may be paused.
     pub is_active: bool,
     pub is_paused: bool,
-    pub mounts: Vec<Mount>,
+    pub(crate) mounts: Vec<Mount>,
 }
 
 #[derive(Debug, Clone, Default)]

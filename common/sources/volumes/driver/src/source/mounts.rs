@@ -2,7 +2,6 @@
 
 use super::{
     client::{Container, Mount, Volume},
-    directory,
     selector::{is_in_project, is_selected},
 };
 use holdfast_core::{escape, shell};
@@ -33,7 +32,7 @@ const MEDIA_DIR: &str = "/run/media";
 
 /// A mount of a protected container that its section neither selects nor lists in `except`.
 #[derive(Clone)]
-pub(crate) struct OtherMount {
+pub struct OtherMount {
     pub container: String,
     /// The path in the container.
     pub destination: PathBuf,
@@ -47,7 +46,7 @@ pub(crate) struct OtherMount {
 
 /// What covers a mount.
 #[derive(Default)]
-pub(crate) struct Cover {
+pub struct Cover {
     /// The sources that together include all its files; empty if it is not covered.
     pub sources: BTreeSet<String>,
     /// The database in a mount that is not covered.

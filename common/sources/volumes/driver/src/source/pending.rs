@@ -45,7 +45,7 @@ pub struct Entry {
     /// The run of the container that was suspended. A later run is never unpaused or started.
     pub started_at: String,
     pub timeout: Duration,
-    pub action: Action,
+    pub(crate) action: Action,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -32,7 +32,7 @@ use std::{
 };
 
 /// The superuser of an empty server. Its name must differ from the roles of a dump.
-pub(crate) const SUPERUSER: &str = "holdfast-scratch";
+pub const SUPERUSER: &str = "holdfast-scratch";
 /// The user that runs an empty server when this process is root. A dump can execute code, so `postgres`, which owns
 /// real clusters, is avoided.
 const NOBODY: RunAs = RunAs {
