@@ -1,10 +1,12 @@
 //! Catalog records in their stable JSON form, converted from the wire.
 
+mod convert;
 mod journal;
 mod snapshot;
 mod test_restore;
 mod vault;
 
+pub use convert::FromWire;
 pub use holdfast_net::job_records::RunStats as Stats;
 pub use journal::{JournalDescription, JournalFileRow, TailRow, TimelineRow};
 pub use snapshot::{LostItemRow, ProblemRow, SnapshotRow};

@@ -5,26 +5,30 @@ use crate::{
     error::{Result, fault},
     output::{self, Row},
 };
+use holdfast_client::row;
 use holdfast_core::{ErrorKind, JobId, Name, SnapshotId, SourceRef};
 use holdfast_proto::v1;
 use holdfast_recovery::{Finding, Measure, Phase, Run, RunId, RunKind, RunState, StepRun, StepState};
 use serde::Serialize;
 
-/// A recovery plan and its readiness to run.
-#[derive(Debug, Clone, Serialize)]
-pub(crate) struct PlanRow {
-    pub(crate) name: String,
-    /// `ready`, `not-ready` or `unchecked`.
-    pub(crate) readiness: String,
-    pub(crate) problems: Vec<String>,
-    pub(crate) checked_at: Option<String>,
-    pub(crate) changed_at: Option<String>,
-    pub(crate) last_run_id: Option<String>,
-    pub(crate) last_run_state: Option<String>,
-    pub(crate) last_run_at: Option<String>,
-    pub(crate) document: serde_json::Value,
-    #[serde(skip)]
-    pub(crate) recovered: Vec<v1::RecoveredData>,
+row! {
+    /// A recovery plan and its readiness to run.
+    #[derive(Debug, Clone, Serialize)]
+    pub(crate) struct PlanRow {
+        pub(crate) name: String,
+        /// `ready`, `not-ready` or `unchecked`.
+        pub(crate) readiness: String,
+        pub(crate) problems: Vec<String>,
+        pub(crate) checked_at: Option<String>,
+        pub(crate) changed_at: Option<String>,
+        pub(crate) last_run_id: Option<String>,
+        pub(crate) last_run_state: Option<String>,
+        pub(crate) last_run_at: Option<String>,
+        pub(crate) document: serde_json::Value = parse(&document)?,
+        #[serde(skip)]
+        pub(crate) recovered: Vec<v1::RecoveredData>,
+    }
+    try_from v1::RecoveryPlanInfo { document }
 }
 
 /// Whether the cluster records successors, and accepts `--agent`.
@@ -114,16 +118,19 @@ pub(crate) struct UsedSnapshot {
     pub(crate) recovery_point: Option<String>,
 }
 
-/// An unfinished job of a step.
-#[derive(Debug, Clone, Serialize)]
-pub(crate) struct JobProgress {
-    pub(crate) agent: String,
-    /// Whether the job is still waiting for the agent to accept it.
-    pub(crate) is_waiting: bool,
-    pub(crate) phase: String,
-    pub(crate) files_done: u64,
-    pub(crate) bytes_done: u64,
-    pub(crate) bytes_total: u64,
+row! {
+    /// An unfinished job of a step.
+    #[derive(Debug, Clone, Serialize)]
+    pub(crate) struct JobProgress {
+        pub(crate) agent: String,
+        /// Whether the job is still waiting for the agent to accept it.
+        pub(crate) is_waiting: bool,
+        pub(crate) phase: String,
+        pub(crate) files_done: u64,
+        pub(crate) bytes_done: u64,
+        pub(crate) bytes_total: u64,
+    }
+    from v1::RecoveryProgress { step: _ }
 }
 
 /// Lists all recovery plans.
@@ -134,22 +141,7 @@ pub(crate) async fn plans(cluster: &Cluster) -> Result<Vec<PlanRow>> {
             (page.plans, page.next)
         })
         .await?;
-    let non_empty = |text: String| (!text.is_empty()).then_some(text);
-    let row = |plan: v1::RecoveryPlanInfo| {
-        Ok(PlanRow {
-            document: parse(&plan.document)?,
-            name: plan.name,
-            recovered: plan.recovered,
-            readiness: plan.readiness,
-            problems: plan.problems,
-            checked_at: output::time(plan.checked_at),
-            changed_at: output::time(plan.changed_at),
-            last_run_id: non_empty(plan.last_run_id),
-            last_run_state: non_empty(plan.last_run_state),
-            last_run_at: output::time(plan.last_run_at),
-        })
-    };
-    found.into_iter().map(row).collect()
+    found.into_iter().map(PlanRow::try_from).collect()
 }
 
 /// Refuses `--consistent` if the controller would ignore it.
@@ -278,14 +270,8 @@ impl StepReport {
         let progress = progress
             .iter()
             .filter(|job| job.step == task.name)
-            .map(|job| JobProgress {
-                agent: job.agent.clone(),
-                is_waiting: job.is_waiting,
-                phase: job.phase.clone(),
-                files_done: job.files_done,
-                bytes_done: job.bytes_done,
-                bytes_total: job.bytes_total,
-            });
+            .cloned()
+            .map(JobProgress::from);
         Self {
             name: task.name.clone(),
             kind: operation.kind(),

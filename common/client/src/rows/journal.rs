@@ -1,51 +1,29 @@
 //! JSON rows for a source's journal: its files, timelines and spool records.
 
-use super::id;
-use crate::{error::Result, format::time};
+use crate::format::time;
+use crate::row;
 use holdfast_core::SnapshotId;
-use holdfast_net::Fault;
 use holdfast_proto::v1;
 use holdfast_restore::postgres::{Segment, TimelineContents};
 use serde::Serialize;
 
-/// A file stored in a journal.
-#[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct JournalFileRow {
-    pub name: String,
-    pub bytes: u64,
-    pub kept_at: Option<String>,
-    pub page: SnapshotId,
-    /// Number of files that were submitted under this name with different content.
-    pub divergent: usize,
-    #[serde(skip)]
-    pub kept_millis: u64,
-    /// When the file was last written; for a range entry, the time of its last record. 0 if unknown.
-    #[serde(skip)]
-    pub written_millis: u64,
-}
-
-impl TryFrom<v1::JournalFile> for JournalFileRow {
-    type Error = Fault;
-    fn try_from(wire: v1::JournalFile) -> Result<Self> {
-        let v1::JournalFile {
-            name,
-            len,
-            content: _,
-            page,
-            kept_at,
-            divergent,
-            written_at,
-        } = wire;
-        Ok(Self {
-            name,
-            bytes: len,
-            kept_at: time(kept_at),
-            page: id(&page)?,
-            divergent: divergent.len(),
-            kept_millis: kept_at,
-            written_millis: written_at,
-        })
+row! {
+    /// A file stored in a journal.
+    #[derive(Debug, Clone, PartialEq, Serialize)]
+    pub struct JournalFileRow {
+        pub name: String,
+        pub bytes: u64 = len,
+        pub kept_at: Option<String>,
+        pub page: SnapshotId,
+        /// Number of files that were submitted under this name with different content.
+        pub divergent: usize = divergent.len(),
+        #[serde(skip)]
+        pub kept_millis: u64 = kept_at,
+        /// When the file was last written; for a range entry, the time of its last record. 0 if unknown.
+        #[serde(skip)]
+        pub written_millis: u64 = written_at,
     }
+    try_from v1::JournalFile { len, divergent, written_at, content: _ }
 }
 
 /// A summary of one timeline in a journal.
@@ -115,29 +93,15 @@ impl<'a> JournalDescription<'a> {
     }
 }
 
-/// A spool record: an agent whose spool may hold WAL that the journal lacks.
-#[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct TailRow {
-    pub agent: String,
-    /// False if the agent has just reported that its spool is empty.
-    pub open: bool,
-    pub why: String,
-    since: Option<String>,
-}
-
-impl From<v1::JournalTail> for TailRow {
-    fn from(wire: v1::JournalTail) -> Self {
-        let v1::JournalTail {
-            agent,
-            opened_at,
-            is_open,
-            why,
-        } = wire;
-        Self {
-            agent,
-            open: is_open,
-            why,
-            since: time(opened_at),
-        }
+row! {
+    /// A spool record: an agent whose spool may hold WAL that the journal lacks.
+    #[derive(Debug, Clone, PartialEq, Serialize)]
+    pub struct TailRow {
+        pub agent: String,
+        /// False if the agent has just reported that its spool is empty.
+        pub open: bool = is_open,
+        pub why: String,
+        since: Option<String> = time(opened_at),
     }
+    from v1::JournalTail { opened_at, is_open }
 }

@@ -1,156 +1,70 @@
 //! JSON rows for test restores: the full report of a job, and the summary kept for a snapshot or source.
 
-use super::{id, text};
-use crate::{
-    error::Result,
-    format::{bytes, count_of, short_time, time},
-};
+use crate::format::{bytes, count_of, short_time};
+use crate::row;
 use holdfast_core::{JobId, SnapshotId};
-use holdfast_net::{
-    Fault,
-    job_records::{TableRows, TestCheck},
-};
+use holdfast_net::job_records::{TableRows, TestCheck};
 use holdfast_proto::v1;
 use serde::Serialize;
 use std::fmt::Write as _;
 
-/// The full report of a test restore.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct TestReportRow {
-    pub verdict: String,
-    recovered: Option<RecoveredRow>,
-    checks: Vec<TestCheck>,
-    databases: u32,
-    tables: u64,
-    rows: u64,
-    /// The tables with the most rows.
-    largest: Vec<TableRows>,
-    pub findings: u64,
-    bytes: u64,
-    restore_ms: u64,
-    recover_ms: u64,
-    check_ms: u64,
-    server_version: String,
-    notes: Vec<String>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-struct RecoveredRow {
-    lsn: String,
-    timeline: u32,
-    /// Commit time of the last replayed transaction.
-    last_commit_at: Option<String>,
-    /// Why WAL replay ended there, as the server reported it.
-    reason: Option<String>,
-}
-
-/// The stored summary of a test restore.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct TestSummaryRow {
-    pub verdict: String,
-    pub at: Option<String>,
-    pub snapshot: SnapshotId,
-    pub job: JobId,
-    pub agent: String,
-    pub duration_ms: u64,
-    recovered: Option<RecoveredRow>,
-    pub databases: u32,
-    pub tables: u64,
-    pub rows: u64,
-    pub findings: u64,
-    /// Checks that could not be run.
-    pub not_run: Vec<String>,
-    #[serde(skip)]
-    pub at_millis: u64,
-}
-
-impl From<v1::Recovered> for RecoveredRow {
-    fn from(wire: v1::Recovered) -> Self {
-        let v1::Recovered {
-            lsn,
-            timeline,
-            last_commit_at,
-            reason,
-        } = wire;
-        Self {
-            lsn,
-            timeline,
-            last_commit_at: time(last_commit_at),
-            reason: text(reason),
-        }
+row! {
+    /// The full report of a test restore.
+    #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+    pub struct TestReportRow {
+        pub verdict: String,
+        recovered: Option<RecoveredRow>,
+        checks: Vec<TestCheck>,
+        databases: u32,
+        tables: u64,
+        rows: u64,
+        /// The tables with the most rows.
+        largest: Vec<TableRows>,
+        pub findings: u64,
+        bytes: u64,
+        restore_ms: u64,
+        recover_ms: u64,
+        check_ms: u64,
+        server_version: String,
+        notes: Vec<String>,
     }
+    from v1::TestReport
 }
 
-impl From<v1::TestReport> for TestReportRow {
-    fn from(wire: v1::TestReport) -> Self {
-        let v1::TestReport {
-            verdict,
-            recovered,
-            checks,
-            databases,
-            tables,
-            rows,
-            largest,
-            findings,
-            bytes,
-            restore_ms,
-            recover_ms,
-            check_ms,
-            server_version,
-            notes,
-        } = wire;
-        Self {
-            verdict,
-            recovered: recovered.map(RecoveredRow::from),
-            checks: checks.into_iter().map(TestCheck::from).collect(),
-            databases,
-            tables,
-            rows,
-            largest: largest.into_iter().map(TableRows::from).collect(),
-            findings,
-            bytes,
-            restore_ms,
-            recover_ms,
-            check_ms,
-            server_version,
-            notes,
-        }
+row! {
+    #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+    struct RecoveredRow {
+        lsn: String,
+        timeline: u32,
+        /// Commit time of the last replayed transaction.
+        last_commit_at: Option<String>,
+        /// Why WAL replay ended there, as the server reported it.
+        reason: Option<String>,
     }
+    from v1::Recovered
 }
 
-impl TryFrom<v1::TestSummary> for TestSummaryRow {
-    type Error = Fault;
-    fn try_from(wire: v1::TestSummary) -> Result<Self> {
-        let v1::TestSummary {
-            job,
-            snapshot,
-            agent,
-            verdict,
-            at,
-            duration_ms,
-            recovered,
-            databases,
-            tables,
-            rows,
-            findings,
-            not_run,
-        } = wire;
-        Ok(Self {
-            verdict,
-            at: time(at),
-            snapshot: id(&snapshot)?,
-            job: id(&job)?,
-            agent,
-            duration_ms,
-            recovered: recovered.map(RecoveredRow::from),
-            databases,
-            tables,
-            rows,
-            findings,
-            not_run,
-            at_millis: at,
-        })
+row! {
+    /// The stored summary of a test restore.
+    #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+    pub struct TestSummaryRow {
+        pub verdict: String,
+        pub at: Option<String>,
+        pub snapshot: SnapshotId,
+        pub job: JobId,
+        pub agent: String,
+        pub duration_ms: u64,
+        recovered: Option<RecoveredRow>,
+        pub databases: u32,
+        pub tables: u64,
+        pub rows: u64,
+        pub findings: u64,
+        /// Checks that could not be run.
+        pub not_run: Vec<String>,
+        #[serde(skip)]
+        pub at_millis: u64 = at,
     }
+    try_from v1::TestSummary
 }
 
 impl TestSummaryRow {

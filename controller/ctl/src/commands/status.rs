@@ -10,12 +10,12 @@ use super::access::certificates::{self, Certificate};
 use crate::{
     cluster::{Cluster, Control},
     error::{Result, findings, lift},
-    output::{self, Format, bytes, time},
-    rows::{MemberRow, Rule, SiteRow, StoreRow, StreamRow, ToleranceRow, id, optional_id},
+    output::{self, Format, bytes},
+    rows::{MemberRow, Rule, SiteRow, StoreRow, StreamRow, ToleranceRow},
 };
 pub(crate) use discovery::Discovery;
+use holdfast_client::row;
 use holdfast_core::{Clock as _, ClusterId, StoreId, SystemClock};
-use holdfast_net::Fault;
 use holdfast_policy::format_duration;
 use holdfast_proto::v1;
 use proof::Alert;
@@ -26,117 +26,131 @@ use std::collections::BTreeMap;
 /// Maximum number of sources with a stream that are listed without `-o wide`.
 const STREAMS_SHOWN: usize = 10;
 
-/// The cluster's state in its stable JSON form.
-#[derive(Debug, Serialize)]
-pub(crate) struct Status {
-    cluster: ClusterId,
-    name: String,
-    version: String,
-    now: Option<String>,
-    #[serde(skip)]
-    pub(crate) now_millis: u64,
-    /// The Raft log index up to which the catalog is applied.
-    applied_index: u64,
-    catalog_hash: String,
-    /// The node IDs of the leader (0 if there is none) and of the member that answered.
-    pub(super) leader: u64,
-    node: u64,
-    pub(super) members: Vec<MemberRow>,
-    /// The members' sites, and what happens if each of them is lost.
-    sites: Vec<SiteRow>,
-    /// How many members must store a write.
-    min_copies: Option<u32>,
-    /// `None` if the controller is too old to report it, or the user is limited to certain vaults.
-    failure_tolerance: Option<ToleranceRow>,
-    pub(super) stores: Vec<Store>,
-    /// The secondary stores.
-    pub(super) copies: Vec<StoreRow>,
-    rule_3_2_1_1_0: Rule,
-    pub(super) next_steps: Vec<String>,
-    standbys: Vec<Standby>,
-    agents: u64,
-    pub(super) agents_connected: u64,
-    sources: u64,
-    /// Sources without a snapshot.
-    pub(super) sources_unprotected: u64,
-    snapshots: u64,
-    jobs_running: u64,
-    pub(super) jobs_failed_last_day: u64,
-    pub(super) warnings: Vec<String>,
-    /// The same warnings, each with its severity.
-    alerts: Vec<Alert>,
-    sources_tested: u64,
-    sources_untested: u64,
-    sources_on_one_disk: u64,
-    /// The servers and file systems without a source; `None` if the controller is too old to report them.
-    pub(crate) discovery: Option<Discovery>,
-    /// The controller addresses that are advertised to agents.
-    pub(super) addresses: Vec<String>,
-    pub(super) certificates: Vec<Certificate>,
-    /// The number of sources in each protection state; empty if the controller is too old to report states.
-    sources_by_state: BTreeMap<String, u64>,
-    /// The state of each source, the most urgent first.
-    pub(crate) protection: Vec<Protection>,
-    /// Sources with a restorable snapshot that are not overdue.
-    sources_in_time: u64,
-    /// Overdue sources.
-    sources_late: u64,
-    /// Sources without a schedule.
-    sources_unplanned: u64,
-    /// The source whose newest snapshot is the oldest.
-    oldest_source: Option<String>,
-    oldest_at: Option<String>,
-    /// When a snapshot was last restored as a test.
-    tested_at: Option<String>,
-    /// When the last full read of the stored data finished.
-    scrubbed_at: Option<String>,
-    /// Number of critical warnings, which report that data is not protected as promised. They come first in `warnings`.
-    broken: u64,
-    /// The latest recovery point of each PostgreSQL source that has a snapshot, and of each other source that has
-    /// stream data.
-    pub(crate) recoverable: Vec<Recoverable>,
-    /// The sources with a stream, those with a problem first.
-    pub(crate) streams: Vec<StreamRow>,
-    // `oldest_at`, `tested_at` and `scrubbed_at` in Unix milliseconds, for the text output. 0 means never.
-    #[serde(skip)]
-    oldest_millis: u64,
-    #[serde(skip)]
-    tested_millis: u64,
-    #[serde(skip)]
-    scrubbed_millis: u64,
+row! {
+    /// The cluster's state in its stable JSON form.
+    #[derive(Debug, Serialize)]
+    pub(crate) struct Status {
+        cluster: ClusterId,
+        name: String,
+        version: String,
+        now: Option<String>,
+        #[serde(skip)]
+        pub(crate) now_millis: u64 = now,
+        /// The Raft log index up to which the catalog is applied.
+        applied_index: u64,
+        catalog_hash: String,
+        /// The node IDs of the leader (0 if there is none) and of the member that answered.
+        pub(super) leader: u64,
+        node: u64,
+        pub(super) members: Vec<MemberRow>,
+        /// The members' sites, and what happens if each of them is lost.
+        sites: Vec<SiteRow> = layout.as_ref().map(SiteRow::all).unwrap_or_default(),
+        /// How many members must store a write.
+        min_copies: Option<u32> = layout.as_ref().map(|layout| layout.min_copies),
+        /// `None` if the controller is too old to report it, or the user is limited to certain vaults.
+        failure_tolerance: Option<ToleranceRow> = layout.and_then(|layout| layout.tolerance).map(Into::into),
+        pub(super) stores: Vec<Store>,
+        /// The secondary stores.
+        pub(super) copies: Vec<StoreRow>,
+        rule_3_2_1_1_0: Rule = rule.into(),
+        pub(super) next_steps: Vec<String> = steps,
+        standbys: Vec<Standby>,
+        agents: u64,
+        pub(super) agents_connected: u64,
+        sources: u64,
+        /// Sources without a snapshot.
+        pub(super) sources_unprotected: u64,
+        snapshots: u64,
+        jobs_running: u64,
+        pub(super) jobs_failed_last_day: u64,
+        pub(super) warnings: Vec<String>,
+        /// The same warnings, each with its severity.
+        alerts: Vec<Alert> = Alert::all(&warnings, &severities, broken),
+        sources_tested: u64,
+        sources_untested: u64,
+        sources_on_one_disk: u64,
+        /// The servers and file systems without a source; `None` if the controller is too old to report them.
+        pub(crate) discovery: Option<Discovery>,
+        /// The controller addresses that are advertised to agents.
+        pub(super) addresses: Vec<String>,
+        pub(super) certificates: Vec<Certificate> = certificates::of_controller(certificates, SystemClock.wall()),
+        /// The number of sources in each protection state; empty if the controller is too old to report states.
+        sources_by_state: BTreeMap<String, u64> = sources_by_state.into_iter().collect(),
+        /// The state of each source, the most urgent first.
+        pub(crate) protection: Vec<Protection>,
+        /// Sources with a restorable snapshot that are not overdue.
+        sources_in_time: u64,
+        /// Overdue sources.
+        sources_late: u64,
+        /// Sources without a schedule.
+        sources_unplanned: u64,
+        /// The source whose newest snapshot is the oldest.
+        oldest_source: Option<String>,
+        oldest_at: Option<String>,
+        /// When a snapshot was last restored as a test.
+        tested_at: Option<String>,
+        /// When the last full read of the stored data finished.
+        scrubbed_at: Option<String>,
+        /// Number of critical warnings, which report that data is not protected as promised. They come first in
+        /// `warnings`.
+        broken: u64,
+        /// The latest recovery point of each PostgreSQL source that has a snapshot, and of each other source that has
+        /// stream data.
+        pub(crate) recoverable: Vec<Recoverable>,
+        /// The sources with a stream, those with a problem first.
+        pub(crate) streams: Vec<StreamRow>,
+        // `oldest_at`, `tested_at` and `scrubbed_at` in Unix milliseconds, for the text output. 0 means never.
+        #[serde(skip)]
+        oldest_millis: u64 = oldest_at,
+        #[serde(skip)]
+        tested_millis: u64 = tested_at,
+        #[serde(skip)]
+        scrubbed_millis: u64 = scrubbed_at,
+    }
+    try_from v1::StatusResponse {
+        layout, rule, severities, certificates, sources_by_state, lacks_channels: _,
+    }
+    with steps = next_steps::of
 }
 
-/// The state and capacity of a primary store.
-#[derive(Debug, Serialize)]
-pub(super) struct Store {
-    id: Option<StoreId>,
-    pub(super) site: String,
-    pub(super) location: String,
-    pub(super) state: String,
-    packs: u64,
-    pack_bytes: u64,
-    pub(super) free_bytes: u64,
-    total_bytes: u64,
-    reserve_bytes: u64,
-    /// A bucket's capacity is unknown, so the three sizes are 0.
-    pub(super) is_bucket: bool,
-    /// When the store will be full, at the growth rate of recent weeks.
-    full_at: Option<String>,
-    #[serde(skip)]
-    full_millis: u64,
+row! {
+    /// The state and capacity of a primary store.
+    #[derive(Debug, Serialize)]
+    pub(super) struct Store {
+        id: Option<StoreId>,
+        pub(super) site: String,
+        pub(super) location: String,
+        pub(super) state: String,
+        packs: u64,
+        pack_bytes: u64,
+        pub(super) free_bytes: u64,
+        total_bytes: u64,
+        reserve_bytes: u64,
+        /// A bucket's capacity is unknown, so the three sizes are 0.
+        pub(super) is_bucket: bool,
+        /// When the store will be full, at the growth rate of recent weeks.
+        full_at: Option<String>,
+        #[serde(skip)]
+        full_millis: u64 = full_at,
+    }
+    // The warnings include the problem.
+    try_from v1::StoreStatus { problem: _ }
 }
 
-/// Whether a source could be restored as its policy promises.
-#[derive(Debug, Serialize)]
-pub(crate) struct Protection {
-    pub(crate) source: String,
-    pub(crate) state: String,
-    pub(super) reason: Option<String>,
-    /// When its newest restorable snapshot finished.
-    restorable_at: Option<String>,
-    /// `tested` or `untested`; `None` if there is nothing to test.
-    test_state: Option<String>,
-    untested_reason: Option<String>,
+row! {
+    /// Whether a source could be restored as its policy promises.
+    #[derive(Debug, Serialize)]
+    pub(crate) struct Protection {
+        pub(crate) source: String,
+        pub(crate) state: String,
+        pub(super) reason: Option<String>,
+        /// When its newest restorable snapshot finished.
+        restorable_at: Option<String>,
+        /// `tested` or `untested`; `None` if there is nothing to test.
+        test_state: Option<String>,
+        untested_reason: Option<String>,
+    }
+    from v1::SourceProtection
 }
 
 impl Protection {
@@ -145,193 +159,18 @@ impl Protection {
     }
 }
 
-impl From<v1::SourceProtection> for Protection {
-    fn from(
-        v1::SourceProtection {
-            source,
-            state,
-            reason,
-            restorable_at,
-            test_state,
-            untested_reason,
-        }: v1::SourceProtection,
-    ) -> Self {
-        Self {
-            source,
-            state,
-            reason: Some(reason).filter(|reason| !reason.is_empty()),
-            restorable_at: time(restorable_at),
-            test_state: Some(test_state).filter(|state| !state.is_empty()),
-            untested_reason: Some(untested_reason).filter(|reason| !reason.is_empty()),
-        }
+row! {
+    /// The latest time to which a source could currently be recovered.
+    #[derive(Debug, Serialize)]
+    pub(crate) struct Recoverable {
+        pub(crate) source: String,
+        pub(crate) until: Option<String>,
+        pub(super) reason: String,
+        pub(super) text: String,
+        /// The suggested fix; `None` if there is no problem.
+        pub(super) remedy: Option<String>,
     }
-}
-
-/// The latest time to which a source could currently be recovered.
-#[derive(Debug, Serialize)]
-pub(crate) struct Recoverable {
-    pub(crate) source: String,
-    pub(crate) until: Option<String>,
-    pub(super) reason: String,
-    pub(super) text: String,
-    /// The suggested fix; `None` if there is no problem.
-    pub(super) remedy: Option<String>,
-}
-
-impl From<v1::Recoverable> for Recoverable {
-    fn from(wire: v1::Recoverable) -> Self {
-        let v1::Recoverable {
-            source,
-            until,
-            reason,
-            text,
-            remedy,
-        } = wire;
-        Self {
-            source,
-            until: time(until),
-            reason,
-            text,
-            remedy: Some(remedy).filter(|remedy| !remedy.is_empty()),
-        }
-    }
-}
-
-impl TryFrom<v1::StatusResponse> for Status {
-    type Error = Fault;
-    fn try_from(wire: v1::StatusResponse) -> Result<Self> {
-        let next_steps = next_steps::of(&wire);
-        let v1::StatusResponse {
-            lacks_channels: _,
-            cluster,
-            name,
-            version,
-            now,
-            applied_index,
-            catalog_hash,
-            leader,
-            node,
-            members,
-            layout,
-            stores,
-            copies,
-            rule,
-            standbys,
-            agents,
-            agents_connected,
-            sources,
-            sources_unprotected,
-            snapshots,
-            jobs_running,
-            jobs_failed_last_day,
-            warnings,
-            severities,
-            sources_tested,
-            sources_untested,
-            sources_on_one_disk,
-            addresses,
-            certificates,
-            sources_in_time,
-            sources_late,
-            sources_unplanned,
-            sources_by_state,
-            protection,
-            oldest_source,
-            oldest_at,
-            tested_at,
-            scrubbed_at,
-            recoverable,
-            streams,
-            broken,
-            discovery,
-        } = wire;
-        Ok(Self {
-            cluster: id(&cluster)?,
-            next_steps,
-            name,
-            version,
-            now: time(now),
-            now_millis: now,
-            applied_index,
-            catalog_hash,
-            leader,
-            node,
-            members: members.into_iter().map(MemberRow::from).collect(),
-            sites: layout.as_ref().map(SiteRow::all).unwrap_or_default(),
-            min_copies: layout.as_ref().map(|layout| layout.min_copies),
-            failure_tolerance: layout.and_then(|layout| layout.tolerance).map(ToleranceRow::from),
-            copies: copies.into_iter().map(StoreRow::from).collect(),
-            rule_3_2_1_1_0: rule.into(),
-            standbys: standbys.into_iter().map(Standby::from).collect(),
-            stores: stores.into_iter().map(Store::try_from).collect::<Result<_>>()?,
-            agents,
-            agents_connected,
-            sources,
-            sources_unprotected,
-            snapshots,
-            jobs_running,
-            jobs_failed_last_day,
-            alerts: Alert::all(&warnings, &severities, broken),
-            warnings,
-            sources_tested,
-            sources_untested,
-            sources_on_one_disk,
-            addresses,
-            certificates: certificates::of_controller(certificates, SystemClock.wall()),
-            sources_in_time,
-            sources_late,
-            sources_unplanned,
-            sources_by_state: sources_by_state.into_iter().collect(),
-            protection: protection.into_iter().map(Protection::from).collect(),
-            oldest_source: Some(oldest_source).filter(|source| !source.is_empty()),
-            oldest_at: time(oldest_at),
-            tested_at: time(tested_at),
-            scrubbed_at: time(scrubbed_at),
-            scrubbed_millis: scrubbed_at,
-            discovery: discovery.map(Discovery::from),
-            broken,
-            recoverable: recoverable.into_iter().map(Recoverable::from).collect(),
-            streams: streams.into_iter().map(StreamRow::from).collect(),
-            oldest_millis: oldest_at,
-            tested_millis: tested_at,
-        })
-    }
-}
-
-impl TryFrom<v1::StoreStatus> for Store {
-    type Error = Fault;
-    fn try_from(wire: v1::StoreStatus) -> Result<Self> {
-        let v1::StoreStatus {
-            id: raw,
-            site,
-            location,
-            state,
-            packs,
-            pack_bytes,
-            free_bytes,
-            total_bytes,
-            reserve_bytes,
-            full_at,
-            is_bucket,
-            // The warnings include it.
-            problem: _,
-        } = wire;
-        let id = optional_id(&raw)?;
-        Ok(Self {
-            id,
-            site,
-            location,
-            state,
-            packs,
-            pack_bytes,
-            free_bytes,
-            total_bytes,
-            reserve_bytes,
-            is_bucket,
-            full_at: time(full_at),
-            full_millis: full_at,
-        })
-    }
+    from v1::Recoverable
 }
 
 impl Status {

@@ -1,34 +1,41 @@
 //! The JSON and table form of agents.
 
-use super::{id, or_dash, text};
-use crate::{
-    error::Result,
-    output::{Row, short_time, time},
-};
+use super::{or_dash, text};
+use crate::output::{Row, short_time};
+use holdfast_client::row;
 use holdfast_core::VaultId;
-use holdfast_net::Fault;
 use holdfast_proto::v1;
 use serde::Serialize;
 
-/// An agent, as `get agents` lists it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct AgentRow {
-    pub(crate) name: String,
-    pub(crate) connected: bool,
-    pub(crate) vault: VaultId,
-    vault_name: String,
-    incarnation: u32,
-    version: Option<String>,
-    joined_at: Option<String>,
-    last_seen_at: Option<String>,
-    allow: Vec<String>,
-    may_protect: bool,
-    signing_public_key: Option<String>,
-    sealing_recipient: Option<String>,
-    #[serde(skip)]
-    pub(crate) keys: AgentKeys,
-    #[serde(skip)]
-    last_seen_millis: u64,
+row! {
+    /// An agent, as `get agents` lists it.
+    #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+    pub(crate) struct AgentRow {
+        pub(crate) name: String,
+        pub(crate) connected: bool,
+        pub(crate) vault: VaultId,
+        vault_name: String,
+        incarnation: u32,
+        version: Option<String>,
+        joined_at: Option<String>,
+        last_seen_at: Option<String>,
+        allow: Vec<String>,
+        may_protect: bool,
+        signing_public_key: Option<String> = text(hex::encode(&signing_key)),
+        sealing_recipient: Option<String> = text(String::from_utf8_lossy(&sealing_key).into_owned()),
+        #[serde(skip)]
+        pub(crate) keys: AgentKeys = AgentKeys {
+            signing: signing_key.to_vec(),
+            sealing: sealing_key.to_vec(),
+            mac: keys_mac.to_vec(),
+            epoch: key_epoch,
+            granted_epoch,
+            has_conflict: has_key_conflict,
+        },
+        #[serde(skip)]
+        last_seen_millis: u64 = last_seen_at,
+    }
+    try_from v1::Agent { signing_key, sealing_key, keys_mac, key_epoch, granted_epoch, has_key_conflict }
 }
 
 /// An agent's public keys as the controller sent them, with the MAC that endorses them.
@@ -42,53 +49,6 @@ pub(crate) struct AgentKeys {
     /// The newest key epoch that was granted to the agent.
     pub(crate) granted_epoch: u32,
     pub(crate) has_conflict: bool,
-}
-
-impl TryFrom<v1::Agent> for AgentRow {
-    type Error = Fault;
-    fn try_from(wire: v1::Agent) -> Result<Self> {
-        let v1::Agent {
-            name,
-            vault,
-            vault_name,
-            incarnation,
-            joined_at,
-            connected,
-            last_seen_at,
-            version,
-            allow,
-            signing_key,
-            sealing_key,
-            keys_mac,
-            key_epoch,
-            granted_epoch,
-            has_key_conflict,
-            may_protect,
-        } = wire;
-        Ok(Self {
-            name,
-            connected,
-            vault: id(&vault)?,
-            vault_name,
-            incarnation,
-            version: text(version),
-            joined_at: time(joined_at),
-            last_seen_at: time(last_seen_at),
-            allow,
-            may_protect,
-            signing_public_key: text(hex::encode(&signing_key)),
-            sealing_recipient: text(String::from_utf8_lossy(&sealing_key).into_owned()),
-            keys: AgentKeys {
-                signing: signing_key.to_vec(),
-                sealing: sealing_key.to_vec(),
-                mac: keys_mac.to_vec(),
-                epoch: key_epoch,
-                granted_epoch,
-                has_conflict: has_key_conflict,
-            },
-            last_seen_millis: last_seen_at,
-        })
-    }
 }
 
 impl Row for AgentRow {

@@ -1,85 +1,39 @@
 //! The JSON and table form of cluster members, vaults and audit records.
 
 use super::VaultRow;
-use crate::output::{Row, bytes, count_of, short_time, time};
+use crate::output::{Row, bytes, count_of, short_time};
+use holdfast_client::row;
 use holdfast_policy::format_duration;
 use holdfast_proto::v1;
 use serde::Serialize;
 
-/// A member of the cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct MemberRow {
-    node: u64,
-    address: String,
-    role: String,
-    version: String,
-    name: String,
-    state: String,
-    lag_entries: u64,
-    missing_bytes: u64,
-    applied_index: u64,
-    catalog_hash: String,
-    log_sync_ms: u64,
-    problems: Vec<String>,
-    site: String,
-    witness: bool,
-    lag_ms: Option<u64>,
-    free_bytes: Option<u64>,
-    total_bytes: Option<u64>,
-    full_at: Option<String>,
-    #[serde(skip)]
-    full_millis: u64,
-    clock_offset_ms: Option<i64>,
-}
-
-impl From<v1::Member> for MemberRow {
-    fn from(
-        v1::Member {
-            node,
-            address,
-            role,
-            version,
-            name,
-            state,
-            lag_entries,
-            missing_bytes,
-            applied_index,
-            catalog_hash,
-            log_sync_ms,
-            problems,
-            site,
-            is_witness,
-            is_async,
-            lag_ms,
-            free_bytes,
-            total_bytes,
-            full_at,
-            clock_offset_ms,
-        }: v1::Member,
-    ) -> Self {
-        Self {
-            node,
-            address,
-            role: if is_async { "async".into() } else { role },
-            lag_ms,
-            version,
-            name,
-            state,
-            lag_entries,
-            missing_bytes,
-            applied_index,
-            catalog_hash,
-            log_sync_ms,
-            problems,
-            site,
-            witness: is_witness,
-            free_bytes: (total_bytes > 0).then_some(free_bytes),
-            total_bytes: (total_bytes > 0).then_some(total_bytes),
-            full_at: time(full_at),
-            full_millis: full_at,
-            clock_offset_ms,
-        }
+row! {
+    /// A member of the cluster.
+    #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+    pub(crate) struct MemberRow {
+        node: u64,
+        address: String,
+        role: String = if is_async { "async".into() } else { role },
+        version: String,
+        name: String,
+        state: String,
+        lag_entries: u64,
+        missing_bytes: u64,
+        applied_index: u64,
+        catalog_hash: String,
+        log_sync_ms: u64,
+        problems: Vec<String>,
+        site: String,
+        witness: bool = is_witness,
+        lag_ms: Option<u64>,
+        free_bytes: Option<u64> = (total_bytes > 0).then_some(free_bytes),
+        total_bytes: Option<u64> = (total_bytes > 0).then_some(total_bytes),
+        full_at: Option<String>,
+        #[serde(skip)]
+        full_millis: u64 = full_at,
+        clock_offset_ms: Option<i64>,
     }
+    from v1::Member { role, is_witness, is_async, free_bytes, total_bytes }
 }
 
 impl MemberRow {
@@ -167,43 +121,21 @@ impl Row for VaultRow {
     }
 }
 
-/// An audit record.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct AuditRow {
-    sequence: u64,
-    at: Option<String>,
-    actor: String,
-    action: String,
-    object: String,
-    outcome: String,
-    hash: String,
-    #[serde(skip)]
-    at_millis: u64,
-}
-
-impl From<v1::AuditRecord> for AuditRow {
-    fn from(wire: v1::AuditRecord) -> Self {
-        let v1::AuditRecord {
-            sequence,
-            at,
-            actor,
-            action,
-            object,
-            outcome,
-            hash,
-        } = wire;
-        let hash = hex::encode(hash);
-        Self {
-            sequence,
-            at: time(at),
-            actor,
-            action,
-            object,
-            outcome,
-            hash,
-            at_millis: at,
-        }
+row! {
+    /// An audit record.
+    #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+    pub(crate) struct AuditRow {
+        sequence: u64,
+        at: Option<String>,
+        actor: String,
+        action: String,
+        object: String,
+        outcome: String,
+        hash: String,
+        #[serde(skip)]
+        at_millis: u64 = at,
     }
+    from v1::AuditRecord
 }
 
 impl Row for AuditRow {

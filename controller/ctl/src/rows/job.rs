@@ -1,99 +1,53 @@
 //! The JSON and table form of jobs.
 
-use super::{
-    ClusterReportRow, Stats, TestReportRow, id, limits::LimitsRow, optional_id, or_dash, source, text,
-};
-use crate::{
-    error::Result,
-    output::{Row, short_time, time},
-};
+use super::{ClusterReportRow, Stats, TestReportRow, limits::LimitsRow, or_dash};
+use crate::output::{Row, short_time};
+use holdfast_client::row;
 use holdfast_core::{JobId, SnapshotId, SourceRef};
-use holdfast_net::{Fault, job_records::CheckFinding};
+use holdfast_net::job_records::CheckFinding;
 use holdfast_proto::{job_state, v1};
 use serde::Serialize;
 
-/// A job, as `get jobs` lists it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct JobRow {
-    pub(crate) id: JobId,
-    pub(crate) kind: String,
-    pub(crate) source: SourceRef,
-    pub(crate) agent: String,
-    pub(crate) state: String,
-    attempt: u32,
-    pub(crate) snapshot: Option<SnapshotId>,
-    pub(crate) error: Option<String>,
-    pub(crate) error_kind: Option<String>,
-    requested_by: String,
-    created_at: Option<String>,
-    pub(crate) started_at: Option<String>,
-    pub(crate) finished_at: Option<String>,
-    pub(crate) stats: Stats,
-    /// The resource limits in effect while the job runs or when it finished, as reported by its agent.
-    limits: Option<LimitsRow>,
-    /// The problems that a check or a test restore found.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) findings: Vec<CheckFinding>,
-    /// The result of a test restore.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) test: Option<TestReportRow>,
-    /// The PostgreSQL cluster that was restored.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) postgres: Option<ClusterReportRow>,
-    #[serde(skip)]
-    pub(crate) created_millis: u64,
+row! {
+    /// A job, as `get jobs` lists it.
+    #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+    pub(crate) struct JobRow {
+        pub(crate) id: JobId,
+        pub(crate) kind: String,
+        pub(crate) source: SourceRef,
+        pub(crate) agent: String,
+        pub(crate) state: String,
+        attempt: u32,
+        pub(crate) snapshot: Option<SnapshotId>,
+        pub(crate) error: Option<String>,
+        pub(crate) error_kind: Option<String>,
+        requested_by: String,
+        created_at: Option<String>,
+        pub(crate) started_at: Option<String>,
+        pub(crate) finished_at: Option<String>,
+        pub(crate) stats: Stats = stats.unwrap_or_default().into(),
+        /// The resource limits in effect while the job runs or when it finished, as reported by its agent.
+        limits: Option<LimitsRow>,
+        /// The problems that a check or a test restore found.
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        pub(crate) findings: Vec<CheckFinding>,
+        /// The result of a test restore.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub(crate) test: Option<TestReportRow>,
+        /// The PostgreSQL cluster that was restored.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub(crate) postgres: Option<ClusterReportRow> = cluster.map(|report| cluster_row(report, &findings)),
+        #[serde(skip)]
+        pub(crate) created_millis: u64 = created_at,
+    }
+    try_from v1::Job { stats, cluster }
 }
 
-impl TryFrom<v1::Job> for JobRow {
-    type Error = Fault;
-    fn try_from(wire: v1::Job) -> Result<Self> {
-        let v1::Job {
-            id: raw_id,
-            kind,
-            source: raw_source,
-            agent,
-            state,
-            attempt,
-            created_at,
-            started_at,
-            finished_at,
-            error_kind,
-            error,
-            snapshot,
-            stats,
-            requested_by,
-            limits,
-            findings,
-            test,
-            cluster,
-        } = wire;
-        let mut postgres = cluster.map(ClusterReportRow::from);
-        if let Some(cluster) = &mut postgres {
-            let note = holdfast_restore::postgres::PRODUCTION_NOTE;
-            cluster.is_production = findings.iter().any(|finding| finding.why.starts_with(note));
-        }
-        Ok(Self {
-            id: id(&raw_id)?,
-            kind,
-            source: source(raw_source)?,
-            agent,
-            state,
-            attempt,
-            snapshot: optional_id(&snapshot)?,
-            error: text(error),
-            error_kind: text(error_kind),
-            requested_by,
-            created_at: time(created_at),
-            started_at: time(started_at),
-            finished_at: time(finished_at),
-            stats: stats.unwrap_or_default().into(),
-            limits: limits.map(LimitsRow::from),
-            findings: findings.into_iter().map(CheckFinding::from).collect(),
-            test: test.map(TestReportRow::from),
-            postgres,
-            created_millis: created_at,
-        })
-    }
+fn cluster_row(report: v1::ClusterReport, findings: &[v1::CheckFinding]) -> ClusterReportRow {
+    let note = holdfast_restore::postgres::PRODUCTION_NOTE;
+    let mut row = ClusterReportRow::from(report);
+    row.is_production = findings.iter().any(|finding| finding.why.starts_with(note));
+    row
 }
 
 impl JobRow {

@@ -1,50 +1,31 @@
 //! The JSON and table form of policies, backup schedules, retention decisions and background tasks.
 
-use super::{id, or_dash, source, text};
+use super::or_dash;
 use crate::{
     error::{Result, lift_display},
     output::{Row, count_of, short_time, time},
 };
+use holdfast_client::row;
 use holdfast_core::{SnapshotId, SourceRef};
-use holdfast_net::Fault;
 use holdfast_proto::v1;
 use serde::Serialize;
 
-/// A policy, as `get policies` lists it.
-#[derive(Debug, Clone, PartialEq, Serialize)]
-pub(crate) struct PolicyRow {
-    pub(crate) name: String,
-    /// Number of sources that use the policy.
-    sources: u64,
-    time_zone: String,
-    /// Whether the policy is predefined and has never been applied by a user.
-    pub(crate) built_in: bool,
-    changed_at: Option<String>,
-    document: serde_json::Value,
-    #[serde(skip)]
-    pub(crate) document_text: String,
-}
-
-impl TryFrom<v1::Policy> for PolicyRow {
-    type Error = Fault;
-    fn try_from(wire: v1::Policy) -> Result<Self> {
-        let v1::Policy {
-            name,
-            document,
-            time_zone,
-            changed_at,
-            sources,
-        } = wire;
-        Ok(Self {
-            name,
-            sources,
-            time_zone,
-            built_in: changed_at == 0,
-            changed_at: time(changed_at),
-            document: serde_json::from_str(&document).map_err(lift_display)?,
-            document_text: document,
-        })
+row! {
+    /// A policy, as `get policies` lists it.
+    #[derive(Debug, Clone, PartialEq, Serialize)]
+    pub(crate) struct PolicyRow {
+        pub(crate) name: String,
+        /// Number of sources that use the policy.
+        sources: u64,
+        time_zone: String,
+        /// Whether the policy is predefined and has never been applied by a user.
+        pub(crate) built_in: bool = changed_at == 0,
+        changed_at: Option<String>,
+        document: serde_json::Value = serde_json::from_str(&document).map_err(lift_display)?,
+        #[serde(skip)]
+        pub(crate) document_text: String = document,
     }
+    try_from v1::Policy { document }
 }
 
 impl PolicyRow {
@@ -85,70 +66,37 @@ impl Row for PolicyRow {
     }
 }
 
-/// The upcoming backups of a source.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct ScheduleRow {
-    source: SourceRef,
-    /// `None` if the source has no policy.
-    policy: Option<String>,
-    time_zone: Option<String>,
-    /// The start times of the next runs.
-    next: Vec<String>,
-    /// Why the next run has not started although it is due.
-    waits_for: Option<String>,
-    /// Number of failed attempts of the last scheduled run.
-    failures: u32,
-    /// Whether the next run is a retry of the last one.
-    is_retry: bool,
-    /// The time of the last complete backup.
-    whole_at: Option<String>,
-    /// The time at which the source becomes overdue without a newer complete backup.
-    overdue_at: Option<String>,
-    priority: Option<String>,
-    /// The current interval of an adaptive policy.
-    interval_seconds: Option<u64>,
-    /// A description of the current interval and its cause.
-    interval_reason: Option<String>,
-    #[serde(skip)]
-    next_millis: u64,
-    #[serde(skip)]
-    last_complete_millis: u64,
-}
-
-impl TryFrom<v1::ScheduledSource> for ScheduleRow {
-    type Error = Fault;
-    fn try_from(wire: v1::ScheduledSource) -> Result<Self> {
-        let v1::ScheduledSource {
-            source: raw,
-            policy,
-            time_zone,
-            next,
-            waits_for,
-            failures,
-            is_retry,
-            whole_at,
-            overdue_at,
-            priority,
-            interval_ms,
-            interval_reason,
-        } = wire;
-        Ok(Self {
-            source: source(raw)?,
-            policy: text(policy),
-            time_zone: text(time_zone),
-            next_millis: next.first().copied().unwrap_or_default(),
-            next: next.into_iter().filter_map(time).collect(),
-            waits_for: text(waits_for),
-            failures,
-            is_retry,
-            whole_at: time(whole_at),
-            overdue_at: time(overdue_at),
-            priority: text(priority),
-            interval_seconds: (interval_ms > 0).then_some(interval_ms / 1000),
-            interval_reason: text(interval_reason),
-            last_complete_millis: whole_at,
-        })
+row! {
+    /// The upcoming backups of a source.
+    #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+    pub(crate) struct ScheduleRow {
+        source: SourceRef,
+        /// `None` if the source has no policy.
+        policy: Option<String>,
+        time_zone: Option<String>,
+        /// The start times of the next runs.
+        next: Vec<String> = next.iter().copied().filter_map(time).collect(),
+        /// Why the next run has not started although it is due.
+        waits_for: Option<String>,
+        /// Number of failed attempts of the last scheduled run.
+        failures: u32,
+        /// Whether the next run is a retry of the last one.
+        is_retry: bool,
+        /// The time of the last complete backup.
+        whole_at: Option<String>,
+        /// The time at which the source becomes overdue without a newer complete backup.
+        overdue_at: Option<String>,
+        priority: Option<String>,
+        /// The current interval of an adaptive policy.
+        interval_seconds: Option<u64> = (interval_ms > 0).then_some(interval_ms / 1000),
+        /// A description of the current interval and its cause.
+        interval_reason: Option<String>,
+        #[serde(skip)]
+        next_millis: u64 = next.first().copied().unwrap_or_default(),
+        #[serde(skip)]
+        last_complete_millis: u64 = whole_at,
     }
+    try_from v1::ScheduledSource { next, interval_ms }
 }
 
 impl Row for ScheduleRow {
@@ -184,41 +132,22 @@ impl Row for ScheduleRow {
     }
 }
 
-/// A policy's retention decision for one snapshot.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct RetentionRow {
-    pub(crate) snapshot: SnapshotId,
-    sequence: u64,
-    finished_at: Option<String>,
-    partial: bool,
-    /// Whether retention would delete the snapshot now.
-    pub(crate) goes: bool,
-    /// The reasons why the snapshot is retained.
-    stays: Vec<String>,
-    #[serde(skip)]
-    finished_millis: u64,
-}
-
-impl TryFrom<v1::PlannedSnapshot> for RetentionRow {
-    type Error = Fault;
-    fn try_from(wire: v1::PlannedSnapshot) -> Result<Self> {
-        let v1::PlannedSnapshot {
-            snapshot,
-            sequence,
-            finished_at,
-            partial,
-            stays,
-        } = wire;
-        Ok(Self {
-            snapshot: id(&snapshot)?,
-            sequence,
-            finished_at: time(finished_at),
-            partial,
-            goes: stays.is_empty(),
-            stays,
-            finished_millis: finished_at,
-        })
+row! {
+    /// A policy's retention decision for one snapshot.
+    #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+    pub(crate) struct RetentionRow {
+        pub(crate) snapshot: SnapshotId,
+        sequence: u64,
+        finished_at: Option<String>,
+        partial: bool,
+        /// Whether retention would delete the snapshot now.
+        pub(crate) goes: bool = stays.is_empty(),
+        /// The reasons why the snapshot is retained.
+        stays: Vec<String>,
+        #[serde(skip)]
+        finished_millis: u64 = finished_at,
     }
+    try_from v1::PlannedSnapshot
 }
 
 impl Row for RetentionRow {
@@ -245,40 +174,23 @@ impl Row for RetentionRow {
     }
 }
 
-/// A background task of the leader.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct TaskRow {
-    name: String,
-    /// When the task last checked for work.
-    checked_at: Option<String>,
-    /// When the task last did any work, since the controller started.
-    done_at: Option<String>,
-    /// A description of the work done at `done_at`.
-    done: Option<String>,
-    /// Why the last attempt failed.
-    error: Option<String>,
-    #[serde(skip)]
-    done_millis: u64,
-}
-
-impl From<v1::Task> for TaskRow {
-    fn from(wire: v1::Task) -> Self {
-        let v1::Task {
-            name,
-            stepped_at,
-            done_at,
-            done,
-            error,
-        } = wire;
-        Self {
-            name,
-            checked_at: time(stepped_at),
-            done_at: time(done_at),
-            done: text(done),
-            error: text(error),
-            done_millis: done_at,
-        }
+row! {
+    /// A background task of the leader.
+    #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+    pub(crate) struct TaskRow {
+        name: String,
+        /// When the task last checked for work.
+        checked_at: Option<String> = time(stepped_at),
+        /// When the task last did any work, since the controller started.
+        done_at: Option<String>,
+        /// A description of the work done at `done_at`.
+        done: Option<String>,
+        /// Why the last attempt failed.
+        error: Option<String>,
+        #[serde(skip)]
+        done_millis: u64 = done_at,
     }
+    from v1::Task { stepped_at }
 }
 
 impl Row for TaskRow {

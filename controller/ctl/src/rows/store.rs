@@ -1,49 +1,32 @@
 //! The JSON and table form of secondary stores, and of compliance with the 3-2-1-1-0 backup rule.
 
-use crate::output::{Row, bytes, time};
+use crate::output::{Row, bytes};
+use holdfast_client::row;
 use holdfast_policy::format_duration;
 use holdfast_proto::v1;
 use serde::Serialize;
 
-/// A secondary store.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct StoreRow {
-    name: String,
-    site: String,
-    location: String,
-    state: String,
-    error: Option<String>,
-    missing_objects: u64,
-    missing_bytes: u64,
-    lag_seconds: u64,
-    deletions_waiting: u64,
-    locked_until: Option<String>,
-    /// `None` for a bucket, and while the store is offline.
-    free_bytes: Option<u64>,
-    total_bytes: Option<u64>,
-    full_at: Option<String>,
-    pub(crate) document: serde_json::Value,
-}
-
-impl From<v1::CopyStatus> for StoreRow {
-    fn from(wire: v1::CopyStatus) -> Self {
-        Self {
-            name: wire.name,
-            site: wire.site,
-            location: wire.location,
-            state: wire.state,
-            error: Some(wire.error).filter(|error| !error.is_empty()),
-            missing_objects: wire.missing_objects,
-            missing_bytes: wire.missing_bytes,
-            lag_seconds: wire.lag_ms.div_ceil(1000),
-            deletions_waiting: wire.deletions_waiting,
-            locked_until: time(wire.locked_until),
-            free_bytes: (wire.total_bytes > 0).then_some(wire.free_bytes),
-            total_bytes: (wire.total_bytes > 0).then_some(wire.total_bytes),
-            full_at: time(wire.full_at),
-            document: serde_json::from_str(&wire.document).unwrap_or_default(),
-        }
+row! {
+    /// A secondary store.
+    #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+    pub(crate) struct StoreRow {
+        name: String,
+        site: String,
+        location: String,
+        state: String,
+        error: Option<String>,
+        missing_objects: u64,
+        missing_bytes: u64,
+        lag_seconds: u64 = lag_ms.div_ceil(1000),
+        deletions_waiting: u64,
+        locked_until: Option<String>,
+        /// `None` for a bucket, and while the store is offline.
+        free_bytes: Option<u64> = (total_bytes > 0).then_some(free_bytes),
+        total_bytes: Option<u64> = (total_bytes > 0).then_some(total_bytes),
+        full_at: Option<String>,
+        pub(crate) document: serde_json::Value = serde_json::from_str(&document).unwrap_or_default(),
     }
+    from v1::CopyStatus { document, lag_ms, free_bytes, total_bytes, id: _ }
 }
 
 impl StoreRow {

@@ -1,58 +1,31 @@
 //! The JSON and table form of continuously streamed sources, and of the periods that their streams cover.
 
-use super::text;
 use crate::output::{Row, bytes, short_time, time};
+use holdfast_client::row;
 use holdfast_policy::format_duration;
 use holdfast_proto::v1;
 use serde::Serialize;
 
-/// The state of a source's stream.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct StreamRow {
-    pub(crate) source: String,
-    pub(crate) kind: String,
-    agent: Option<String>,
-    state: String,
-    synchronous: bool,
-    /// The latest recoverable time, including data that is only in the controllers' stream tail.
-    recoverable_until: Option<String>,
-    lag_ms: u64,
-    lag_bytes: u64,
-    /// WAL that the replication slot retains on the server.
-    retained_bytes: u64,
-    detail: Option<String>,
-    #[serde(skip)]
-    recoverable_millis: u64,
-}
-
-impl From<v1::SourceStream> for StreamRow {
-    fn from(wire: v1::SourceStream) -> Self {
-        let v1::SourceStream {
-            source,
-            kind,
-            agent,
-            state,
-            lag_ms,
-            lag_bytes,
-            retained_bytes,
-            is_synchronous,
-            detail,
-            recoverable_until,
-        } = wire;
-        Self {
-            source,
-            kind,
-            agent: text(agent),
-            state,
-            synchronous: is_synchronous,
-            recoverable_until: time(recoverable_until),
-            lag_ms,
-            lag_bytes,
-            retained_bytes,
-            detail: text(detail),
-            recoverable_millis: recoverable_until,
-        }
+row! {
+    /// The state of a source's stream.
+    #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+    pub(crate) struct StreamRow {
+        pub(crate) source: String,
+        pub(crate) kind: String,
+        agent: Option<String>,
+        state: String,
+        synchronous: bool = is_synchronous,
+        /// The latest recoverable time, including data that is only in the controllers' stream tail.
+        recoverable_until: Option<String>,
+        lag_ms: u64,
+        lag_bytes: u64,
+        /// WAL that the replication slot retains on the server.
+        retained_bytes: u64,
+        detail: Option<String>,
+        #[serde(skip)]
+        recoverable_millis: u64 = recoverable_until,
     }
+    from v1::SourceStream { is_synchronous }
 }
 
 impl StreamRow {

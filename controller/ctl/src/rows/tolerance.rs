@@ -1,34 +1,21 @@
 //! The JSON and text form of the failure tolerance: how many controllers can be lost.
 
 use crate::output::count_of;
+use holdfast_client::row;
 use holdfast_core::escape;
 use holdfast_proto::v1;
 use serde::Serialize;
 
-/// How many controllers can be lost now (`current`) and by `design`, with the `reasons` for any difference.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct ToleranceRow {
-    current: u32,
-    design: u32,
-    reasons: Vec<String>,
-    unknown: Vec<String>,
-}
-
-impl From<v1::FailureTolerance> for ToleranceRow {
-    fn from(wire: v1::FailureTolerance) -> Self {
-        let v1::FailureTolerance {
-            current,
-            design,
-            reasons,
-            unknown,
-        } = wire;
-        Self {
-            current,
-            design,
-            reasons,
-            unknown,
-        }
+row! {
+    /// How many controllers can be lost now (`current`) and by `design`, with the `reasons` for any difference.
+    #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+    pub(crate) struct ToleranceRow {
+        current: u32,
+        design: u32,
+        reasons: Vec<String>,
+        unknown: Vec<String>,
     }
+    from v1::FailureTolerance
 }
 
 impl ToleranceRow {

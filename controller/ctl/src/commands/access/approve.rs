@@ -7,6 +7,7 @@ use crate::{
     error::{Result, not_found, unsupported},
     output::{self, Format, Row},
 };
+use holdfast_client::row;
 use holdfast_core::{escape, escape_lines, message};
 use holdfast_proto::v1;
 use serde::Serialize;
@@ -126,23 +127,31 @@ async fn set_rule(cluster: &Cluster, required: bool, reads: bool, format: Format
     })
 }
 
-/// A request in its stable JSON form.
-#[derive(Serialize)]
-pub(crate) struct ApprovalRow {
-    id: u64,
-    state: String,
-    action: String,
-    object: String,
-    /// A description of the operation's effects.
-    effects: Vec<String>,
-    pub(crate) details: serde_json::Value,
-    requested_by: String,
-    requested_at: Option<String>,
-    approved_by: Option<String>,
-    expires_at: Option<String>,
-    can_approve: bool,
-    #[serde(skip)]
-    expires_millis: u64,
+row! {
+    /// A request in its stable JSON form.
+    #[derive(Serialize)]
+    pub(crate) struct ApprovalRow {
+        id: u64,
+        state: String,
+        action: String,
+        object: String,
+        /// A description of the operation's effects.
+        effects: Vec<String> = effects::approval::describe(&action, &parse_details(&details)),
+        pub(crate) details: serde_json::Value = parse_details(&details),
+        requested_by: String,
+        requested_at: Option<String>,
+        approved_by: Option<String>,
+        expires_at: Option<String>,
+        can_approve: bool,
+        #[serde(skip)]
+        expires_millis: u64 = expires_at,
+    }
+    from v1::Approval { details }
+}
+
+/// Parses the details of a request. Text that is not JSON becomes a string.
+fn parse_details(details: &str) -> serde_json::Value {
+    serde_json::from_str(details).unwrap_or_else(|_| details.into())
 }
 
 impl ApprovalRow {
@@ -170,27 +179,6 @@ impl ApprovalRow {
             output::short_time(self.expires_millis),
             output::value(&self.details, Format::Json)?
         )))
-    }
-}
-
-impl From<v1::Approval> for ApprovalRow {
-    fn from(approval: v1::Approval) -> Self {
-        let details =
-            serde_json::from_str(&approval.details).unwrap_or_else(|_| approval.details.as_str().into());
-        Self {
-            id: approval.id,
-            effects: effects::approval::describe(&approval.action, &details),
-            state: approval.state,
-            action: approval.action,
-            object: approval.object,
-            details,
-            requested_by: approval.requested_by,
-            requested_at: output::time(approval.requested_at),
-            approved_by: Some(approval.approved_by).filter(|approver| !approver.is_empty()),
-            expires_at: output::time(approval.expires_at),
-            can_approve: approval.can_approve,
-            expires_millis: approval.expires_at,
-        }
     }
 }
 

@@ -8,6 +8,7 @@ use crate::{
     error::{Result, conflict, denied, internal, io, lift, lift_display, not_found},
     output::{self, Format, Row},
 };
+use holdfast_client::row;
 use holdfast_core::{Name, message};
 use holdfast_net::{Fault, durable, keys::TlsKey, pki::TlsIdentity};
 use holdfast_proto::v1;
@@ -192,41 +193,26 @@ fn no_user() -> Fault {
     internal("the controller's response contains no user")
 }
 
-/// A user in its stable JSON form.
-#[derive(Serialize)]
-struct UserRow {
-    name: String,
-    role: String,
-    /// The vaults that the user may access; empty for all vaults.
-    vaults: Vec<String>,
-    has_keys: bool,
-    state: String,
-    created_at: Option<String>,
-    created_by: String,
-    expires_at: Option<String>,
-    revoked_at: Option<String>,
-    /// For two-person approval: the person who created this user while approvals were required.
-    counts_as: Option<String>,
-    #[serde(skip)]
-    expires_millis: u64,
-}
-
-impl From<v1::User> for UserRow {
-    fn from(user: v1::User) -> Self {
-        Self {
-            name: user.name,
-            role: user.role,
-            vaults: user.vaults,
-            has_keys: user.has_keys,
-            state: user.state,
-            created_at: output::time(user.created_at),
-            created_by: user.created_by,
-            expires_at: output::time(user.expires_at),
-            revoked_at: output::time(user.revoked_at),
-            counts_as: Some(user.counts_as).filter(|person| !person.is_empty()),
-            expires_millis: user.expires_at,
-        }
+row! {
+    /// A user in its stable JSON form.
+    #[derive(Serialize)]
+    struct UserRow {
+        name: String,
+        role: String,
+        /// The vaults that the user may access; empty for all vaults.
+        vaults: Vec<String>,
+        has_keys: bool,
+        state: String,
+        created_at: Option<String>,
+        created_by: String,
+        expires_at: Option<String>,
+        revoked_at: Option<String>,
+        /// For two-person approval: the person who created this user while approvals were required.
+        counts_as: Option<String>,
+        #[serde(skip)]
+        expires_millis: u64 = expires_at,
     }
+    from v1::User
 }
 
 impl Row for UserRow {

@@ -1,31 +1,22 @@
 //! The part of `status` that counts the servers and file systems that no source covers.
 
 use crate::output::count_of;
+use holdfast_client::row;
 use holdfast_proto::v1;
 use serde::Serialize;
 
-/// The counts of [`v1::DiscoverySummary`] in their stable JSON form.
-#[derive(Debug, Serialize)]
-pub(crate) struct Discovery {
-    pub(crate) servers: u64,
-    pub(crate) file_systems: u64,
-    ignored: u64,
-    hosts_scanned: u64,
-    hosts_not_scanned: u64,
-    hosts_incomplete: u64,
-}
-
-impl From<v1::DiscoverySummary> for Discovery {
-    fn from(wire: v1::DiscoverySummary) -> Self {
-        Self {
-            servers: wire.servers,
-            file_systems: wire.file_systems,
-            ignored: wire.ignored,
-            hosts_scanned: wire.hosts_scanned,
-            hosts_not_scanned: wire.hosts_not_scanned,
-            hosts_incomplete: wire.hosts_incomplete,
-        }
+row! {
+    /// The counts of [`v1::DiscoverySummary`] in their stable JSON form.
+    #[derive(Debug, Serialize)]
+    pub(crate) struct Discovery {
+        pub(crate) servers: u64,
+        pub(crate) file_systems: u64,
+        ignored: u64,
+        hosts_scanned: u64,
+        hosts_not_scanned: u64,
+        hosts_incomplete: u64,
     }
+    from v1::DiscoverySummary
 }
 
 impl Discovery {

@@ -1,34 +1,24 @@
 //! The PostgreSQL standbys in the output of `status`.
 
-use crate::output::{bytes, time};
+use crate::output::bytes;
+use holdfast_client::row;
 use holdfast_policy::format_duration;
 use holdfast_proto::v1;
 use serde::Serialize;
 
-/// A standby in its stable JSON form.
-#[derive(Debug, Serialize)]
-pub(super) struct Standby {
-    agent: String,
-    name: String,
-    source: String,
-    state: String,
-    lag_bytes: Option<u64>,
-    lag_ms: Option<u64>,
-    last_commit_at: Option<String>,
-}
-
-impl From<v1::StandbyStatus> for Standby {
-    fn from(wire: v1::StandbyStatus) -> Self {
-        Self {
-            agent: wire.agent,
-            name: wire.name,
-            source: wire.source,
-            state: wire.state,
-            lag_bytes: wire.lag_bytes,
-            lag_ms: wire.lag_ms,
-            last_commit_at: time(wire.last_commit_at),
-        }
+row! {
+    /// A standby in its stable JSON form.
+    #[derive(Debug, Serialize)]
+    pub(super) struct Standby {
+        agent: String,
+        name: String,
+        source: String,
+        state: String,
+        lag_bytes: Option<u64>,
+        lag_ms: Option<u64>,
+        last_commit_at: Option<String>,
     }
+    from v1::StandbyStatus { old_primary_runs: _ }
 }
 
 impl Standby {

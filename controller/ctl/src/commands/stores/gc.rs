@@ -4,27 +4,31 @@ use crate::{
     cli::{OutputArgs, stores::GcArgs},
     cluster::{Cluster, request_id},
     error::Result,
-    output::{self, bytes, time},
+    output::{self, bytes},
 };
+use holdfast_client::row;
 use holdfast_proto::v1;
 use serde::Serialize;
 
-#[derive(Serialize)]
-struct GcReport {
-    dry_run: bool,
-    /// Deleted snapshots that were removed permanently.
-    snapshots_forgotten: u64,
-    packs_kept: u64,
-    packs_deleted: u64,
-    packs_rewritten: u64,
-    bytes_freed: u64,
-    chunks_live: u64,
-    chunks_dead: u64,
-    /// Snapshots and WAL pages that are in the store but not in the catalog.
-    unknown_roots: u64,
-    /// Snapshots that were deleted too recently to be removed. All can be removed after `too_new_until`.
-    snapshots_too_new: u64,
-    too_new_until: Option<String>,
+row! {
+    #[derive(Serialize)]
+    struct GcReport {
+        dry_run: bool = false,
+        /// Deleted snapshots that were removed permanently.
+        snapshots_forgotten: u64,
+        packs_kept: u64,
+        packs_deleted: u64,
+        packs_rewritten: u64,
+        bytes_freed: u64,
+        chunks_live: u64,
+        chunks_dead: u64,
+        /// Snapshots and WAL pages that are in the store but not in the catalog.
+        unknown_roots: u64,
+        /// Snapshots that were deleted too recently to be removed. All can be removed after `too_new_until`.
+        snapshots_too_new: u64,
+        too_new_until: Option<String>,
+    }
+    from v1::GcResponse
 }
 
 pub(crate) async fn run(cluster: &Cluster, args: &GcArgs) -> Result<()> {
@@ -40,30 +44,10 @@ pub(crate) async fn run(cluster: &Cluster, args: &GcArgs) -> Result<()> {
         ignore_undo_period,
         discard_unknown,
     };
-    let v1::GcResponse {
-        snapshots_forgotten,
-        packs_kept,
-        packs_deleted,
-        packs_rewritten,
-        bytes_freed,
-        chunks_live,
-        chunks_dead,
-        unknown_roots,
-        snapshots_too_new,
-        too_new_until,
-    } = cluster.control().gc(request).await?.into_inner();
+    let response = cluster.control().gc(request).await?.into_inner();
     let report = GcReport {
         dry_run,
-        snapshots_forgotten,
-        packs_kept,
-        packs_deleted,
-        packs_rewritten,
-        bytes_freed,
-        chunks_live,
-        chunks_dead,
-        unknown_roots,
-        snapshots_too_new,
-        too_new_until: time(too_new_until),
+        ..response.into()
     };
     output::report_as(&report, format, || text(&report))
 }

@@ -6,6 +6,7 @@ use crate::{
     error::{Result, invalid, lift, lift_display},
     output::{self, Format, Row},
 };
+use holdfast_client::row;
 use holdfast_core::Name;
 use holdfast_net::token::JoinToken;
 use holdfast_proto::v1;
@@ -82,33 +83,21 @@ pub(super) async fn revoke(cluster: &Cluster, name: &Name, format: Format) -> Re
     )
 }
 
-/// A reusable token in its stable JSON form.
-#[derive(Serialize)]
-struct TokenRow {
-    name: String,
-    state: String,
-    uses: u32,
-    remaining: u32,
-    agents: Vec<String>,
-    created_at: Option<String>,
-    expires_at: Option<String>,
-    #[serde(skip)]
-    expires_millis: u64,
-}
-
-impl From<v1::ReusableToken> for TokenRow {
-    fn from(token: v1::ReusableToken) -> Self {
-        Self {
-            name: token.name,
-            state: token.state,
-            uses: token.uses,
-            remaining: token.remaining,
-            agents: token.agents,
-            created_at: output::time(token.created_at),
-            expires_at: output::time(token.expires_at),
-            expires_millis: token.expires_at,
-        }
+row! {
+    /// A reusable token in its stable JSON form.
+    #[derive(Serialize)]
+    struct TokenRow {
+        name: String,
+        state: String,
+        uses: u32,
+        remaining: u32,
+        agents: Vec<String>,
+        created_at: Option<String>,
+        expires_at: Option<String>,
+        #[serde(skip)]
+        expires_millis: u64 = expires_at,
     }
+    from v1::ReusableToken
 }
 
 impl Row for TokenRow {
