@@ -7,6 +7,7 @@ mod action;
 mod cluster_restore;
 mod document;
 mod drill;
+mod fields;
 mod journal;
 mod opaque;
 mod peer;
@@ -33,7 +34,10 @@ use crate::{
         PostgresMethod, PostgresSpec, Problem, RunStats, Snapshot, SnapshotState, Source, Streaming,
     },
     error::{Error, Result},
-    wire::journal::journal_to_wire,
+    wire::{
+        fields::{Convert as _, convert},
+        journal::journal_to_wire,
+    },
 };
 use holdfast_core::{ErrorKind, HostLimits, IdError, NameError, SourceRef, count_of, limits};
 use holdfast_net::host_limits;
@@ -170,37 +174,17 @@ fn files_spec(wire: v1::FilesSpec) -> Result<FilesSpec> {
 /// Converts the settings of a file source to their wire message.
 #[must_use]
 pub fn wire_files(spec: &FilesSpec) -> v1::FilesSpec {
-    let FilesSpec {
-        roots,
-        exclude,
-        cross_mounts,
-        on_change,
-    } = spec.clone();
-    v1::FilesSpec {
-        roots,
-        exclude,
-        cross_mounts,
-        on_change,
-    }
+    convert!(spec, FilesSpec => v1::FilesSpec { roots, exclude, cross_mounts, on_change })
 }
 
 /// Converts the settings of a PostgreSQL source to their wire message.
 #[must_use]
 pub fn wire_postgres(spec: &PostgresSpec) -> v1::PostgresSpec {
-    let PostgresSpec {
-        cluster,
-        fast_checkpoint,
-        members,
-        streaming,
-        method,
-    } = spec;
-    v1::PostgresSpec {
-        cluster: cluster.to_string(),
-        fast_checkpoint: *fast_checkpoint,
-        members: members.iter().map(ToString::to_string).collect(),
+    convert!(spec, PostgresSpec { streaming, method } => v1::PostgresSpec {
+        cluster, fast_checkpoint, members;
         streaming: streaming.map_or("", Streaming::as_str).into(),
         method: if method.is_local() { "" } else { "replication" }.into(),
-    }
+    })
 }
 
 /// Converts a run's statistics to their wire message.
@@ -218,54 +202,26 @@ pub fn run_stats(wire: Option<v1::RunStats>) -> RunStats {
 /// Converts a snapshot to its wire message.
 #[must_use]
 pub fn wire_snapshot(snapshot: &Snapshot) -> v1::Snapshot {
-    let problems = |problems: &[Problem]| {
-        let problems = problems.iter().map(|Problem { path, reason }| v1::Problem {
-            path: path.clone().into(),
-            reason: reason.clone(),
-        });
-        problems.collect::<Vec<_>>()
-    };
-    v1::Snapshot {
-        id: snapshot.id.as_bytes().to_vec().into(),
+    let problem = |problem: &Problem| convert!(problem, Problem => v1::Problem { path, reason });
+    convert!(snapshot, Snapshot { .. } => v1::Snapshot {
+        id, vault, sequence, root_hash, root_len, started_at, finished_at, partial, deleted_at, undo_until,
+        hold, hold_until, policy, job, unused_excludes, is_assessed;
         source: Some(wire_ref(&snapshot.source)),
-        vault: snapshot.vault.as_bytes().to_vec().into(),
-        sequence: snapshot.sequence,
-        root_hash: snapshot.root_hash.to_vec().into(),
-        root_len: snapshot.root_len,
-        started_at: snapshot.started_at,
-        finished_at: snapshot.finished_at,
         // A backup counts at least its root directories, so all-zero statistics mean that the snapshot was imported
         // from the store. Only its agent knew the real statistics.
         stats: (snapshot.stats != RunStats::default()).then(|| wire_stats(&snapshot.stats)),
-        partial: snapshot.partial,
         state: match snapshot.state {
-            SnapshotState::Visible => "visible",
-            SnapshotState::Deleted => "deleted",
-        }
-        .into(),
-        deleted_at: snapshot.deleted_at,
-        undo_until: snapshot.undo_until,
-        hold: snapshot.hold.clone(),
-        hold_until: snapshot.hold_until,
-        policy: snapshot
-            .policy
-            .as_ref()
-            .map(ToString::to_string)
-            .unwrap_or_default(),
-        job: snapshot.job.as_bytes().to_vec().into(),
-        problems: problems(&snapshot.problems),
-        left_out: problems(&snapshot.left_out),
-        unused_excludes: snapshot.unused_excludes.clone(),
+            SnapshotState::Visible => "visible".into(),
+            SnapshotState::Deleted => "deleted".into(),
+        },
+        problems: snapshot.problems.iter().map(problem).collect(),
+        left_out: snapshot.left_out.iter().map(problem).collect(),
         last_test: snapshot.last_test.as_ref().map(wire_test_summary),
         position: snapshot.position.map(wire_position),
-        is_assessed: snapshot.is_assessed,
-        anomaly: snapshot
-            .anomaly
-            .map(|anomaly| anomaly.to_string())
-            .unwrap_or_default(),
+        anomaly: snapshot.anomaly.map(|anomaly| anomaly.to_string()).unwrap_or_default(),
         findings: None,
         lost_items: Vec::new(),
-    }
+    })
 }
 
 /// Parses a source's limits from a request.
@@ -279,60 +235,23 @@ pub fn source_limits(wire: Option<v1::Limits>) -> Result<HostLimits> {
 /// Parses the limits that an agent reports for a job; `None` if they are absent or invalid.
 #[must_use]
 pub fn limits_in_force(wire: Option<v1::LimitsInForce>) -> Option<LimitsInForce> {
-    let v1::LimitsInForce {
-        asked,
-        bandwidth,
-        read_rate,
-        threads,
-        nice,
-        cpu_weight,
-        io_class,
-        io_priority,
-        warnings,
-    } = wire?;
     let truncate = |text: String| text.chars().take(LIMIT_TEXT_MAX).collect();
-    Some(LimitsInForce {
+    let in_force = convert!(wire?, v1::LimitsInForce { asked, io_class, warnings } => LimitsInForce {
+        bandwidth, read_rate, threads, nice, cpu_weight, io_priority;
         asked: source_limits(asked).ok()?,
-        bandwidth,
-        read_rate,
-        threads,
-        nice,
-        cpu_weight,
         io_class: truncate(io_class),
-        io_priority,
-        warnings: warnings
-            .into_iter()
-            .take(limits::LIMIT_WARNINGS_MAX)
-            .map(truncate)
-            .collect(),
-    })
+        warnings: warnings.into_iter().take(limits::LIMIT_WARNINGS_MAX).map(truncate).collect(),
+    });
+    Some(in_force)
 }
 
 /// Converts a job's effective limits to their wire message.
 #[must_use]
 pub fn wire_limits_in_force(limits: &LimitsInForce) -> v1::LimitsInForce {
-    let LimitsInForce {
-        asked,
-        bandwidth,
-        read_rate,
-        threads,
-        nice,
-        cpu_weight,
-        io_class,
-        io_priority,
-        warnings,
-    } = limits.clone();
-    v1::LimitsInForce {
-        asked: Some(host_limits::to_wire(&asked)),
-        bandwidth,
-        read_rate,
-        threads,
-        nice,
-        cpu_weight,
-        io_class,
-        io_priority,
-        warnings,
-    }
+    convert!(limits, LimitsInForce { asked } => v1::LimitsInForce {
+        bandwidth, read_rate, threads, nice, cpu_weight, io_class, io_priority, warnings;
+        asked: Some(host_limits::to_wire(asked)),
+    })
 }
 
 /// Converts a job to its wire message, using its progress if that is known.
@@ -358,25 +277,17 @@ pub fn wire_job(job: &Job, progress: Option<&v1::JobProgress>) -> v1::Job {
     };
     let outcome = job.outcome.as_ref();
     let snapshot = outcome.and_then(|outcome| outcome.snapshot).or(restored_snapshot);
-    v1::Job {
-        id: job.id.as_bytes().to_vec().into(),
+    convert!(job, Job { .. } => v1::Job {
+        id, agent, attempt, created_at, started_at, finished_at, requested_by;
         kind: kind.into(),
         source: Some(wire_ref(&job.source)),
-        agent: job.agent.to_string(),
         state: job.state.as_str().into(),
-        attempt: job.attempt,
-        created_at: job.created_at,
-        started_at: job.started_at,
-        finished_at: job.finished_at,
         error_kind: outcome
             .and_then(|o| o.error_kind)
             .map_or_else(String::new, |kind| kind.as_str().into()),
         error: outcome.map_or_else(String::new, |outcome| job_error(job, outcome)),
-        snapshot: snapshot
-            .map(|id| id.as_bytes().to_vec().into())
-            .unwrap_or_default(),
+        snapshot: snapshot.convert(),
         stats: outcome.map(|JobOutcome { stats, .. }| wire_stats(stats)),
-        requested_by: job.requested_by.clone(),
         limits: match outcome {
             Some(outcome) => outcome.limits.as_ref().map(wire_limits_in_force),
             None => progress.and_then(|progress| progress.limits.clone()),
@@ -386,7 +297,7 @@ pub fn wire_job(job: &Job, progress: Option<&v1::JobProgress>) -> v1::Job {
         }),
         test: outcome.and_then(|outcome| outcome.test.as_deref().map(wire_test_report)),
         cluster: outcome.and_then(|outcome| outcome.cluster.as_deref().map(wire_cluster_report)),
-    }
+    })
 }
 
 /// The error text to show for a job. The text that `apply` stores in the catalog must not change within a cluster
@@ -430,16 +341,10 @@ pub fn wire_source(source: &Source, policy: Option<holdfast_core::Name>) -> v1::
         spec: source.spec.as_ref().map(wire_opaque_spec),
         created_at: source.created_at,
         changed_at: source.changed_at,
-        latest_snapshot: source
-            .latest
-            .map(|id| id.as_bytes().to_vec().into())
-            .unwrap_or_default(),
+        latest_snapshot: source.latest.convert(),
         latest_at: source.latest_at,
         snapshots: source.snapshots,
-        running_job: source
-            .active_job
-            .map(|id| id.as_bytes().to_vec().into())
-            .unwrap_or_default(),
+        running_job: source.active_job.convert(),
         limits: (!source.limits.is_none()).then(|| host_limits::to_wire(&source.limits)),
         journal: source.journal.as_ref().map(journal_to_wire),
         last_test: source.last_test.as_ref().map(wire_test_summary),
@@ -452,45 +357,20 @@ pub fn wire_source(source: &Source, policy: Option<holdfast_core::Name>) -> v1::
 /// Converts an agent to its wire message. The caller supplies the connection state, which the catalog does not hold.
 #[must_use]
 pub fn wire_agent(agent: &Agent, vault_name: String, connected: bool, last_seen_at: u64) -> v1::Agent {
-    v1::Agent {
-        name: agent.name.to_string(),
-        vault: agent.vault.as_bytes().to_vec().into(),
+    convert!(agent, Agent { rotation, .. } => v1::Agent {
+        name, vault, incarnation, joined_at, version, allow, signing_key, sealing_key, keys_mac;
         vault_name,
-        incarnation: agent.incarnation,
-        joined_at: agent.joined_at,
         connected,
         last_seen_at,
-        version: agent.version.clone(),
-        allow: agent.allow.clone(),
-        signing_key: agent.signing_key.clone().into(),
-        sealing_key: agent.sealing_key.clone().into(),
-        keys_mac: agent.keys_mac.clone().into(),
-        key_epoch: agent.rotation.epoch,
-        granted_epoch: agent.rotation.granted_epoch,
-        has_key_conflict: agent.rotation.has_conflict,
+        key_epoch: rotation.epoch,
+        granted_epoch: rotation.granted_epoch,
+        has_key_conflict: rotation.has_conflict,
         may_protect: false,
-    }
+    })
 }
 
 /// Converts an audit record to its wire message.
 #[must_use]
 pub fn wire_audit(record: &Audit) -> v1::AuditRecord {
-    let Audit {
-        sequence,
-        at,
-        actor,
-        action,
-        object,
-        outcome,
-        hash,
-    } = record.clone();
-    v1::AuditRecord {
-        sequence,
-        at,
-        actor,
-        action,
-        object,
-        outcome,
-        hash: hash.to_vec().into(),
-    }
+    convert!(record, Audit => v1::AuditRecord { sequence, at, actor, action, object, outcome, hash })
 }

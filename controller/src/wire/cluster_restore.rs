@@ -2,6 +2,7 @@
 //! in the catalog.
 
 use super::{
+    fields::convert,
     id, invalid,
     test_restore::{recovery_spec, truncate_recovered},
     truncate_chars,
@@ -24,70 +25,26 @@ const TEXT_MAX: usize = 1024;
 /// `Invalid` when the target is relative, the snapshot ID is malformed, or PostgreSQL recovery is requested without a
 /// target.
 pub fn cluster_restore_spec(wire: Option<v1::ClusterRestoreSpec>) -> Result<ClusterRestoreSpec> {
-    let v1::ClusterRestoreSpec {
-        snapshot,
-        target,
-        in_place,
-        tablespaces,
-        recovery,
-        exclusive,
-        action,
-        accept_loss,
-        no_space_check,
-        start,
-        instant,
-        production,
-    } = wire.ok_or_else(|| invalid("the request does not specify what to restore"))?;
+    let wire = wire.ok_or_else(|| invalid("the request does not specify what to restore"))?;
+    let target = &wire.target;
     if !target.starts_with('/') {
         return Err(invalid(format!("the target {target:?} is not an absolute path")));
     }
-    Ok(ClusterRestoreSpec {
+    let spec = convert!(wire, v1::ClusterRestoreSpec { snapshot, recovery } => ClusterRestoreSpec {
+        target, in_place, tablespaces, exclusive, action, accept_loss, no_space_check, start, instant, production;
         snapshot: id(&snapshot)?,
-        target,
-        in_place,
-        tablespaces,
         recovery: recovery.map(recovery_spec).transpose()?,
-        exclusive,
-        action,
-        accept_loss,
-        no_space_check,
-        start,
-        instant,
-        production,
-    })
+    });
+    Ok(spec)
 }
 
 /// Converts a restore specification to its wire message.
 #[must_use]
 pub fn wire_cluster_restore(spec: &ClusterRestoreSpec) -> v1::ClusterRestoreSpec {
-    let ClusterRestoreSpec {
-        snapshot,
-        target,
-        in_place,
-        tablespaces,
-        recovery,
-        exclusive,
-        action,
-        accept_loss,
-        no_space_check,
-        start,
-        instant,
-        production,
-    } = spec.clone();
-    v1::ClusterRestoreSpec {
-        snapshot: snapshot.as_bytes().to_vec().into(),
-        target,
-        in_place,
-        tablespaces,
-        recovery: recovery.map(Into::into),
-        exclusive,
-        action,
-        accept_loss,
-        no_space_check,
-        start,
-        instant,
-        production,
-    }
+    convert!(spec, ClusterRestoreSpec => v1::ClusterRestoreSpec {
+        snapshot, target, in_place, tablespaces, recovery, exclusive, action, accept_loss, no_space_check, start,
+        instant, production,
+    })
 }
 
 /// Converts an agent's report, truncating its texts and lists.

@@ -1,30 +1,15 @@
 //! Wire conversion for the restore job of a drill.
 
+use super::fields::convert;
 use crate::catalog::model::DrillRestoreSpec;
 use holdfast_proto::v1;
 
 /// Converts a drill's restore specification to the work of a job offer.
 #[must_use]
 pub fn wire_drill_restore(spec: &DrillRestoreSpec) -> v1::DrillRestoreWork {
-    let DrillRestoreSpec {
-        plan,
-        directory,
-        snapshot,
-        recovery,
-        paths,
-        strip_prefix,
-        options,
-        store,
-    } = spec.clone();
-    v1::DrillRestoreWork {
-        plan: plan.to_string(),
-        directory,
-        snapshot: snapshot.as_bytes().to_vec().into(),
-        recovery: recovery.map(Into::into),
-        paths,
-        strip_prefix,
-        options,
+    convert!(spec, DrillRestoreSpec { store } => v1::DrillRestoreWork {
+        plan, directory, snapshot, recovery, paths, strip_prefix, options;
         stored_before: store.as_ref().map_or(0, |store| store.before),
-        store: store.map_or_else(String::new, |store| store.name.to_string()),
-    }
+        store: store.as_ref().map_or_else(String::new, |store| store.name.to_string()),
+    })
 }

@@ -1,7 +1,7 @@
 //! Wire conversions for sources and restores whose settings are opaque: JSON that only agents interpret. Only size and
 //! syntax are checked.
 
-use super::{id, invalid, stream::journal_mode};
+use super::{fields::convert, id, invalid, stream::journal_mode};
 use crate::{
     catalog::model::{JournalMode, SourceRestoreSpec, SourceSpec},
     error::Result,
@@ -52,46 +52,23 @@ pub fn wire_opaque_spec(spec: &SourceSpec) -> v1::SourceSpec {
 /// # Errors
 /// `Invalid` for a malformed snapshot id, target or options.
 pub fn source_restore_spec(wire: v1::SourceRestoreSpec) -> Result<SourceRestoreSpec> {
-    let v1::SourceRestoreSpec {
-        snapshot,
-        target,
-        options,
-        in_place,
-        dry_run,
-        no_space_check,
-    } = wire;
-    if !(1..=TEXT_MAX).contains(&target.len()) {
+    if !(1..=TEXT_MAX).contains(&wire.target.len()) {
         return Err(invalid(format!("the target must have 1 to {TEXT_MAX} bytes")));
     }
-    Ok(SourceRestoreSpec {
+    let spec = convert!(wire, v1::SourceRestoreSpec { snapshot, options } => SourceRestoreSpec {
+        target, in_place, dry_run, no_space_check;
         snapshot: id(&snapshot)?,
-        target,
         options: json_object(options)?,
-        in_place,
-        dry_run,
-        no_space_check,
-    })
+    });
+    Ok(spec)
 }
 
 /// Converts a restore request to its wire message.
 #[must_use]
 pub fn wire_source_restore(spec: &SourceRestoreSpec) -> v1::SourceRestoreSpec {
-    let SourceRestoreSpec {
-        snapshot,
-        target,
-        options,
-        in_place,
-        dry_run,
-        no_space_check,
-    } = spec.clone();
-    v1::SourceRestoreSpec {
-        snapshot: snapshot.as_bytes().to_vec().into(),
-        target,
-        options,
-        in_place,
-        dry_run,
-        no_space_check,
-    }
+    convert!(spec, SourceRestoreSpec => v1::SourceRestoreSpec {
+        snapshot, target, options, in_place, dry_run, no_space_check,
+    })
 }
 
 fn json_object(text: String) -> Result<String> {

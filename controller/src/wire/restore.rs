@@ -1,6 +1,6 @@
 //! Wire conversions for file restores.
 
-use super::{id, invalid};
+use super::{fields::convert, id, invalid};
 use crate::{catalog::model::RestoreSpec, error::Result};
 use holdfast_proto::v1;
 
@@ -12,52 +12,26 @@ const PREFIX_MAX: usize = 4096;
 /// # Errors
 /// `Invalid` when the target is relative or the snapshot ID is malformed.
 pub fn restore_spec(wire: Option<v1::RestoreSpec>) -> Result<RestoreSpec> {
-    let v1::RestoreSpec {
-        snapshot,
-        target,
-        paths,
-        in_place,
-        numeric_owner,
-        options,
-    } = wire.ok_or_else(|| invalid("the request does not specify what to restore"))?;
+    let wire = wire.ok_or_else(|| invalid("the request does not specify what to restore"))?;
+    let (target, options) = (&wire.target, wire.options.as_ref());
     if !target.starts_with('/') {
         return Err(invalid(format!("the target {target:?} is not an absolute path")));
     }
-    if options
-        .as_ref()
-        .is_some_and(|requested| requested.strip_prefix.len() > PREFIX_MAX)
-    {
+    if options.is_some_and(|requested| requested.strip_prefix.len() > PREFIX_MAX) {
         return Err(invalid(format!(
             "the prefix to strip is longer than {PREFIX_MAX} bytes"
         )));
     }
-    Ok(RestoreSpec {
+    let spec = convert!(wire, v1::RestoreSpec { snapshot, options } => RestoreSpec {
+        target, paths, in_place, numeric_owner;
         snapshot: id(&snapshot)?,
-        target,
-        paths,
-        in_place,
-        numeric_owner,
         options: options.map(Into::into),
-    })
+    });
+    Ok(spec)
 }
 
 /// Converts a restore specification to its wire message.
 #[must_use]
 pub fn wire_restore(spec: &RestoreSpec) -> v1::RestoreSpec {
-    let RestoreSpec {
-        snapshot,
-        target,
-        paths,
-        in_place,
-        numeric_owner,
-        options,
-    } = spec.clone();
-    v1::RestoreSpec {
-        snapshot: snapshot.as_bytes().to_vec().into(),
-        target,
-        paths,
-        in_place,
-        numeric_owner,
-        options: options.map(Into::into),
-    }
+    convert!(spec, RestoreSpec => v1::RestoreSpec { snapshot, target, paths, in_place, numeric_owner, options })
 }

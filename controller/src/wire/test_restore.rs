@@ -1,6 +1,6 @@
 //! Wire conversions for test restores. Agents' reports are truncated, because they are stored in the catalog.
 
-use super::{id, invalid, truncate_chars};
+use super::{fields::convert, id, invalid, truncate_chars};
 use crate::{
     catalog::model::{
         Recovered, RecoverySpec, TableRows, TestCheck, TestReport, TestRestoreSpec, TestSummary, Verdict,
@@ -42,67 +42,36 @@ pub(super) fn recovery_spec(wire: v1::RecoverySpec) -> Result<RecoverySpec> {
 /// Converts a test restore specification to its wire message.
 #[must_use]
 pub fn wire_test_restore(spec: &TestRestoreSpec) -> v1::TestRestoreWork {
-    let TestRestoreSpec { snapshot, recovery } = spec.clone();
-    v1::TestRestoreWork {
-        snapshot: snapshot.as_bytes().to_vec().into(),
-        recovery: recovery.map(Into::into),
-        is_automatic: false,
-    }
+    convert!(spec, TestRestoreSpec => v1::TestRestoreWork { snapshot, recovery; is_automatic: false })
 }
 
 /// Converts an agent's report, truncating its texts and lists. Returns `None` if the verdict is unknown.
 #[must_use]
 pub fn test_report(wire: v1::TestReport) -> Option<TestReport> {
-    let v1::TestReport {
-        verdict,
-        recovered,
-        checks,
-        databases,
-        tables,
-        rows,
-        largest,
-        findings,
-        bytes,
-        restore_ms,
-        recover_ms,
-        check_ms,
-        server_version,
-        notes,
-    } = wire;
     let truncate_text = |text: String| truncate_chars(text, TEXT_MAX);
     let truncate_name = |text: String| truncate_chars(text, NAME_MAX);
-    Some(TestReport {
+    let check = |check: v1::TestCheck| TestCheck {
+        name: truncate_name(check.name),
+        state: truncate_name(check.state),
+        detail: truncate_text(check.detail),
+    };
+    let table = |found: v1::TableRows| TableRows {
+        database: truncate_name(found.database),
+        table: truncate_name(found.table),
+        rows: found.rows,
+    };
+    let report = convert!(wire, v1::TestReport {
+        verdict, recovered, checks, largest, server_version, notes,
+    } => TestReport {
+        databases, tables, rows, findings, bytes, restore_ms, recover_ms, check_ms;
         verdict: Verdict::from_wire(&verdict)?,
         recovered: recovered.map(Recovered::from).map(truncate_recovered),
-        checks: checks
-            .into_iter()
-            .take(CHECKS_MAX)
-            .map(|check| TestCheck {
-                name: truncate_name(check.name),
-                state: truncate_name(check.state),
-                detail: truncate_text(check.detail),
-            })
-            .collect(),
-        databases,
-        tables,
-        rows,
-        largest: largest
-            .into_iter()
-            .take(TABLES_MAX)
-            .map(|found| TableRows {
-                database: truncate_name(found.database),
-                table: truncate_name(found.table),
-                rows: found.rows,
-            })
-            .collect(),
-        findings,
-        bytes,
-        restore_ms,
-        recover_ms,
-        check_ms,
+        checks: checks.into_iter().take(CHECKS_MAX).map(check).collect(),
+        largest: largest.into_iter().take(TABLES_MAX).map(table).collect(),
         server_version: truncate_name(server_version),
         notes: notes.into_iter().take(NOTES_MAX).map(truncate_text).collect(),
-    })
+    });
+    Some(report)
 }
 
 /// Truncates the texts in an agent's report of where PostgreSQL recovery ended.
@@ -117,71 +86,18 @@ pub(super) fn truncate_recovered(recovered: Recovered) -> Recovered {
 /// Converts a report to its wire message.
 #[must_use]
 pub fn wire_test_report(report: &TestReport) -> v1::TestReport {
-    let TestReport {
-        verdict,
-        recovered,
-        checks,
-        databases,
-        tables,
-        rows,
-        largest,
-        findings,
-        bytes,
-        restore_ms,
-        recover_ms,
-        check_ms,
-        server_version,
-        notes,
-    } = report.clone();
-    v1::TestReport {
-        verdict: verdict.as_str().into(),
-        recovered: recovered.map(Into::into),
-        checks: checks.into_iter().map(Into::into).collect(),
-        databases,
-        tables,
-        rows,
-        largest: largest.into_iter().map(Into::into).collect(),
-        findings,
-        bytes,
-        restore_ms,
-        recover_ms,
-        check_ms,
-        server_version,
-        notes,
-    }
+    convert!(report, TestReport => v1::TestReport {
+        verdict, recovered, checks, databases, tables, rows, largest, findings, bytes, restore_ms, recover_ms,
+        check_ms, server_version, notes,
+    })
 }
 
 /// Converts the stored summary of a test restore to its wire message.
 #[must_use]
 pub fn wire_test_summary(summary: &TestSummary) -> v1::TestSummary {
-    let TestSummary {
-        job,
-        snapshot,
-        agent,
-        verdict,
-        at,
-        duration_ms,
-        recovered,
-        databases,
-        tables,
-        rows,
-        findings,
-        not_run,
-    } = summary.clone();
-    v1::TestSummary {
-        job: job.as_bytes().to_vec().into(),
-        snapshot: snapshot.as_bytes().to_vec().into(),
-        agent: agent.to_string(),
-        verdict: verdict.as_str().into(),
-        at,
-        duration_ms,
-        recovered: recovered.map(Into::into),
-        databases,
-        tables,
-        rows,
-        findings,
-        not_run,
-    }
+    convert!(summary, TestSummary => v1::TestSummary {
+        job, snapshot, agent, verdict, at, duration_ms, recovered, databases, tables, rows, findings, not_run,
+    })
 }
 
 #[cfg(test)]
