@@ -174,3 +174,47 @@ impl FromWire<Option<v1::SourceRef>, Fault> for SourceRef {
         source(wire)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::rows::{SnapshotRow, tests::snapshot};
+    use holdfast_core::ErrorKind;
+    use holdfast_proto::v1;
+
+    fn message() -> v1::Snapshot {
+        v1::Snapshot {
+            id: vec![1; 16].into(),
+            source: Some(v1::SourceRef {
+                agent: "web1".into(),
+                source: "a".into(),
+            }),
+            vault: vec![9; 16].into(),
+            root_hash: vec![0xab, 0x01].into(),
+            hold: "audit".into(),
+            ..v1::Snapshot::default()
+        }
+    }
+
+    #[test]
+    fn fields_are_converted_by_their_type() {
+        let row = SnapshotRow::try_from(message()).unwrap();
+        assert_eq!(
+            (row.root_hash.as_str(), row.hold.as_deref()),
+            ("ab01", Some("audit"))
+        );
+        assert_eq!((row.policy, row.job, row.finished_at), (None, None, None));
+        let row = snapshot(2);
+        assert_eq!(row.finished_at.as_deref(), Some("1970-01-01T00:00:02.000Z"));
+        assert_eq!(row.finished_millis, 2000);
+    }
+
+    #[test]
+    fn a_malformed_id_in_a_nested_message_is_refused() {
+        let mut wire = message();
+        wire.lost_items.push(v1::LostItem {
+            last_copy: vec![1; 15].into(),
+            ..v1::LostItem::default()
+        });
+        assert_eq!(SnapshotRow::try_from(wire).unwrap_err().kind, ErrorKind::Internal);
+    }
+}
