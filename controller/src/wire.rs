@@ -7,7 +7,7 @@ mod action;
 mod cluster_restore;
 mod document;
 mod drill;
-mod fields;
+pub(crate) mod fields;
 mod journal;
 mod opaque;
 mod peer;
@@ -19,6 +19,7 @@ mod test_restore;
 pub use action::wire_action;
 pub use cluster_restore::{cluster_report, cluster_restore_spec, wire_cluster_report, wire_cluster_restore};
 pub use drill::wire_drill_restore;
+pub(crate) use fields::convert;
 pub use opaque::{opaque_spec, source_restore_spec, wire_opaque_spec, wire_source_restore};
 pub use peer::{peer, wire_peer};
 pub(crate) use registration::new_source;
@@ -34,10 +35,7 @@ use crate::{
         PostgresMethod, PostgresSpec, Problem, RunStats, Snapshot, SnapshotState, Source, Streaming,
     },
     error::{Error, Result},
-    wire::{
-        fields::{Convert as _, convert},
-        journal::journal_to_wire,
-    },
+    wire::{fields::Convert as _, journal::journal_to_wire},
 };
 use holdfast_core::{ErrorKind, HostLimits, IdError, NameError, SourceRef, count_of, limits};
 use holdfast_net::host_limits;

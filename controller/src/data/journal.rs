@@ -17,7 +17,7 @@ use crate::{
     },
     error::{Error, Result},
     storage::{closure, objects::page_object, primary, replicas::PendingAcknowledgement, root_damage},
-    wire::{wire_expired, wire_postgres},
+    wire::{convert, wire_expired, wire_postgres},
 };
 use bytes::Bytes;
 use holdfast_core::{SessionId, SnapshotId, SourceRef, VaultId, limits};
@@ -447,25 +447,9 @@ fn outcome_to_wire(outcome: JournalOutcome) -> pb::JournalOutcome {
 
 /// Converts a journal file to its wire message.
 pub(crate) fn file_to_wire(file: JournalFile) -> pb::JournalFile {
-    let JournalFile {
-        name,
-        len,
-        content,
-        page,
-        at,
-        divergent,
-        written_at,
-    } = file;
-    pb::JournalFile {
-        name,
-        len,
-        content: Bytes::copy_from_slice(&content),
-        page: Bytes::copy_from_slice(page.as_bytes()),
+    convert!(file, JournalFile { at, divergent } => pb::JournalFile {
+        name, len, content, page, written_at;
         kept_at: at,
-        written_at,
-        divergent: divergent
-            .iter()
-            .map(|other| Bytes::copy_from_slice(&other.content))
-            .collect(),
-    }
+        divergent: divergent.iter().map(|other| Bytes::copy_from_slice(&other.content)).collect(),
+    })
 }

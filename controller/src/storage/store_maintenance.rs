@@ -8,13 +8,14 @@ use crate::{
     raft::Catalog,
     storage::{
         catalog_backup::{CatalogBackupWriter, check_key_objects, key_objects_in},
-        gc::{Gc, GcOptions, TAKEOVER_HINT, Takeover, UnknownRoots},
+        gc::{Gc, GcOptions, GcReport, TAKEOVER_HINT, Takeover, UnknownRoots},
         ingest::{Ingest, is_in_reserve},
         maintenance::Maintenance,
         primary::reason_of,
         replicas::StoreSet,
         verify::Verify,
     },
+    wire::convert,
 };
 use bytes::Bytes;
 use futures::stream::BoxStream;
@@ -169,18 +170,10 @@ impl Maintenance for StoreMaintenance {
             beside: false,
         };
         let report = self.gc.run(actor, options).await?;
-        Ok(v1::GcResponse {
-            snapshots_forgotten: report.snapshots_forgotten,
-            packs_kept: report.packs_kept,
-            packs_deleted: report.packs_deleted,
-            packs_rewritten: report.packs_rewritten,
-            bytes_freed: report.bytes_freed,
-            chunks_live: report.chunks_live,
-            chunks_dead: report.chunks_dead,
-            unknown_roots: report.unknown_roots,
-            snapshots_too_new: report.snapshots_too_new,
-            too_new_until: report.too_new_until,
-        })
+        Ok(convert!(report, GcReport { .. } => v1::GcResponse {
+            snapshots_forgotten, packs_kept, packs_deleted, packs_rewritten, bytes_freed, chunks_live, chunks_dead,
+            unknown_roots, snapshots_too_new, too_new_until,
+        }))
     }
 
     fn verify(&self, read_data: bool) -> BoxStream<'static, Result<v1::VerifyStoresResponse>> {

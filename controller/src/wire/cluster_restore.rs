@@ -2,8 +2,7 @@
 //! in the catalog.
 
 use super::{
-    fields::convert,
-    id, invalid,
+    convert, id, invalid,
     test_restore::{recovery_spec, truncate_recovered},
     truncate_chars,
 };

@@ -1,6 +1,6 @@
 //! Wire conversion for the restore job of a drill.
 
-use super::fields::convert;
+use super::convert;
 use crate::catalog::model::DrillRestoreSpec;
 use holdfast_proto::v1;
 

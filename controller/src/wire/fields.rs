@@ -23,10 +23,10 @@ macro_rules! convert {
         $($target)::+ { $($same: $same.convert(),)+ $($($computed)*)? }
     }};
 }
-pub(super) use convert;
+pub(crate) use convert;
 
-/// Copies a field as the type `T`. An absent ID or name becomes an empty one.
-pub(super) trait Convert<T> {
+/// Copies a field as the type `T`. An absent ID, name or text becomes an empty one.
+pub(crate) trait Convert<T> {
     fn convert(&self) -> T;
 }
 
@@ -57,11 +57,13 @@ macro_rules! conversions {
 conversions! {
     bool: bool => |flag| *flag;
     i32: i32 => |number| *number;
+    i64: i64 => |number| *number;
     u32: u32 => |number| *number;
     u64: u64 => |number| *number;
     String: String => |text| text.clone();
     String: Name => |name| name.to_string();
     String: Option<Name> => |name| name.as_ref().map(Name::to_string).unwrap_or_default();
+    String: Option<String> => |text| text.clone().unwrap_or_default();
     String: Verdict => |verdict| verdict.as_str().into();
     Bytes: Vec<u8>, [u8; 32] => |bytes| Bytes::copy_from_slice(bytes);
     Bytes: JobId, SnapshotId, VaultId => |id| Bytes::copy_from_slice(id.as_bytes());

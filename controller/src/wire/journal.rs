@@ -1,6 +1,6 @@
 //! Converts the state of a journal to its wire message.
 
-use super::fields::convert;
+use super::convert;
 use crate::catalog::model::Journal;
 use holdfast_proto::v1 as pb;
 

@@ -1,7 +1,7 @@
 //! Wire conversions for sources and restores whose settings are opaque: JSON that only agents interpret. Only size and
 //! syntax are checked.
 
-use super::{fields::convert, id, invalid, stream::journal_mode};
+use super::{convert, id, invalid, stream::journal_mode};
 use crate::{
     catalog::model::{JournalMode, SourceRestoreSpec, SourceSpec},
     error::Result,

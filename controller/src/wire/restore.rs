@@ -1,6 +1,6 @@
 //! Wire conversions for file restores.
 
-use super::{fields::convert, id, invalid};
+use super::{convert, id, invalid};
 use crate::{catalog::model::RestoreSpec, error::Result};
 use holdfast_proto::v1;
 

@@ -1,6 +1,6 @@
 //! Wire conversions for test restores. Agents' reports are truncated, because they are stored in the catalog.
 
-use super::{fields::convert, id, invalid, truncate_chars};
+use super::{convert, id, invalid, truncate_chars};
 use crate::{
     catalog::model::{
         Recovered, RecoverySpec, TableRows, TestCheck, TestReport, TestRestoreSpec, TestSummary, Verdict,

@@ -8,7 +8,7 @@ use super::{
 use crate::{
     catalog::{
         Actor, CatalogView, Command, Queries as _, Reply, keys,
-        model::{Group, GroupChange, GroupRun, GroupSpec},
+        model::{Group, GroupChange, GroupRun, GroupSpec, RunMember},
         query::groups::{Condition, GroupQueries as _, InspectedRun},
     },
     error::{Error, Result},
@@ -18,7 +18,7 @@ use crate::{
     retention::groups::{GroupRetention, group_retention},
     scheduling::{group_obstacle, group_outlook},
     scope::visible_page,
-    wire::{invalid, wire_ref},
+    wire::{convert, invalid, wire_ref},
 };
 use holdfast_core::{Name, UnixMillis, limits};
 use holdfast_policy::{GroupDocument, STANDARD};
@@ -211,31 +211,18 @@ fn wire_group(view: &CatalogView, policies: &Policies, group: &Group, now: UnixM
 fn wire_run(inspected: InspectedRun, retention: Option<&GroupRetention>) -> v1::GroupRun {
     let (id, run) = (inspected.run.id(), inspected.run);
     let decision = retention.and_then(|retention| retention.runs.iter().find(|(other, _)| *other == id));
-    let members = run.members.into_iter().map(|member| v1::GroupRunMember {
-        source: Some(wire_ref(&member.source)),
-        job: member
-            .job
-            .map(|id| id.as_bytes().to_vec())
-            .unwrap_or_default()
-            .into(),
-        snapshot: member
-            .snapshot
-            .map(|id| id.as_bytes().to_vec())
-            .unwrap_or_default()
-            .into(),
-        error: member.error.unwrap_or_default(),
+    let members = run.members.iter().map(|member| {
+        convert!(member, RunMember { source } => v1::GroupRunMember {
+            job, snapshot, error;
+            source: Some(wire_ref(source)),
+        })
     });
-    v1::GroupRun {
-        group: run.group.to_string(),
-        number: run.number,
+    convert!(&run, GroupRun { .. } => v1::GroupRun {
+        group, number, requested_by, created_at, started_at, finished_at;
         state: inspected.condition.as_str().into(),
         reason: inspected.reason,
-        requested_by: run.requested_by.unwrap_or_default(),
-        created_at: run.created_at,
-        started_at: run.started_at,
-        finished_at: run.finished_at,
         members: members.collect(),
         retained_by: decision.map(|(_, reasons)| reasons.clone()).unwrap_or_default(),
         expires: decision.is_some_and(|(_, reasons)| reasons.is_empty()),
-    }
+    })
 }

@@ -3,9 +3,11 @@
 use super::{Control, name_of};
 use crate::{
     catalog::{Actor, Queries as _, level},
+    cluster::MemberStatus,
     error::{Error, Result},
     health::members_full_in,
     storage::gc::TAKEOVER_HINT,
+    wire::convert,
 };
 use futures::{
     StreamExt as _, TryStreamExt as _,
@@ -18,39 +20,25 @@ impl Control {
         let (members, now) = (self.health.member.statuses(), self.catalog.now());
         // The members are listed even if the history of free space cannot be read.
         let full_in = members_full_in(&self.catalog.view(), &members, now).unwrap_or_default();
-        members
-            .into_iter()
-            .map(|member| v1::Member {
-                free_bytes: member.space.map_or(0, |space| space.free),
-                total_bytes: member.space.map_or(0, |space| space.total),
-                full_at: full_in
-                    .get(&member.id)
-                    .map_or(0, |time_left| now.saturating_add(*time_left)),
-                clock_offset_ms: member.clock_offset_ms,
-                node: member.id,
-                address: member.address,
-                role: match (member.id == self.node.0, member.is_voter) {
-                    (true, _) => "leader",
-                    (false, true) if member.is_witness => "witness",
-                    (false, true) => "follower",
-                    (false, false) => "learner",
-                }
-                .into(),
-                version: member.version,
-                name: member.name.to_string(),
-                state: member.state.as_str().into(),
-                lag_entries: member.lag_entries,
-                missing_bytes: member.missing_bytes,
-                applied_index: member.applied_index,
-                catalog_hash: member.catalog_hash,
-                log_sync_ms: member.log_sync_ms,
-                problems: member.problems,
-                site: member.site.to_string(),
-                is_witness: member.is_witness,
-                is_async: member.is_async,
-                lag_ms: member.lag_ms,
+        let wire_member = |member: &MemberStatus| {
+            let role = match (member.id == self.node.0, member.is_voter) {
+                (true, _) => "leader",
+                (false, true) if member.is_witness => "witness",
+                (false, true) => "follower",
+                (false, false) => "learner",
+            };
+            convert!(member, MemberStatus { id, state, space, .. } => v1::Member {
+                address, version, name, site, is_witness, is_async, lag_entries, lag_ms, missing_bytes,
+                applied_index, catalog_hash, log_sync_ms, clock_offset_ms, problems;
+                node: *id,
+                role: role.into(),
+                state: state.as_str().into(),
+                free_bytes: space.map_or(0, |space| space.free),
+                total_bytes: space.map_or(0, |space| space.total),
+                full_at: full_in.get(id).map_or(0, |time_left| now.saturating_add(*time_left)),
             })
-            .collect()
+        };
+        members.iter().map(wire_member).collect()
     }
 
     fn addresses(&self) -> Result<Vec<String>> {
