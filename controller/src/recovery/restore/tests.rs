@@ -288,3 +288,96 @@ fn a_clock_that_is_ahead_does_not_hide_lost_commits() {
     fixture.archive(1, 2, 520_000, 400_000);
     assert_eq!(until(&fixture, 520_000, 100_000), 400_000);
 }
+
+/// Each line has a kind, its target, the name of the target in messages, the accepted options, and the job's options if
+/// all of those except `existing` are set. A target without job options is not restored by the kind's restorer.
+const TARGETS: &str = r#"
+files|to|a restore of files|in_place paths strip_prefix|
+postgres_dump|to|a restore of files|in_place paths strip_prefix|
+kubernetes|to|a restore of files|in_place paths strip_prefix|
+bucket|to|a restore of files|in_place paths strip_prefix|
+volumes|to|a restore of files|in_place paths strip_prefix|
+command|to|a restore of files|in_place paths strip_prefix|
+postgres|to|a PostgreSQL cluster|in_place start instant replay timeline tablespaces|
+redis|to|a Redis data directory|in_place start replay|{"start":true}
+git|to|Git repositories|repository|{"repository":"r"}
+redis|into|a running Redis server|keys replace replay|{"keys":{"pattern":"*","replace":true}}
+postgres_dump|into|a PostgreSQL dump|database rename no_owner replace|{"database":"d","rename":"e","no_owner":true,"replace":true}
+kubernetes|into|Kubernetes objects|namespaces map_namespaces exclude_resources existing replace|{"namespaces":["n"],"map_namespaces":{"n":"m"},"exclude_resources":["x"],"existing":"replace"}
+bucket|into|a bucket|existing replace|{"existing":"replace"}
+volumes|into|volumes|replace|{"replace":true}
+command|into|a command||{}"#;
+
+#[test]
+fn each_target_accepts_only_its_options() {
+    let values = json!({
+        "in_place": true, "start": true, "instant": true, "replay": "snapshot", "timeline": 1,
+        "tablespaces": ["t=/t"], "paths": ["/p"], "strip_prefix": "/p", "keys": "*", "database": "d", "rename": "e",
+        "no_owner": true, "replace": true, "repository": "r", "namespaces": ["n"], "map_namespaces": {"n": "m"},
+        "exclude_resources": ["x"], "existing": "skip",
+    });
+    let resolve = |kind: &str, target: &str, options: &[&str]| {
+        let mut step = json!({"accept_loss": true});
+        step[target] = json!(if target == "to" { "/srv" } else { "main" });
+        for option in options {
+            step[*option] = values[*option].clone();
+        }
+        let mut fixture = Fixture::new(kind);
+        if kind == "postgres" {
+            fixture.base_backup(1, 1);
+        } else {
+            fixture.snapshot(1, |_| {});
+        }
+        fixture.resolve(step, None).map_err(|error| error.to_string())
+    };
+    for line in TARGETS.lines().skip(1) {
+        let [kind, target, description, accepted, expected] = line.split('|').collect::<Vec<_>>()[..] else {
+            panic!("{line}");
+        };
+        let accepted: Vec<&str> = accepted.split_whitespace().collect();
+        for option in values.as_object().unwrap().keys().map(String::as_str) {
+            // `instant` requires `start`, and a Redis server requires `keys`.
+            let mut given = if option == "instant" {
+                vec!["start", option]
+            } else {
+                vec![option]
+            };
+            given.extend(accepted.iter().copied().filter(|option| *option == "keys"));
+            match (
+                resolve(kind, target, &given),
+                given.iter().find(|option| !accepted.contains(option)),
+            ) {
+                (Ok(_), None) => {}
+                (Err(error), Some(option))
+                    if error.contains(&format!("`{option}` does not apply to {description}")) => {}
+                (result, _) => panic!("{kind} {target} {option}: {result:?}"),
+            }
+        }
+        let all: Vec<&str> = accepted
+            .into_iter()
+            .filter(|option| *option != "existing")
+            .collect();
+        match resolve(kind, target, &all).unwrap().jobs.remove(0).work {
+            JobWork::RestoreSource(spec) => assert_eq!(
+                serde_json::from_str::<Value>(&spec.options).unwrap(),
+                serde_json::from_str::<Value>(expected).unwrap()
+            ),
+            JobWork::RestoreCluster(_) => assert_eq!(kind, "postgres"),
+            _ => assert_eq!(description, "a restore of files"),
+        }
+    }
+    for (kind, target, message) in [
+        ("files", "into", "use `to` instead of `into`"),
+        ("postgres", "into", "use `to` instead of `into`"),
+        ("git", "into", "use `to` instead of `into`"),
+        ("redis", "into", "`into` requires `keys` for Redis"),
+        ("logs", "to", "cannot restore logs sources in a plan"),
+        ("unknown", "to", "cannot restore unknown sources in a plan"),
+    ] {
+        let error = resolve(kind, target, &[]).unwrap_err();
+        assert!(error.contains(message), "{error}");
+    }
+    let warnings = |options: &[&str]| resolve("redis", "into", options).unwrap().warnings.join("\n");
+    assert!(warnings(&["keys"]).contains("existing keys are not restored from a/data"));
+    assert!(!warnings(&["keys", "replace"]).contains("existing keys"));
+}
