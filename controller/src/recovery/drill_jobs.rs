@@ -8,7 +8,7 @@ use crate::{
     cluster::mirror::tail_spans::TailSpans,
     error::{Error, Result},
     recovery::{
-        restore::{Goal, ResolvedRestore, kubernetes_drill_options, redis, resolve_with_tails},
+        restore::{Goal, ResolvedRestore, kubernetes_drill_options, resolve_with_tails, stream},
         succession::current::written_members,
     },
 };
@@ -50,9 +50,9 @@ pub(super) fn resolve(
             }
             JobWork::RestoreCluster(spec) => (spec.snapshot, spec.recovery, Vec::new(), String::new()),
             JobWork::RestoreSource(spec) => {
-                let time = redis::target_of(&order.work)
+                let time = stream::target_of(&order.work)
                     .and_then(|at| jiff::Timestamp::from_millisecond(at.cast_signed()).ok());
-                let replay = redis::replays(&order.work).then(|| RecoverySpec {
+                let replay = stream::replays(&order.work).then(|| RecoverySpec {
                     target: if time.is_some() { "time" } else { "latest" }.into(),
                     value: time.map(|time| time.to_string()).unwrap_or_default(),
                     timeline: "latest".into(),

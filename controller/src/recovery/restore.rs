@@ -9,8 +9,8 @@
 mod choice;
 mod group_run;
 mod postgres;
-pub(crate) mod redis;
 mod replay_limit;
+pub(crate) mod stream;
 #[cfg(test)]
 mod tests;
 mod work;
@@ -245,7 +245,7 @@ impl SourceRestore<'_> {
         } else if self.kind == Kind::Postgres && self.replay == Replay::Latest {
             postgres::select(view, tails, source, bounds, warnings)?
         } else if stream_replay.is_some() {
-            return redis::select(view, tails, self, warnings);
+            return stream::select(view, tails, self, warnings);
         } else {
             SnapshotChoice::for_step(view, source, bounds, self.settings)?.take_selected(warnings)?
         };
@@ -289,7 +289,7 @@ impl SourceRestore<'_> {
     fn stream_replay(&self) -> Option<Value> {
         let replays_stream =
             self.kind == Kind::Redis && self.replay == Replay::Latest && self.source.is_followed();
-        replays_stream.then(|| redis::replay(self.bounds, self.may_end_early))
+        replays_stream.then(|| stream::replay(self.bounds, self.may_end_early))
     }
 }
 
@@ -300,7 +300,7 @@ pub(crate) fn measure_with_tails(
     point: &RecoveryPoint,
     job: &Job,
 ) -> Result<RecoveryPoint> {
-    if let Some(until) = redis::replayed_until(job) {
+    if let Some(until) = stream::replayed_until(job) {
         return Ok(RecoveryPoint {
             at: until.max(point.at).min(point.measured_from),
             ..point.clone()

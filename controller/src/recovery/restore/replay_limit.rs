@@ -29,7 +29,7 @@ pub(crate) fn replay_limit(
     let Some(snapshot) = view.snapshot(snapshot)? else {
         return Ok(None);
     };
-    if let Some(until) = super::redis::stored_until(view, tails, &snapshot)? {
+    if let Some(until) = super::stream::stored_until(view, tails, &snapshot)? {
         return Ok(Some(ReplayLimit { until, gap: None }));
     }
     let Some(found) = recoverable_from(view, tails, &snapshot, UnixMillis::MAX)? else {
