@@ -8,13 +8,12 @@ use crate::{
     cluster::mirror::tail_spans::TailSpans,
     error::{Error, Result},
     recovery::{
-        restore::{Goal, ResolvedRestore, kubernetes_drill_options, resolve_with_tails, stream},
+        restore::{Goal, ResolvedRestore, drill_options, resolve_with_tails, stream},
         succession::current::written_members,
     },
 };
-use holdfast_core::{ErrorKind, Name, SourceRef, UnixMillis};
+use holdfast_core::{ErrorKind, Name, UnixMillis};
 use holdfast_recovery::{Operation, RecoveryPlan, Run, drill_directory};
-use serde_json::json;
 
 /// Selects the backups in the drill's store as a real recovery would, and builds jobs that restore them into scratch
 /// space.
@@ -68,9 +67,7 @@ pub(super) fn resolve(
         let options = real_step
             .as_ref()
             .zip(view.source(&order.source)?)
-            .and_then(|(real, source)| {
-                kubernetes_drill_options(&source, real).or_else(|| dump_options(real, &order.source))
-            });
+            .and_then(|(real, source)| drill_options(&source, real));
         order.work = JobWork::DrillRestore(DrillRestoreSpec {
             plan: plan.name.clone(),
             directory: drill_directory(name, step.group.as_ref().map(|_| &member)),
@@ -91,13 +88,6 @@ fn real_step(plan: &RecoveryPlan, step: &str) -> Option<RestoreStep> {
         Operation::Restore(real) => Some(RestoreStep::clone(&real)),
         _ => None,
     }
-}
-
-/// Returns, as JSON, the database that the real step loads from a dump and its new name; `None` if the step loads all
-/// databases.
-fn dump_options(real: &RestoreStep, source: &SourceRef) -> Option<String> {
-    let target = (real.targets().into_iter()).find(|target| target.source.as_ref() == Some(source))?;
-    Some(json!({"database": target.database?, "rename": target.rename}).to_string())
 }
 
 /// Returns the time before which the secondary store `name` holds every backup of the vaults that the step reads.

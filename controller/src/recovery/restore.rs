@@ -17,7 +17,7 @@ mod work;
 
 pub(crate) use choice::first_covering;
 pub(crate) use replay_limit::{ReplayLimit, replay_limit};
-pub(crate) use work::kubernetes_drill_options;
+pub(crate) use work::drill_options;
 
 use crate::{
     catalog::{
@@ -30,13 +30,13 @@ use crate::{
 };
 use choice::SnapshotChoice;
 use holdfast_core::{ErrorKind, Name, SourceRef, UnixMillis};
+use holdfast_kind::restore::{Method, Target};
 use holdfast_policy::{
     IfSuspect,
     consistency::{Role, exact_time},
 };
 use holdfast_recovery::{ConsistentPoint, Phase, Run};
 use serde_json::Value;
-use work::Kind;
 
 /// The jobs of a restore step. They are independent, so they may run concurrently.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -149,8 +149,8 @@ pub(crate) fn resolve_with_tails(
                 "there is no source {name}; see `holdfastctl get sources`"
             ))
         })?;
-        let kind = Kind::of(&source)?;
-        kind.check(settings)
+        let rules = work::rules_of(&source)?;
+        let (destination, warning) = work::check(rules, settings)
             .map_err(|reason| Error::refused(ErrorKind::Invalid, format!("restore of {name}: {reason}")))?;
         // By default, a group's members stop at their snapshots, so that they match each other.
         let replay = settings.replay.unwrap_or(match group_members {
@@ -162,7 +162,8 @@ pub(crate) fn resolve_with_tails(
         let restore = SourceRestore {
             source: &source,
             settings,
-            kind,
+            target: destination,
+            replays_stream: rules.replays_stream,
             replay,
             bounds: Bounds {
                 target: stop_at.or(target),
@@ -181,13 +182,8 @@ pub(crate) fn resolve_with_tails(
             snapshot = fixed_snapshot(view, point)?;
         }
         require_keys(view, agent, &snapshot)?;
-        if kind == Kind::Redis && settings.into.is_some() && !settings.replace {
-            warnings.push(format!(
-                "without `replace`, existing keys are not restored from {name}, and the recovery point does not \
-                 apply to them"
-            ));
-        }
-        let work = if kind == Kind::Postgres {
+        warnings.extend(warning);
+        let work = if restore.is_cluster() {
             let recovery = postgres::recovery_target(view, tails, &restore, &snapshot, warnings)?;
             if replay == Replay::Latest && group_members.as_ref().is_some_and(|members| members.len() > 1) {
                 warnings.push(format!(
@@ -197,8 +193,7 @@ pub(crate) fn resolve_with_tails(
             }
             work::cluster_restore(settings, snapshot.id, recovery)
         } else {
-            let work = work::with_replay(work::source_restore(kind, settings, snapshot.id), stream_replay);
-            work::with_companions(work, &source, step)
+            work::source_restore(&restore, step, snapshot.id, stream_replay)
         };
         resolved.jobs.push(RestoreOrder {
             source: name.clone(),
@@ -220,17 +215,23 @@ pub(crate) fn resolve_with_tails(
 struct SourceRestore<'a> {
     source: &'a Source,
     settings: &'a RestoreStep,
-    kind: Kind,
+    target: &'a Target,
+    /// Whether the source's kind can replay a stream.
+    replays_stream: bool,
     /// Whether the restore stops at the snapshot, or replays the changes after it.
     replay: Replay,
     bounds: Bounds,
-    /// Whether a Redis replay may end before its target. Any earlier state is consistent with the files too.
+    /// Whether the replay of a stream may end before its target. Any earlier state is consistent with the files too.
     may_end_early: bool,
 }
 
 impl SourceRestore<'_> {
+    fn is_cluster(&self) -> bool {
+        matches!(self.target.method, Method::Cluster)
+    }
+
     /// Selects the snapshot of a source that is restored on its own. Also returns the job's options for replaying a
-    /// Redis stream, if any.
+    /// stream, if any.
     fn select_snapshot(
         &self,
         view: &impl Queries,
@@ -242,7 +243,7 @@ impl SourceRestore<'_> {
         let snapshot = if self.settings.timeline.is_some() {
             let timeline = self.settings.timeline.map_or(0, u32::from);
             postgres::select_on_timeline(view, source, timeline, bounds, warnings)?
-        } else if self.kind == Kind::Postgres && self.replay == Replay::Latest {
+        } else if self.is_cluster() && self.replay == Replay::Latest {
             postgres::select(view, tails, source, bounds, warnings)?
         } else if stream_replay.is_some() {
             return stream::select(view, tails, self, warnings);
@@ -253,7 +254,7 @@ impl SourceRestore<'_> {
     }
 
     /// Finds the source's snapshot among those of a group's run, and checks that it may be restored. Also returns the
-    /// options for replaying a Redis stream, if any.
+    /// options for replaying a stream, if any.
     fn find_in_group(
         &self,
         view: &impl Queries,
@@ -285,10 +286,10 @@ impl SourceRestore<'_> {
         Ok((snapshot.clone(), self.stream_replay()))
     }
 
-    /// The job's default options for replaying a Redis stream; `None` if the restore replays no such stream.
+    /// The job's default options for replaying a stream; `None` if the restore replays none.
     fn stream_replay(&self) -> Option<Value> {
         let replays_stream =
-            self.kind == Kind::Redis && self.replay == Replay::Latest && self.source.is_followed();
+            self.replays_stream && self.replay == Replay::Latest && self.source.is_followed();
         replays_stream.then(|| stream::replay(self.bounds, self.may_end_early))
     }
 }

@@ -3,7 +3,7 @@
 //! A *flaw* is a reason to avoid a snapshot, such as damage or a sudden drop in size. `Selection::reasons` lists the
 //! flaws of skipped snapshots, and `Selection::doubts` those of the chosen one.
 
-use super::{Bounds, not_found, work::Kind};
+use super::{Bounds, not_found, work::rules_of};
 use crate::{
     catalog::{
         Queries,
@@ -205,14 +205,12 @@ impl SnapshotChoice {
     }
 }
 
-/// Whether a step restores a snapshot that has an anomaly or has lost data. Without `if_suspect`, `accept_loss` decides,
-/// except for files and for PostgreSQL, where it applies only to WAL.
+/// Whether a step restores a snapshot that has an anomaly or has lost data. Without `if_suspect`, `accept_loss` decides
+/// if the source's kind permits that.
 pub(super) fn accepts_suspect(source: &Source, step: &RestoreStep) -> Result<bool> {
     Ok(match step.if_suspect {
         Some(choice) => choice == IfSuspect::Newest,
-        None => {
-            step.accept_loss && !matches!(Kind::of(source)?, Kind::Files | Kind::Volumes | Kind::Postgres)
-        }
+        None => step.accept_loss && rules_of(source)?.accept_loss_permits_suspect,
     })
 }
 

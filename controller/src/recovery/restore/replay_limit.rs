@@ -1,4 +1,4 @@
-//! Determines how far the journal can be replayed from a PostgreSQL or Redis backup.
+//! Determines how far the journal can be replayed from a PostgreSQL backup, or from the base of a stream.
 
 use super::postgres::{recoverable_from, segments, written_at};
 use crate::{catalog::Queries, cluster::mirror::tail_spans::TailSpans, error::Result};

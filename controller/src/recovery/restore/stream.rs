@@ -1,4 +1,4 @@
-//! Selects the base snapshot and the replay options for a continuous Redis source. A base is a snapshot with a stream
+//! Selects the base snapshot and the replay options for a source with a stream. A base is a snapshot with a stream
 //! position, from which recorded commands can be replayed. The agent verifies both against the signed snapshot.
 
 use super::{Bounds, SourceRestore, choice::SnapshotChoice};
@@ -75,7 +75,7 @@ pub(super) fn stored_until(
     Ok(span.map(|span| span.range.last_time))
 }
 
-/// The time at which a job stops replaying a Redis stream, if it has a target.
+/// The time at which a job stops replaying a stream, if it has a target.
 pub(crate) fn target_of(work: &JobWork) -> Option<UnixMillis> {
     let JobWork::RestoreSource(spec) = work else {
         return None;
@@ -83,7 +83,7 @@ pub(crate) fn target_of(work: &JobWork) -> Option<UnixMillis> {
     serde_json::from_str::<Value>(&spec.options).ok()?["replay"]["until"].as_u64()
 }
 
-/// Whether a job replays a Redis stream.
+/// Whether a job replays a stream.
 pub(crate) fn replays(work: &JobWork) -> bool {
     let JobWork::RestoreSource(spec) = work else {
         return false;

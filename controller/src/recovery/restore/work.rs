@@ -1,5 +1,6 @@
 //! Translates the settings of a restore step into the job specification of each source kind.
 
+use super::SourceRestore;
 use crate::{
     catalog::model::{
         ClusterRestoreSpec, JobWork, RecoverySpec, RestoreOptions, RestoreSpec, RestoreStep, Source,
@@ -8,120 +9,70 @@ use crate::{
     error::{Error, Result},
 };
 use holdfast_core::{ErrorKind, SnapshotId};
-use serde_json::{Map, Value, json};
+use holdfast_kind::restore::{Method, Restore, Step, Target};
+use serde_json::{Map, Value};
 
-/// The source kinds that agents can restore.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
-    Files,
-    Postgres,
-    Redis,
-    Git,
-    Dump,
-    Kubernetes,
-    Bucket,
-    Volumes,
-    Command,
+/// Returns the restore rules of a source's kind. Fails if a plan cannot restore the kind.
+pub(super) fn rules_of(source: &Source) -> Result<&'static Restore> {
+    let name = match &source.spec {
+        Some(spec) => spec.kind.as_str(),
+        None if source.postgres.is_some() => "postgres",
+        None => "files",
+    };
+    // Files and PostgreSQL are valid only with their typed records.
+    let is_valid = source.spec.is_none() || !matches!(name, "files" | "postgres");
+    let rules = holdfast_specs::find(name).map(|kind| &kind.restore);
+    rules
+        .filter(|rules| is_valid && rules.directory.is_some())
+        .ok_or_else(|| {
+            Error::refused(
+                ErrorKind::Unsupported,
+                format!("this version cannot restore {name} sources in a plan; upgrade the controllers"),
+            )
+        })
 }
 
-impl Kind {
-    pub(super) fn of(source: &Source) -> Result<Self> {
-        Ok(match source.spec.as_ref().map(|spec| spec.kind.as_str()) {
-            None if source.postgres.is_some() => Self::Postgres,
-            None => Self::Files,
-            Some("volumes") => Self::Volumes,
-            Some("redis") => Self::Redis,
-            Some("git") => Self::Git,
-            Some("postgres_dump") => Self::Dump,
-            Some("kubernetes") => Self::Kubernetes,
-            Some("bucket") => Self::Bucket,
-            Some("command") => Self::Command,
-            Some(kind) => {
-                return Err(Error::refused(
-                    ErrorKind::Unsupported,
-                    format!("this version cannot restore {kind} sources in a plan; upgrade the controllers"),
-                ));
-            }
-        })
+/// Returns the target that a step selects, and its warning about the step. Rejects options that the restore would
+/// ignore.
+pub(super) fn check<'a>(
+    rules: &'a Restore,
+    step: &RestoreStep,
+) -> Result<(&'a Target, Option<String>), String> {
+    let target = if step.into.is_some() {
+        &rules.server
+    } else {
+        &rules.directory
+    };
+    let target = (target.as_ref())
+        .ok_or("this kind of source is restored to a directory; use `to` instead of `into`")?;
+    // `accept_loss` is not listed: it only grants a permission, so it is harmless for kinds that ignore it.
+    let given = [
+        ("in_place", step.in_place),
+        ("start", step.start),
+        ("instant", step.instant),
+        ("replay", step.replay.is_some()),
+        ("timeline", step.timeline.is_some()),
+        ("tablespaces", !step.tablespaces.is_empty()),
+        ("paths", !step.paths.is_empty()),
+        ("strip_prefix", step.strip_prefix.is_some()),
+        ("keys", step.keys.is_some()),
+        ("database", step.database.is_some()),
+        ("rename", step.rename.is_some()),
+        ("no_owner", step.no_owner),
+        ("replace", step.replace),
+        ("repository", step.repository.is_some()),
+        ("namespaces", !step.namespaces.is_empty()),
+        ("map_namespaces", !step.map_namespaces.is_empty()),
+        ("exclude_resources", !step.exclude_resources.is_empty()),
+        ("existing", step.existing.is_some()),
+    ];
+    if let Some((name, _)) = given
+        .iter()
+        .find(|(name, is_set)| *is_set && !target.step_options.contains(name))
+    {
+        return Err(format!("`{name}` does not apply to {}", target.description));
     }
-
-    /// Rejects options that the restore would ignore.
-    pub(super) fn check(self, step: &RestoreStep) -> Result<(), String> {
-        let (description, allowed): (&str, &[&str]) = match (self, step.into.is_some()) {
-            (Self::Files | Self::Postgres | Self::Git, true) => {
-                return Err(
-                    "this kind of source is restored to a directory; use `to` instead of `into`".into(),
-                );
-            }
-            (
-                Self::Files | Self::Dump | Self::Kubernetes | Self::Bucket | Self::Volumes | Self::Command,
-                false,
-            ) => ("a restore of files", &["in_place", "paths", "strip_prefix"]),
-            (Self::Postgres, false) => (
-                "a PostgreSQL cluster",
-                &[
-                    "in_place",
-                    "start",
-                    "instant",
-                    "replay",
-                    "timeline",
-                    "accept_loss",
-                    "tablespaces",
-                ],
-            ),
-            (Self::Redis, false) => ("a Redis data directory", &["in_place", "start", "replay"]),
-            (Self::Git, false) => ("Git repositories", &["repository"]),
-            (Self::Redis, true) => ("a running Redis server", &["keys", "replace", "replay"]),
-            (Self::Dump, true) => (
-                "a PostgreSQL dump",
-                &["database", "rename", "no_owner", "replace"],
-            ),
-            (Self::Kubernetes, true) => (
-                "Kubernetes objects",
-                &[
-                    "namespaces",
-                    "map_namespaces",
-                    "exclude_resources",
-                    "existing",
-                    "replace",
-                ],
-            ),
-            (Self::Bucket, true) => ("a bucket", &["existing", "replace"]),
-            (Self::Volumes, true) => ("volumes", &["replace"]),
-            (Self::Command, true) => ("a command", &[]),
-        };
-        // `accept_loss` is not listed: it only grants a permission, so it is harmless for kinds that ignore it.
-        let given = [
-            ("in_place", step.in_place),
-            ("start", step.start),
-            ("instant", step.instant),
-            ("replay", step.replay.is_some()),
-            ("timeline", step.timeline.is_some()),
-            ("tablespaces", !step.tablespaces.is_empty()),
-            ("paths", !step.paths.is_empty()),
-            ("strip_prefix", step.strip_prefix.is_some()),
-            ("keys", step.keys.is_some()),
-            ("database", step.database.is_some()),
-            ("rename", step.rename.is_some()),
-            ("no_owner", step.no_owner),
-            ("replace", step.replace),
-            ("repository", step.repository.is_some()),
-            ("namespaces", !step.namespaces.is_empty()),
-            ("map_namespaces", !step.map_namespaces.is_empty()),
-            ("exclude_resources", !step.exclude_resources.is_empty()),
-            ("existing", step.existing.is_some()),
-        ];
-        if let Some((name, _)) = given
-            .iter()
-            .find(|(name, is_set)| *is_set && !allowed.contains(name))
-        {
-            return Err(format!("`{name}` does not apply to {description}"));
-        }
-        if self == Self::Redis && step.into.is_some() && step.keys.is_none() {
-            return Err("`into` requires `keys` for Redis; `keys: '*'` restores all keys".into());
-        }
-        Ok(())
-    }
+    Ok((target, (target.check)(step)?))
 }
 
 /// Builds the job that restores a physical PostgreSQL backup.
@@ -153,99 +104,46 @@ pub(super) fn cluster_restore(
     })
 }
 
-/// Builds the restore job for any other kind. The JSON matches the kind's `Options` in `holdfast-restore`.
-pub(super) fn source_restore(kind: Kind, step: &RestoreStep, snapshot: SnapshotId) -> JobWork {
-    let options = match (kind, step.into.is_some()) {
-        (Kind::Redis, false) => json!({"start": step.start}),
-        (Kind::Redis, true) => json!({"keys": {"pattern": step.keys, "replace": step.replace}}),
-        (Kind::Git, _) => json!({"repository": step.repository}),
-        (Kind::Dump, true) => json!({
-            "database": step.database,
-            "rename": step.rename,
-            "no_owner": step.no_owner,
-            "replace": step.replace,
-        }),
-        (Kind::Kubernetes, true) => kubernetes_options(step),
-        (Kind::Bucket, true) => json!({"existing": existing(step)}),
-        (Kind::Volumes, true) => json!({"replace": step.replace}),
-        (Kind::Command, true) => json!({}),
-        _ => return file_restore(step, snapshot),
+/// Builds the restore job for any other kind. `step` is the entire step, which may restore a group.
+pub(super) fn source_restore(
+    restore: &SourceRestore<'_>,
+    step: &RestoreStep,
+    snapshot: SnapshotId,
+    replay: Option<Value>,
+) -> JobWork {
+    let settings = restore.settings;
+    let Method::Restorer(job_options) = restore.target.method else {
+        return file_restore(settings, snapshot);
     };
-    let server = step.into.as_ref().map(ToString::to_string);
+    let mut options = job_options(&step_of(restore.source, settings, step));
+    if let (Some(options), Some(replay)) = (options.as_object_mut(), replay) {
+        options.insert("replay".into(), replay);
+    }
+    let server = settings.into.as_ref().map(ToString::to_string);
     JobWork::RestoreSource(SourceRestoreSpec {
         snapshot,
-        target: server.or_else(|| step.to.clone()).unwrap_or_default(),
+        target: server.or_else(|| settings.to.clone()).unwrap_or_default(),
         options: options.to_string(),
-        in_place: step.in_place,
+        in_place: settings.in_place,
         dry_run: false,
         no_space_check: false,
     })
 }
 
-/// By default an existing object fails the restore. Skipping it would leave data that is older than the reported
-/// recovery point.
-fn existing(step: &RestoreStep) -> Value {
-    match step.existing {
-        Some(existing) => json!(existing),
-        None => json!(if step.replace { "replace" } else { "fail" }),
-    }
-}
-
-fn kubernetes_options(step: &RestoreStep) -> Value {
-    json!({
-        "namespaces": step.namespaces,
-        "map_namespaces": step.map_namespaces,
-        "exclude_resources": step.exclude_resources,
-        "existing": existing(step),
-    })
-}
-
-/// The sources that store a Kubernetes source's claims on other nodes, and that `step` restores too.
-fn companions(source: &Source, step: &RestoreStep) -> Option<Value> {
-    let spec = source
-        .spec
-        .as_ref()
-        .filter(|spec| spec.kind.as_str() == "kubernetes")?;
-    let settings: Value = serde_json::from_str(&spec.settings).ok()?;
-    let others = settings["claims"]["other_nodes"].as_object()?;
-    let members = step.members.iter().filter(|member| member.into.is_some());
-    let names = members.filter_map(|member| Some(json!(member.source.as_ref()?)));
-    Some(
-        names
-            .filter(|name| others.values().any(|other| other == name))
-            .collect(),
-    )
-}
-
-/// Tells a Kubernetes restore which claims the other members of its step fill.
-pub(super) fn with_companions(work: JobWork, source: &Source, step: &RestoreStep) -> JobWork {
-    with_option(work, "with_sources", companions(source, step))
-}
-
-/// The options of a drill's job for a Kubernetes source that the real `step` restores into a cluster.
-pub(crate) fn kubernetes_drill_options(source: &Source, step: &RestoreStep) -> Option<String> {
-    Kind::of(source).ok().filter(|kind| *kind == Kind::Kubernetes)?;
-    let target =
+/// The options of a drill's job for a source that the real `step` restores.
+pub(crate) fn drill_options(source: &Source, step: &RestoreStep) -> Option<String> {
+    let options =
         (step.targets().into_iter()).find(|target| target.source.as_ref() == Some(&source.source))?;
-    let mut options = kubernetes_options(&target);
-    if let Some(companions) = companions(source, step) {
-        options["with_sources"] = companions;
-    }
-    Some(json!({"into": target.into?, "options": options}).to_string())
+    let options = (rules_of(source).ok()?.drill_options)(&step_of(source, &options, step))?;
+    Some(options.to_string())
 }
 
-/// Adds the `replay` option to the restore of a Redis snapshot.
-pub(super) fn with_replay(work: JobWork, replay: Option<Value>) -> JobWork {
-    with_option(work, "replay", replay)
-}
-
-fn with_option(mut work: JobWork, name: &str, value: Option<Value>) -> JobWork {
-    if let (JobWork::RestoreSource(spec), Some(value)) = (&mut work, value) {
-        let mut options: Map<String, Value> = serde_json::from_str(&spec.options).unwrap_or_default();
-        options.insert(name.into(), value);
-        spec.options = Value::Object(options).to_string();
+fn step_of<'a>(source: &'a Source, options: &'a RestoreStep, step: &'a RestoreStep) -> Step<'a> {
+    Step {
+        options,
+        members: &step.members,
+        settings: source.spec.as_ref().map_or("{}", |spec| spec.settings.as_str()),
     }
-    work
 }
 
 /// Makes a restore into Kubernetes or a bucket skip existing objects instead of failing on them. Other restores are unchanged.
