@@ -82,66 +82,6 @@ examples! {
         "# All members of a group",
         "holdfastctl restore --group shop --to /srv/restored",
     ]
-    RESTORE_FILES: [
-        "# Deleted files, in their original location on the original host",
-        "holdfastctl restore web1/uploads --agent web1 --to /srv/uploads \\",
-        "    --strip-prefix /srv/uploads --in-place --only-missing",
-    ]
-    RESTORE_POSTGRES: [
-        "# PostgreSQL, to a point in time",
-        "holdfastctl restore db1/main --at '2027-03-01 09:30 UTC' \\",
-        "    --to /srv/pg/restored --start --server-options '-p 5433'",
-        "# One table, into a running server; see also `help restore postgres_dump`",
-        "holdfastctl restore db1/main --table shop.orders --at '2027-03-01 09:30 UTC' \\",
-        "    --into postgresql://admin@db1.example.com/shop",
-    ]
-    RESTORE_POSTGRES_DUMP: [
-        "# One database of a PostgreSQL dump, under another name",
-        "holdfastctl restore app1/shop --database orders --as orders_copy \\",
-        "    --into postgresql://postgres@db2.example.com",
-    ]
-    RESTORE_REDIS: [
-        "# Redis keys, into a running server",
-        "holdfastctl restore cache1/main --keys 'user:*' --into redis://127.0.0.1:6379",
-    ]
-    RESTORE_GIT: [
-        "# One Git branch, into the existing repository",
-        "holdfastctl restore git1/repositories --repository team/app.git --ref topic \\",
-        "    --to /srv/git/team/app.git --in-place",
-    ]
-    RESTORE_VOLUMES: [
-        "# One volume, as a new volume with another name",
-        "holdfastctl restore web1/shop --agent web1 --into shop \\",
-        "    --volume shop_uploads=shop_copy",
-    ]
-    RESTORE_KUBERNETES: [
-        "# A Kubernetes namespace, under another name",
-        "holdfastctl restore k8s1/prod --into ~/.kube/config --kube-context staging \\",
-        "    --namespace shop --map-namespace shop=shop-copy",
-        "# The objects and claims of several nodes, into another cluster",
-        "holdfastctl restore --group shop --into new.kubeconfig \\",
-        "    --map-storage-class gp3=local-path",
-    ]
-    RESTORE_BUCKET: [
-        "# The objects that are missing from a bucket",
-        "holdfastctl restore web1/media --into s3://media \\",
-        "    --into-credentials media.toml --existing skip",
-        "# Some objects, into [bucket.media] in agent.toml",
-        "holdfastctl restore web1/media --agent web1 --into media \\",
-        "    --key-prefix avatars/ --replace",
-        "# All objects, as files",
-        "holdfastctl restore web1/media --to /srv/media --strip-prefix /bucket",
-    ]
-    RESTORE_COMMAND: [
-        "# The output of a command, into a command on this machine",
-        "holdfastctl restore db1/shop --into-command 'mariadb -h test1'",
-        "# The same, into the `restore` command of [command.shop] in agent.toml",
-        "holdfastctl restore db1/shop --agent db1 --into shop",
-    ]
-    RESTORE_LOGS: [
-        "# Logs up to a point in time, one file per log",
-        "holdfastctl restore web1/logs --at '2027-03-01 09:30 UTC' --to /tmp/logs",
-    ]
     LS: [
         "holdfastctl ls web1/uploads /srv/uploads",
         "holdfastctl ls -r web1/uploads@2027-03-01T00:00:00Z",

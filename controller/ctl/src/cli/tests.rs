@@ -44,19 +44,15 @@ fn topics_list_existing_options_and_every_option_with_a_heading() {
     topics::summarised(Cli::command()).debug_assert();
     let root = Cli::command();
     let restore = root.find_subcommand("restore").unwrap();
-    for topic in &topics::TOPICS {
+    for topic in topics::all() {
         let found = restore.get_arguments().filter(|arg| topic.lists(arg)).count();
-        assert_eq!(found, topic.options.split(' ').count(), "{}", topic.name);
+        assert_eq!(found, topic.help.options.split(' ').count(), "{}", topic.name);
     }
     for arg in restore
         .get_arguments()
         .filter(|arg| arg.get_help_heading().is_some())
     {
-        assert!(
-            topics::TOPICS.iter().any(|topic| topic.lists(arg)),
-            "{}",
-            arg.get_id()
-        );
+        assert!(topics::all().any(|topic| topic.lists(arg)), "{}", arg.get_id());
     }
 }
 
@@ -64,7 +60,7 @@ fn topics_list_existing_options_and_every_option_with_a_heading() {
 fn examples_parse_and_fit_into_80_columns() {
     let mut texts = Vec::new();
     for (command, _) in topics::COMMANDS {
-        texts.extend(topics::TOPICS.iter().map(|topic| topic.examples(command)));
+        texts.extend(topics::all().map(|topic| topic.examples(command)));
     }
     let mut pending = vec![Cli::command()];
     while let Some(command) = pending.pop() {
