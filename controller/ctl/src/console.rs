@@ -18,6 +18,7 @@ mod history;
 mod hosts;
 mod infrastructure;
 mod jobs;
+mod kind;
 mod overview;
 mod page;
 mod paging;

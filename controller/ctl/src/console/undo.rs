@@ -68,10 +68,16 @@ impl Fields {
     fn view(&self) -> Result<Value> {
         let kind = match self.operands()?.1 {
             EventId::Postgres(..) => "postgres",
-            EventId::Redis(_) => "redis",
+            EventId::Redis(_) => "stream",
             EventId::Files(_) => "files",
         };
-        Ok(context! { kind, fields => Serde(self) })
+        // The ID of an event in a stream does not identify the source's kind.
+        let addresses: Vec<&str> = holdfast_specs::all()
+            .filter(|other| other.name == kind || (kind == "stream" && other.restore.replays_stream))
+            .map(|other| &other.restore.console)
+            .filter_map(|console| console.address.filter(|_| console.undoes_events))
+            .collect();
+        Ok(context! { kind, address => addresses.join(" or "), fields => Serde(self) })
     }
 }
 

@@ -46,7 +46,7 @@ pub(super) struct Fields {
     start: String,
     /// The port of a PostgreSQL server that is started.
     port: String,
-    /// The port of a Redis server that is started.
+    /// The port of any other server that is started, which receives it as `--port`.
     redis_port: String,
     /// This field and the next four hold one value per line.
     tablespaces: String,

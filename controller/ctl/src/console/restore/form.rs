@@ -1,7 +1,10 @@
 //! The template values of the restore form. The source kind and the chosen destination determine its fields.
 
 use super::{
-    super::files::location::{self, address},
+    super::{
+        files::location::{self, address},
+        kind::{log_traits, rules, traits},
+    },
     fields::{Fields, UNCHOSEN},
 };
 use crate::{
@@ -12,9 +15,8 @@ use crate::{
 };
 use holdfast_client::data::Opener;
 use holdfast_core::{ErrorKind, SourceRef};
-use holdfast_restore::{
-    Snapshot, command, git, names, origin::Origin, postgres::Backup, redis::position_of, shown,
-};
+use holdfast_kind::restore::Restore;
+use holdfast_restore::{Snapshot, names, origin::Origin, postgres::Backup, redis::position_of, shown};
 use minijinja::{Value, context, value::Serde};
 
 const FILES: &str = "files";
@@ -33,7 +35,7 @@ pub(super) async fn view(cluster: &Cluster, mut fields: Fields) -> Result<Value>
     let source = &address.source;
     let common = context! { source => source.to_string(), this_host => this_host(), unchosen => UNCHOSEN };
     if is_log_source(cluster, source).await {
-        return Ok(context! { kind => holdfast_logs::KIND, fields => Serde(&fields), ..common });
+        return Ok(context! { traits => log_traits(), fields => Serde(&fields), ..common });
     }
     let row = cluster.resolve(&address).await?;
     let snapshot = location::open(cluster, &Opener::shared(cluster), &row).await?;
@@ -47,13 +49,10 @@ pub(super) async fn view(cluster: &Cluster, mut fields: Fields) -> Result<Value>
     };
     // The files of a damaged PostgreSQL backup can still be restored.
     let backup = if as_files { None } else { backup.map_err(lift)? };
-    let modes: &[&str] = match stored_kind {
-        FILES => &["directory", "original"],
-        _ if path.is_some() => &[FILES],
-        POSTGRES | holdfast_redis::KIND => &["directory", "original", "server", FILES],
-        git::KIND => &["directory", "original", FILES],
-        holdfast_dump::KIND | holdfast_kubernetes::KIND | command::KIND => &["server", "original", FILES],
-        _ => &[FILES],
+    let modes = match stored_kind {
+        FILES => vec!["directory", "original"],
+        _ if path.is_some() => vec![FILES],
+        _ => modes(rules(stored_kind)),
     };
     if as_files && stored_kind != FILES {
         fields.mode = FILES.into();
@@ -61,11 +60,12 @@ pub(super) async fn view(cluster: &Cluster, mut fields: Fields) -> Result<Value>
         fields.mode = modes[0].into();
     }
     let kind = if fields.mode == FILES { FILES } else { stored_kind };
+    let rules = rules(kind);
     let is_original = fields.mode == "original";
     let is_into = fields.mode == "server" || (is_original && modes[0] == "server");
     let origin = match kind {
         FILES => Origin::default(),
-        _ if is_original || kind == git::KIND => Origin::of(&snapshot).await.map_err(lift)?,
+        _ if is_original || rules.accepts("repository") => Origin::of(&snapshot).await.map_err(lift)?,
         _ => Origin::default(),
     };
     // A user who may not list agents is offered only the source's own agent.
@@ -84,7 +84,7 @@ pub(super) async fn view(cluster: &Cluster, mut fields: Fields) -> Result<Value>
     }
     // Any member may have taken the snapshot that the preview selects, and each has its own data directory.
     let is_uncertain = is_original
-        && matches!(kind, POSTGRES | holdfast_redis::KIND)
+        && rules.starts_server()
         && (origin.is_uncertain
             || signer.is_some_and(|name| name != source.agent.as_str())
             || settings_of(cluster, source, kind)
@@ -117,7 +117,8 @@ pub(super) async fn view(cluster: &Cluster, mut fields: Fields) -> Result<Value>
         snapshots => location::choices(cluster, &row).await?,
         path => path.as_deref().map(shown),
         kind,
-        modes => Serde(modes),
+        traits => traits(rules),
+        modes => Serde(&modes),
         is_into,
         is_uncertain,
         snapshot_host => shown(&snapshot.root().sealed.hostname),
@@ -131,6 +132,16 @@ pub(super) async fn view(cluster: &Cluster, mut fields: Fields) -> Result<Value>
         fields => Serde(&fields),
         ..common
     })
+}
+
+/// The variants of the form for a complete snapshot. The first one is the default.
+fn modes(rules: &Restore) -> Vec<&'static str> {
+    match (rules.is_plain_files(), rules.console.address) {
+        (false, Some(_)) => vec!["directory", "original", "server", FILES],
+        (false, None) => vec!["directory", "original", FILES],
+        (true, Some(_)) => vec!["server", "original", FILES],
+        (true, None) => vec![FILES],
+    }
 }
 
 /// A source's current settings, unless it no longer exists as that kind.

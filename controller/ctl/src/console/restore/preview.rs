@@ -19,6 +19,7 @@ use crate::{
             this_host,
         },
     },
+    console::kind::{log_traits, rules, traits},
     error::{Result, lift},
 };
 use holdfast_client::{
@@ -114,7 +115,7 @@ async fn check_logs(cluster: &Cluster, address: &Address, args: &RestoreArgs) ->
     let dry_run = args.files.dry_run;
     Ok((
         Task::Logs { restore, dry_run },
-        context! { kind => holdfast_logs::KIND, ..dry_run_view(description) },
+        context! { traits => log_traits(), ..dry_run_view(description) },
     ))
 }
 
@@ -166,17 +167,20 @@ async fn check_kind(
     notices: &Notices,
 ) -> Result<(Task, Value)> {
     let kind = restore.kind.clone();
+    let rules = rules(&kind);
+    let traits = traits(rules);
+    let replaces_directory = args.files.in_place && rules.console.kept_in_place.is_none();
     if !args.files.dry_run {
-        if kind == holdfast_restore::command::KIND {
+        if rules.accepts("into-command") {
             notices.warn("the section's restore command will run, and may replace existing data".into());
-        } else if args.server.replace || (args.files.in_place && kind == holdfast_redis::KIND) {
+        } else if args.server.replace || replaces_directory {
             notices.warn("existing data in the target will be replaced".into());
         }
     }
     if let Some(agent) = &args.agent {
         return Ok((
             Task::KindOnAgent(agent.clone(), restore.agent_spec()?),
-            context! { kind },
+            context! { kind, traits },
         ));
     }
     let report = restore
@@ -187,7 +191,7 @@ async fn check_kind(
         .await?;
     Ok((
         Task::Kind(restore),
-        context! { kind, ..dry_run_view(Description::of_report(report)) },
+        context! { kind, traits, ..dry_run_view(Description::of_report(report)) },
     ))
 }
 
@@ -234,7 +238,7 @@ async fn check_files(
     let kind = if plan.is_postgres { "postgres" } else { "files" };
     Ok((
         Task::Files(prepared, changes.map(Box::new)),
-        context! { kind, ..values },
+        context! { kind, traits => traits(rules(kind)), ..values },
     ))
 }
 
