@@ -158,11 +158,7 @@ pub(crate) fn complete_until(
 
 /// The quantity by which the selection detects that a snapshot of this source has shrunk.
 pub(crate) fn measure_of(source: &Source) -> Measure {
-    match &source.spec {
-        Some(spec) => Measure::of_kind(spec.kind.as_str()),
-        None if source.postgres.is_some() => Measure::None,
-        None => Measure::Files,
-    }
+    holdfast_specs::snapshots(source.kind()).measure
 }
 
 /// The visible snapshots for which `is_eligible` holds, newest first.

@@ -340,7 +340,7 @@ impl Cluster {
         }
         // The kind of a deleted source is unknown. `Measure::None` selects a complete snapshot, which suits every kind.
         choose_with(match self.source(&address.source).await? {
-            Some(v1::Source { spec: Some(spec), .. }) => Measure::of_kind(&spec.kind),
+            Some(v1::Source { spec: Some(spec), .. }) => holdfast_specs::snapshots(&spec.kind).measure,
             Some(v1::Source { files: Some(_), .. }) => Measure::Files,
             _ => Measure::None,
         })

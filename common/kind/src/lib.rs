@@ -4,6 +4,7 @@
 #![forbid(unsafe_code)]
 
 pub mod document;
+pub mod protect;
 pub mod restore;
 pub mod snapshots;
 
@@ -15,6 +16,8 @@ pub struct Descriptor {
     pub document: document::Document,
     /// What its snapshots contain.
     pub snapshots: snapshots::Snapshots,
+    /// How its sources are discovered, registered and succeeded.
+    pub protect: protect::Protect,
     /// Its restore targets, and their options.
     pub restore: restore::Restore,
 }

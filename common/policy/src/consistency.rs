@@ -5,7 +5,6 @@
 //! latest time until which the snapshots of all file sources are complete.
 
 use holdfast_core::UnixMillis;
-use serde_json::Value;
 use std::fmt;
 
 /// What a source contributes to an application.
@@ -17,20 +16,6 @@ pub enum Role {
     Files,
     /// Neither, such as logs or Kubernetes objects without claims.
     Other,
-}
-
-impl Role {
-    /// The role of a source kind, as it is named in documents. `settings` is the source's settings as JSON.
-    #[must_use]
-    pub fn of_kind(kind: &str, settings: &str) -> Self {
-        let has_claims = || serde_json::from_str::<Value>(settings).is_ok_and(|all| !all["claims"].is_null());
-        match kind {
-            "postgres" | "postgres_dump" | "redis" | "command" => Self::Database,
-            "files" | "volumes" | "bucket" | "git" => Self::Files,
-            "kubernetes" if has_claims() => Self::Files,
-            _ => Self::Other,
-        }
-    }
 }
 
 /// The age of one restored source.
@@ -130,23 +115,23 @@ mod tests {
 
     #[test]
     fn the_newest_database_is_compared_with_the_oldest_files() {
-        let restored = |(kind, settings, until): (&str, &str, u64)| Restored {
-            name: kind.into(),
-            role: Role::of_kind(kind, settings),
+        let restored = |(name, role, until): (&str, Role, u64)| Restored {
+            name: name.into(),
+            role,
             until,
         };
         let sources = [
-            ("kubernetes", "{}", 0),
-            ("postgres_dump", "{}", 5_000),
-            ("bucket", "{}", 9_000),
-            ("kubernetes", r#"{"claims":{}}"#, 5_000),
-            ("redis", "{}", 65_001),
+            ("objects", Role::Other, 0),
+            ("dump", Role::Database, 5_000),
+            ("objects", Role::Files, 9_000),
+            ("claims", Role::Files, 5_000),
+            ("cache", Role::Database, 65_001),
         ]
         .map(restored);
         assert_eq!(Mismatch::find(&sources[..4]), None);
         assert_eq!(
             Mismatch::find(&sources).unwrap().to_string(),
-            "redis is up to 1m 1s newer than the files of kubernetes, so rows written after \
+            "cache is up to 1m 1s newer than the files of claims, so rows written after \
              1970-01-01T00:00:05.000Z may refer to missing files"
         );
     }

@@ -28,18 +28,6 @@ pub enum Measure {
 }
 
 impl Measure {
-    /// The measure for a source kind, as it is named in documents.
-    #[must_use]
-    pub fn of_kind(kind: &str) -> Self {
-        match kind {
-            "files" => Self::Files,
-            "postgres" => Self::None,
-            "git" => Self::Repositories,
-            "redis" => Self::Keys,
-            _ => Self::Bytes,
-        }
-    }
-
     /// The quantity to compare; `None` if snapshots are not compared.
     fn size(self, Counts { files, bytes }: Counts) -> Option<u64> {
         match self {

@@ -118,10 +118,12 @@ pub trait RegistrationQueries: Queries {
         };
         let parse = |document: &str| serde_json::from_str::<Value>(document).unwrap_or_default();
         let mut wanted = parse(&new.document);
-        let has_setting = ["files", "volumes"].into_iter().any(|kind| {
-            let settings = wanted.get_mut(kind).and_then(Value::as_object_mut);
-            settings.is_some_and(|settings| settings.remove("on_change").is_some())
-        });
+        let has_setting = holdfast_specs::all()
+            .filter(|kind| kind.protect.can_watch)
+            .any(|kind| {
+                let settings = wanted.get_mut(kind.name).and_then(Value::as_object_mut);
+                settings.is_some_and(|settings| settings.remove("on_change").is_some())
+            });
         Ok(has_setting
             && wanted == parse(&existing.document)
             && self.registration(&new.source)?.is_created_by_host)

@@ -16,7 +16,6 @@ use crate::{
 use holdfast_core::{Name, SourceRef, UnixMillis};
 use holdfast_recovery::{Finding, Operation, Phase, Run, RunId, RunKind, RunState, StepRun, StepState};
 use location::Location;
-pub(crate) use location::kind;
 use std::path::PathBuf;
 
 /// The subject of the finding that records `plan protect --dismiss` in a run.

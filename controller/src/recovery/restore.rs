@@ -412,11 +412,8 @@ fn explain_missing_base(error: Error, at: UnixMillis) -> Error {
 
 /// What a source contributes to its application.
 pub(crate) fn role_of(source: &Source) -> Role {
-    match &source.spec {
-        Some(spec) => Role::of_kind(spec.kind.as_str(), &spec.settings),
-        None if source.postgres.is_some() => Role::Database,
-        None => Role::Files,
-    }
+    let settings = source.spec.as_ref().map_or("", |spec| &spec.settings);
+    holdfast_specs::snapshots(source.kind()).role_with(settings)
 }
 
 fn require_keys(view: &impl Queries, agent: &Name, snapshot: &Snapshot) -> Result<()> {

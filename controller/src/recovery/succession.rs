@@ -5,7 +5,6 @@
 pub(crate) mod current;
 pub(crate) mod links;
 
-use super::recovered::kind;
 use crate::{
     catalog::{
         CatalogView, Queries as _, keys,
@@ -207,7 +206,7 @@ fn obstacle(view: &CatalogView, request: &Request<'_>, followed: &mut Followed) 
             return Ok(Some(format!("{name} has no complete backup{by_then}")));
         }
         if let (None, Some(old), Some(new)) = (&link.files, view.source(source)?, view.source(name)?)
-            && kind(&old) != kind(&new)
+            && old.kind() != new.kind()
         {
             return Ok(Some(format!("{name} is another kind of source")));
         }

@@ -9,6 +9,7 @@ use crate::{
     error::Result,
 };
 use holdfast_core::SourceRef;
+use holdfast_kind::protect::Registration;
 use holdfast_proto::v1;
 use serde_json::json;
 use std::path::Path;
@@ -35,10 +36,13 @@ pub(crate) fn new_source(
         ..
     } = request;
     let is_watched = !on_change.is_empty();
-    if is_watched && !(matches!(kind.as_str(), "files" | "volumes") && is_delay(on_change)) {
-        return Err(invalid(
-            "on_change applies to files and volumes, and must be from 1s to 1h",
-        ));
+    let protect = holdfast_specs::protect(kind);
+    if is_watched && !(protect.can_watch && is_delay(on_change)) {
+        let watchable = holdfast_specs::all().filter(|kind| kind.protect.can_watch);
+        return Err(invalid(format!(
+            "on_change applies to {}, and must be from 1s to 1h",
+            Vec::from_iter(watchable.map(|kind| kind.name)).join(" and ")
+        )));
     }
     let mut new = NewSource {
         source,
@@ -67,14 +71,6 @@ pub(crate) fn new_source(
                 json!(exclude)
             )
         }
-        ("git", false) if exclude.is_empty() => {
-            check_paths(roots, exclude)?;
-            json!({"roots": roots}).to_string()
-        }
-        ("volumes", false) if roots.is_empty() && exclude.is_empty() => match is_watched {
-            true => json!({"on_change": on_change}).to_string(),
-            false => "{}".into(),
-        },
         ("postgres", _) => {
             let cluster = &new.source.source;
             new.postgres = Some(PostgresSpec {
@@ -94,14 +90,18 @@ pub(crate) fn new_source(
                 json!(cluster)
             )
         }
-        ("redis", _) => {
-            let continuous = if *continuous { r#","continuous":true"# } else { "" };
-            format!(r#"{{"method":"replication","read_from":"prefer-replica"{continuous}}}"#)
-        }
         _ => {
-            return Err(invalid(
-                "a host cannot register a source of this kind with these settings",
-            ));
+            let settings = (protect.register)(&Registration {
+                roots,
+                exclude,
+                is_continuous: *continuous,
+                on_change: is_watched.then_some(on_change.as_str()),
+            })
+            .ok_or_else(|| invalid("a host cannot register a source of this kind with these settings"))?;
+            if protect.placement.has_roots() {
+                check_paths(roots, exclude)?;
+            }
+            settings
         }
     };
     new.document = format!(

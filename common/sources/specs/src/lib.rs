@@ -1,6 +1,6 @@
 //! The list of source kinds.
 
-use holdfast_kind::Descriptor;
+use holdfast_kind::{Descriptor, protect::Protect, snapshots::Snapshots};
 
 static DESCRIPTORS: &[&Descriptor] = &[
     &holdfast_files_spec::DESCRIPTOR,
@@ -24,4 +24,35 @@ pub fn all() -> impl Iterator<Item = &'static Descriptor> + Clone {
 #[must_use]
 pub fn find(name: &str) -> Option<&'static Descriptor> {
     all().find(|descriptor| descriptor.name == name)
+}
+
+/// Describes the snapshots of a kind, which may be unknown.
+#[must_use]
+pub fn snapshots(name: &str) -> &'static Snapshots {
+    find(name).map_or(&Snapshots::DEFAULT, |descriptor| &descriptor.snapshots)
+}
+
+/// Describes how the sources of a kind, which may be unknown, are set up.
+#[must_use]
+pub fn protect(name: &str) -> &'static Protect {
+    find(name).map_or(&Protect::DEFAULT, |descriptor| &descriptor.protect)
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_kind::snapshots::Role;
+
+    #[test]
+    fn the_role_depends_on_the_kind_and_its_settings() {
+        for (kind, settings, role) in [
+            ("kubernetes", "{}", Role::Other),
+            ("kubernetes", r#"{"claims":{}}"#, Role::Files),
+            ("postgres_dump", "{}", Role::Database),
+            ("redis", "{}", Role::Database),
+            ("bucket", "{}", Role::Files),
+            ("future", "{}", Role::Other),
+        ] {
+            assert_eq!(super::snapshots(kind).role_with(settings), role, "{kind}");
+        }
+    }
 }

@@ -109,6 +109,16 @@ impl Source {
         settings["on_change"].as_str().map(str::to_owned)
     }
 
+    /// The name of its kind, which is the key of its settings in its document.
+    #[must_use]
+    pub fn kind(&self) -> &str {
+        match &self.spec {
+            Some(spec) => spec.kind.as_str(),
+            None if self.postgres.is_some() => "postgres",
+            None => "files",
+        }
+    }
+
     /// Whether its application has moved to a successor, and has not come back.
     #[must_use]
     pub fn has_moved(&self) -> bool {

@@ -7,6 +7,7 @@ use crate::{
     output::{self, Format, count_of, time},
 };
 use holdfast_core::{ErrorKind, Name, escape, shell};
+use holdfast_kind::protect::Discovered;
 use holdfast_proto::v1;
 use serde::Serialize;
 
@@ -193,15 +194,11 @@ fn protect_command(item: &v1::DiscoveredItem) -> Option<String> {
     let is_usable =
         path.starts_with('/') && escape(path) == *path && !path.contains(char::REPLACEMENT_CHARACTER);
     let path = is_usable.then(|| shell::word(path));
-    let arguments = match (item.kind.as_str(), item.port) {
-        ("postgres" | "redis", port @ 1..) => format!("--port {port}"),
-        ("postgres", _) => format!("--data-dir {}", path?),
-        ("redis", _) => format!("--socket {}", path?),
-        ("git" | "files", _) => path?,
-        ("volumes", _) if holdfast_restore::volumes::is_name(&item.location) => item.location.clone(),
-        ("volumes", _) => format!("--socket {}", path?),
-        _ => return None,
-    };
+    let arguments = (holdfast_specs::protect(&item.kind).arguments)(&Discovered {
+        location: &item.location,
+        path: path.as_deref(),
+        port: item.port,
+    })?;
     Some(format!("holdfast-agent protect {} {arguments}", item.kind))
 }
 

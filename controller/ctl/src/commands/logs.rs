@@ -56,7 +56,7 @@ pub(crate) async fn run(cluster: &Cluster, args: &LogsArgs) -> Result<()> {
     let query = query_of(args)?;
     let sources = apply::sources(cluster).await?;
     match sources.iter().find(|row| row.name == args.source) {
-        Some(row) if row.kind == holdfast_logs::KIND => {}
+        Some(row) if holdfast_specs::snapshots(&row.kind).is_log => {}
         Some(row) => {
             return Err(invalid(format!(
                 "{} is a {} source, not a log source",
@@ -90,7 +90,13 @@ pub(crate) async fn is_log_source(cluster: &Cluster, source: &SourceRef) -> bool
     let sources = apply::sources(cluster).await.unwrap_or_default();
     sources
         .iter()
-        .any(|row| row.name == *source && row.kind == holdfast_logs::KIND)
+        .any(|row| row.name == *source && holdfast_specs::snapshots(&row.kind).is_log)
+}
+
+/// The name of the kind that stores logs. A journal does not record the kind of its source.
+pub(crate) fn kind_name() -> &'static str {
+    let found = holdfast_specs::all().find(|kind| kind.snapshots.is_log);
+    found.map_or("", |kind| kind.name)
 }
 
 pub(crate) async fn restore(cluster: &Cluster, address: &Address, args: &RestoreArgs) -> Result<()> {
@@ -296,7 +302,7 @@ impl Writer {
         let gaps = read::run(&stored.journals, query, self).await?;
         Ok(LogRestoreReport {
             source: &stored.source,
-            source_kind: holdfast_logs::KIND,
+            source_kind: kind_name(),
             files: match self.dir.take() {
                 Some(dir) => dir.finish().map_err(lift)?,
                 None => self.logs.len() as u64,

@@ -37,7 +37,10 @@ pub(super) async fn create_token(page: Page, Form(fields): Form<Fields>) -> Repl
 }
 
 fn form(cluster: &Cluster, fields: &Fields) -> Value {
-    context! { fields => Serde(fields), is_loopback => are_loopback(&cluster.addresses.in_order()) }
+    let mut protect_examples = Vec::from_iter(holdfast_specs::all().filter_map(|kind| kind.protect.example));
+    // The commands that need no argument come first.
+    protect_examples.sort_by_key(|example| example.contains(' '));
+    context! { fields => Serde(fields), protect_examples, is_loopback => are_loopback(&cluster.addresses.in_order()) }
 }
 
 async fn issue(cluster: &Cluster, fields: &Fields) -> Result<Value> {

@@ -113,7 +113,7 @@ impl Control {
             for item in items.filter(|item| item.sources.is_empty()) {
                 if host.ignored.contains(&item.key()) {
                     summary.ignored += 1;
-                } else if matches!(item.kind.as_str(), "files" | "volumes") {
+                } else if holdfast_specs::protect(&item.kind).placement.is_file_tree() {
                     summary.file_systems += 1;
                 } else {
                     summary.servers += 1;

@@ -2,7 +2,7 @@
 
 use super::{
     RecoveredData,
-    location::{Location, kind, settings},
+    location::{Location, placement, settings},
 };
 use crate::{
     catalog::{
@@ -58,11 +58,8 @@ pub(crate) fn describe(view: &CatalogView, plan: &Name, data: &RecoveredData) ->
         since: data.since,
     };
     let roots = location.directories_for(true).unwrap_or_default();
-    item.kind = match kind(&original) {
-        "volumes" if !roots.is_empty() => "files",
-        kind => kind,
-    }
-    .into();
+    let becomes_files = placement(&original).trees_dir().is_some() && !roots.is_empty();
+    item.kind = if becomes_files { "files" } else { original.kind() }.into();
     item.roots = roots.iter().map(|root| root.to_string_lossy().into()).collect();
     item.exclude = location.excludes();
     item.on_change = original.on_change().is_some();
@@ -108,12 +105,14 @@ pub(crate) fn register(
         (None, Some(_)) => "postgres".into(),
         (None, None) => "files".into(),
     };
-    if new_kind != kind(&original) && (kind(&original), new_kind.as_str()) != ("volumes", "files") {
+    let has_named_trees = placement(&original).trees_dir().is_some();
+    let becomes_files = has_named_trees && new_kind == "files";
+    if new_kind != original.kind() && !becomes_files {
         let text = format!("a {new_kind} source cannot succeed {}", original.source);
         return Err(Error::refused(ErrorKind::Invalid, text));
     }
-    for (key, value) in old_document[kind(&original)].as_object().into_iter().flatten() {
-        let is_relative_to_roots = key == "exclude" && new_kind != "volumes";
+    for (key, value) in old_document[original.kind()].as_object().into_iter().flatten() {
+        let is_relative_to_roots = key == "exclude" && (becomes_files || !has_named_trees);
         if !HOST_SETTINGS.contains(&key.as_str()) && !is_relative_to_roots {
             document[&new_kind][key] = value.clone();
         }
@@ -153,7 +152,7 @@ pub(crate) fn register(
         replaces: existing.is_some_and(|existing| {
             existing.source != original.source
                 && existing.origin.as_ref() != Some(&origin)
-                && kind(&existing) == new_kind
+                && existing.kind() == new_kind
                 && is_replaceable(&existing)
         }),
         new: Box::new(new),

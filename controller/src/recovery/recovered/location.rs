@@ -6,15 +6,13 @@
 
 use crate::catalog::model::{MovedFiles, RestoreStep, Snapshot, Source};
 use holdfast_core::{Name, UnixMillis};
+use holdfast_kind::protect::Placement;
 use serde_json::{Value, json};
 use std::{
     ffi::OsStr,
     os::unix::ffi::OsStrExt as _,
     path::{Path, PathBuf},
 };
-
-/// The directory of the volumes in a snapshot.
-const VOLUMES_DIR: &str = "/volumes";
 
 /// Where a step has put the data of one source.
 pub(super) struct Location<'a> {
@@ -45,18 +43,19 @@ impl Location<'_> {
             return is_new || resembles_original;
         };
         if let Some(dirs) = self.directories_for(source.files.is_some()) {
-            let has_matching_kind = source.files.is_some() || kind(source) == kind(original);
+            let has_matching_kind = source.files.is_some() || source.kind() == original.kind();
             return has_matching_kind && dirs.iter().all(|dir| includes_path(source, dir));
         }
         let has_same_section = section(source) == self.target_section(original);
-        match (kind(original), kind(source)) {
+        match (original.kind(), source.kind()) {
             ("postgres", "postgres") => match source.system_id {
                 Some(id) => original.system_id.is_none_or(|original_id| original_id == id),
                 None => has_same_section || is_new,
             },
-            // A physical backup of the server includes the databases that were loaded from a dump.
-            ("postgres_dump", "postgres") => has_same_section || is_new,
-            (original_kind, source_kind) if original_kind != source_kind => false,
+            (original_kind, source_kind) if original_kind != source_kind => {
+                holdfast_specs::protect(original_kind).included_in == Some(source_kind)
+                    && (has_same_section || is_new)
+            }
             _ => {
                 has_same_section
                     || (self.target.into.is_none() && source.source.source == original.source.source)
@@ -81,14 +80,17 @@ impl Location<'_> {
             root.starts_with(self.prefix())
                 && (paths.is_empty() || paths.iter().any(|path| root.starts_with(path)))
         };
-        let original = self.original.filter(|original| kind(original) == "files");
+        let original = self
+            .original
+            .filter(|original| placement(original) == Placement::Trees);
         let all = original.map(roots).unwrap_or_default();
         all.into_iter().filter(|root| !is_selected(root)).collect()
     }
 
     /// Where the restored files are in the snapshots of `source`, if that is a file source.
     pub fn moved_files(&self, source: &Source) -> Option<MovedFiles> {
-        self.original.filter(|original| kind(original) != "git")?;
+        self.original
+            .filter(|original| placement(original) != Placement::Search)?;
         let dirs = self.directories_for(true).filter(|_| source.files.is_some())?;
         let (mut to, first) = (PathBuf::from(self.target.to.as_ref()?), dirs.first()?);
         let mut has_other_roots = roots(source).iter().any(|root| !dirs.contains(root));
@@ -106,13 +108,13 @@ impl Location<'_> {
         })
     }
 
-    /// The restored paths. Volumes that were restored to a directory have some only for a file source.
+    /// The restored paths. Named trees that were restored to a directory have some only for a file source.
     pub fn directories_for(&self, is_file_source: bool) -> Option<Vec<PathBuf>> {
-        if !is_file_source || kind(self.original?) != "volumes" {
+        let Some(trees_dir) = placement(self.original?).trees_dir().filter(|_| is_file_source) else {
             return self.directories();
-        }
+        };
         match &self.target.paths[..] {
-            [] => self.restored_paths(&[VOLUMES_DIR.into()]),
+            [] => self.restored_paths(&[trees_dir.into()]),
             paths => self.restored_paths(&Vec::from_iter(paths.iter().map(PathBuf::from))),
         }
     }
@@ -120,16 +122,16 @@ impl Location<'_> {
     /// The original's exclude patterns. They are relative to a root, so they are dropped unless the restored paths
     /// correspond to its roots.
     pub fn excludes(&self) -> Vec<String> {
-        let is_valid = |original: &&Source| match kind(original) {
-            "files" => {
+        let is_valid = |original: &&Source| match placement(original) {
+            Placement::Trees => {
                 !self.splits_root(original)
                     && self.restored_paths(&roots(original)).is_some_and(|all| {
                         self.directories()
                             .is_some_and(|dirs| dirs.iter().all(|dir| all.contains(dir)))
                     })
             }
-            "volumes" => {
-                self.target.paths.is_empty() && self.prefix().parent() == Some(Path::new(VOLUMES_DIR))
+            Placement::NamedTrees(dir) => {
+                self.target.paths.is_empty() && self.prefix().parent() == Some(Path::new(dir))
             }
             _ => false,
         };
@@ -154,13 +156,13 @@ impl Location<'_> {
     /// any of `existing`.
     pub fn proposal(&self, existing: &[Source]) -> Option<String> {
         let original = self.original?;
-        let (kind, target) = (kind(original), self.target);
+        let (kind, target) = (original.kind(), self.target);
         let mut document: Value = serde_json::from_str(&original.document).ok()?;
         let settings = document.get_mut(kind)?.as_object_mut()?;
         let mut name = original.source.source.as_str();
         let section = self.target_section(original);
-        match (kind, self.directories()) {
-            ("git", Some(dirs)) => {
+        match (placement(original), self.directories()) {
+            (Placement::Search, Some(dirs)) => {
                 settings.retain(|key, _| key != "remotes" && key != "exclude");
                 settings.insert("roots".into(), json!(dirs));
             }
@@ -170,11 +172,10 @@ impl Location<'_> {
                 }
                 settings.insert("roots".into(), json!(dirs));
             }
-            ("postgres", None) => {
+            (_, None) if kind == "postgres" => {
                 settings.remove("members");
             }
-            // The `agent.toml` section of a command source has the name of the source.
-            ("command", None) => name = &section,
+            (Placement::SourceName, None) => name = &section,
             (_, None) => {
                 settings.insert("instance".into(), json!(section));
                 if let Some(database) = target.rename.as_ref().or(target.database.as_ref()) {
@@ -217,10 +218,12 @@ impl Location<'_> {
     /// The restored paths, for the kinds whose data is a directory.
     fn directories(&self) -> Option<Vec<PathBuf>> {
         let original = self.original?;
-        match kind(original) {
-            "git" => Some(vec![self.target.to.as_ref()?.into()]),
-            "files" if self.target.paths.is_empty() => self.restored_paths(&roots(original)),
-            "files" => self.restored_paths(&Vec::from_iter(self.target.paths.iter().map(PathBuf::from))),
+        match placement(original) {
+            Placement::Search => Some(vec![self.target.to.as_ref()?.into()]),
+            Placement::Trees if self.target.paths.is_empty() => self.restored_paths(&roots(original)),
+            Placement::Trees => {
+                self.restored_paths(&Vec::from_iter(self.target.paths.iter().map(PathBuf::from)))
+            }
             _ => None,
         }
     }
@@ -250,13 +253,8 @@ impl Location<'_> {
     }
 }
 
-/// The key of a source's settings in its document.
-pub(crate) fn kind(source: &Source) -> &str {
-    match &source.spec {
-        Some(spec) => spec.kind.as_str(),
-        None if source.postgres.is_some() => "postgres",
-        None => "files",
-    }
+pub(super) fn placement(source: &Source) -> Placement {
+    holdfast_specs::protect(source.kind()).placement
 }
 
 pub(super) fn settings(source: &Source) -> Value {

@@ -11,7 +11,7 @@ use crate::{
     },
     error::Result,
     fleet::Fleet,
-    recovery::recovered::{self, RecoveredData, kind},
+    recovery::recovered::{self, RecoveredData},
 };
 use holdfast_core::{Name, SourceRef, UnixMillis};
 use std::collections::BTreeMap;
@@ -130,8 +130,9 @@ fn new_link(
 ) -> Option<Succession> {
     let step = &data.target;
     let is_omitted_by_all = |root| siblings.iter().all(|other| other.omitted_roots.contains(root));
-    let selects_volumes =
-        kind(original) == "volumes" && (step.strip_prefix.is_some() || !step.paths.is_empty());
+    let placement = holdfast_specs::protect(original.kind()).placement;
+    let selects_trees =
+        placement.trees_dir().is_some() && (step.strip_prefix.is_some() || !step.paths.is_empty());
     let mut renamed = step.map_namespaces.clone();
     renamed.extend(step.database.clone().zip(step.rename.clone()));
     Some(Succession {
@@ -142,7 +143,7 @@ fn new_link(
         since: data.since,
         state,
         is_reversed: false,
-        is_partial: data.is_partial || selects_volumes,
+        is_partial: data.is_partial || selects_trees,
         leaves_data: data.is_partial
             && (data.omitted_roots.is_empty() || data.omitted_roots.iter().any(is_omitted_by_all)),
         files: data.files.clone(),

@@ -16,5 +16,6 @@ pub static DESCRIPTOR: holdfast_kind::Descriptor = holdfast_kind::Descriptor {
     name: KIND,
     document: settings::DOCUMENT,
     snapshots: snapshots::SNAPSHOTS,
+    protect: holdfast_kind::protect::Protect::DEFAULT,
     restore: restore::RESTORE,
 };

@@ -1,5 +1,6 @@
 //! The settings and the descriptor of the source kind `command`.
 
+mod protect;
 mod restore;
 mod settings;
 mod snapshots;
@@ -14,5 +15,6 @@ pub static DESCRIPTOR: holdfast_kind::Descriptor = holdfast_kind::Descriptor {
     name: KIND,
     document: settings::DOCUMENT,
     snapshots: snapshots::SNAPSHOTS,
+    protect: protect::PROTECT,
     restore: restore::RESTORE,
 };

@@ -2,4 +2,7 @@
 
 use holdfast_kind::snapshots::Snapshots;
 
-pub(crate) const SNAPSHOTS: Snapshots = Snapshots {};
+pub(crate) const SNAPSHOTS: Snapshots = Snapshots {
+    is_log: true,
+    ..Snapshots::DEFAULT
+};

@@ -129,16 +129,7 @@ pub(super) fn update_losses<R: Read>(
 
 /// The kind of a source's data, which determines what is counted.
 pub(super) fn data_kind(source: &Source) -> DataKind {
-    match source.spec.as_ref().map(|spec| spec.kind.as_str()) {
-        None if source.postgres.is_some() => DataKind::Postgres,
-        None => DataKind::Files,
-        Some("postgres_dump") => DataKind::Dump,
-        Some("redis") => DataKind::Redis,
-        Some("git") => DataKind::Git,
-        Some("kubernetes") => DataKind::Kubernetes,
-        Some("command") => DataKind::Command,
-        Some(_) => DataKind::Other,
-    }
+    holdfast_specs::snapshots(source.kind()).data_kind
 }
 
 /// The bytes of a backup that the vault did not have before its job.

@@ -113,8 +113,8 @@ impl Current {
 /// Names the command that removes a source's login from its server, which deleting `agent` does not do.
 pub(super) fn advise_undo(source: &SourceRow, agent: &Name) {
     let document: Value = serde_json::from_str(&source.document_text).unwrap_or_default();
-    let kind = ["postgres", "redis"]
-        .into_iter()
+    let kind = holdfast_specs::all()
+        .filter_map(|kind| kind.protect.creates_login.then_some(kind.name))
         .find(|kind| document.get(kind).is_some());
     if let Some(kind) = kind.filter(|_| source.name.agent == *agent) {
         message!(

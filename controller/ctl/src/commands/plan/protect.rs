@@ -147,7 +147,9 @@ fn success_text(plan: &Name, current: &ExistingResources, moved: &[MovedSource])
                 &format!("Warning: {source} has no policy, so it is not backed up again automatically.\n");
         }
     }
-    let is_server = |document: &Value| document["files"].is_null() && document["git"].is_null();
+    let is_server = |document: &Value| {
+        holdfast_specs::all().all(|kind| !kind.protect.placement.has_roots() || document[kind.name].is_null())
+    };
     if moved
         .iter()
         .filter_map(|data| data.proposal.as_ref())

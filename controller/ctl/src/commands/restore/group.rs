@@ -296,16 +296,11 @@ fn kubernetes_members(group: &Name, members: Vec<RunSnapshot>) -> Result<Vec<Run
     Ok(selected)
 }
 
-/// The number of objects, if this is a Kubernetes snapshot.
+/// The number of objects, if this is a snapshot of a cluster's objects.
 fn count_objects(snapshot: &Snapshot) -> Option<u64> {
     let sealed = &snapshot.root().sealed;
-    sealed
-        .source_kind()
-        .filter(|kind| kind.as_str() == holdfast_kubernetes::KIND)?;
-    let tree = sealed
-        .trees
-        .iter()
-        .find(|tree| tree.path == holdfast_kubernetes::layout::ROOT.as_bytes())?;
+    let dir = holdfast_specs::snapshots(sealed.source_kind()?.as_str()).objects_dir?;
+    let tree = sealed.trees.iter().find(|tree| tree.path == dir.as_bytes())?;
     match tree.entry.kind {
         EntryKind::Dir { files, .. } => Some(files),
         _ => None,

@@ -13,9 +13,8 @@ use holdfast_core::{ErrorKind, Name, SnapshotId, count_of, shell};
 use holdfast_dump::undo::{Item, Outcome};
 use holdfast_proto::{job_state, v1};
 use holdfast_restore::{
-    Snapshot, bucket, shown,
+    Snapshot, shown,
     undo::files::{COUNTS_FINDING, Lost, RECREATED_FINDING, RESTORED_FINDING, Request},
-    volumes,
 };
 use serde_json::json;
 use std::{
@@ -140,20 +139,18 @@ async fn require_files(snapshot: &Snapshot, restore: &str) -> Result<()> {
     let backup = holdfast_restore::postgres::Backup::find(snapshot)
         .await
         .map_err(lift)?;
-    let hint = match snapshot.root().sealed.source_kind().map(Name::as_str) {
-        None if backup.is_none() => return Ok(()),
-        Some(bucket::KIND) => format!(
-            "to restore every object of that snapshot that the bucket lacks: {restore} --existing skip --into LOCATION \
-             --into-credentials FILE"
-        ),
-        Some(volumes::KIND) => format!("to copy the files back from a directory: {restore} --to DIR"),
-        _ => return Err(invalid("this source has no events about deleted files")),
+    let kind = snapshot.root().sealed.source_kind();
+    if kind.is_none() && backup.is_none() {
+        return Ok(());
+    }
+    let Some(hint) = kind.and_then(|kind| holdfast_specs::snapshots(kind.as_str()).undo_hint) else {
+        return Err(invalid("this source has no events about deleted files"));
     };
     Err(fault(
         ErrorKind::Unsupported,
         "the events of volumes and buckets cannot be undone in place",
     )
-    .with_hint(hint))
+    .with_hint(hint(restore)))
 }
 
 impl Prepared {

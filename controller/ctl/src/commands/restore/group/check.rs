@@ -1,9 +1,6 @@
 //! Checks a member's restore with a dry run, so that a group is refused before any of its members is written.
 
-use super::{
-    member::{Member, replays_to_time},
-    snapshots::Content,
-};
+use super::member::{Member, replays_to_time};
 use crate::{
     address::Address,
     cli::{RestoreArgs, RestoreLayout},
@@ -16,6 +13,7 @@ use crate::{
 };
 use holdfast_client::restore::{Work, prepare_without_keys, with_spool_hint};
 use holdfast_core::{ErrorKind, JobId, Name, UnixMillis, VaultId};
+use holdfast_kind::snapshots::Content;
 use holdfast_proto::v1;
 use holdfast_restore::{
     postgres::{Backup, find_recovery_path},

@@ -3,7 +3,7 @@
 
 use super::{
     member::{Member, RunSnapshot, complete_until},
-    snapshots::Content,
+    snapshots::content_of,
 };
 use crate::{
     address::{Address, At, parse_at},
@@ -15,6 +15,7 @@ use crate::{
 };
 use holdfast_client::{journal::journal_summary, latest, restore::refuse_rollback};
 use holdfast_core::{SourceRef, UnixMillis};
+use holdfast_kind::snapshots::Content;
 use holdfast_policy::{
     GroupDocument,
     consistency::{Mismatch, Restored, Role, exact_time, newest_database, oldest_files},
@@ -42,9 +43,9 @@ impl Roles {
             let source = &snapshot.row.source;
             let role = match defined_role(&sources, source) {
                 Some(role) => role,
-                None => match Content::of(snapshot).await? {
+                None => match content_of(snapshot).await? {
                     Content::Files | Content::Repositories => Role::Files,
-                    Content::Postgres | Content::Redis | Content::State => Role::Database,
+                    Content::Postgres | Content::Replayable | Content::State => Role::Database,
                 },
             };
             roles.insert(source.clone(), role);
@@ -264,7 +265,7 @@ fn defined_role(sources: &[v1::Source], source: &SourceRef) -> Option<Role> {
     let wanted = Some(holdfast_client::cluster::wire_source(source));
     let found = sources.iter().find(|found| found.r#ref == wanted)?;
     Some(match &found.spec {
-        Some(spec) => Role::of_kind(&spec.kind, &spec.settings),
+        Some(spec) => holdfast_specs::snapshots(&spec.kind).role_with(&spec.settings),
         None if found.postgres.is_some() => Role::Database,
         None => Role::Files,
     })

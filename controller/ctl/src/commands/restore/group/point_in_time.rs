@@ -8,7 +8,7 @@ use super::{
     check::check,
     consistency::ConsistentPoint,
     member::{Member, RunSnapshot, directory_of, duration_text, replays_to_time},
-    snapshots::{self, Content},
+    snapshots::{self, content_of},
 };
 use crate::{
     address::{Address, At},
@@ -20,6 +20,7 @@ use crate::{
 };
 use holdfast_client::Notice;
 use holdfast_core::{ErrorKind, SourceRef, UnixMillis};
+use holdfast_kind::snapshots::Content;
 use holdfast_net::Fault;
 use holdfast_policy::{GroupDocument, consistency::Role};
 use holdfast_restore::{
@@ -137,10 +138,10 @@ impl Planner<'_> {
         replay: Option<Member>,
         problem: Fault,
     ) -> Result<Member> {
-        let content = Content::of(snapshot).await?;
+        let content = content_of(snapshot).await?;
         let mut candidates = Vec::new();
         match (content, replay) {
-            (Content::Redis, Some(replay)) => candidates.push(Member {
+            (Content::Replayable, Some(replay)) => candidates.push(Member {
                 accepts_loss: true,
                 ..replay
             }),
@@ -155,7 +156,7 @@ impl Planner<'_> {
                     }));
                 }
             }
-            (Content::Postgres | Content::Redis, None) => {}
+            (Content::Postgres | Content::Replayable, None) => {}
             _ => return Err(problem),
         }
         if candidates.is_empty() {
@@ -174,7 +175,7 @@ impl Planner<'_> {
                     continue;
                 }
             };
-            if content == Content::Redis && member.replay_to.is_some() {
+            if content == Content::Replayable && member.replay_to.is_some() {
                 member.period.earliest = complete_until.min(self.at);
             }
             let since = exact_time(member.period.earliest);
@@ -224,10 +225,10 @@ impl Planner<'_> {
 
     /// Determines what a member contains, and its replay if it is continuous.
     async fn find_replay(&mut self, snapshot: &RunSnapshot) -> Result<(Content, Option<Member>)> {
-        let (content, source) = (Content::of(snapshot).await?, &snapshot.row.source);
+        let (content, source) = (content_of(snapshot).await?, &snapshot.row.source);
         let reason = match content {
             Content::Postgres => "WAL is replayed to the target",
-            Content::Redis => "commands are replayed to the target",
+            Content::Replayable => "commands are replayed to the target",
             _ => return Ok((content, None)),
         };
         let address = Address {

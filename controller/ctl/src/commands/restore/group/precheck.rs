@@ -3,7 +3,7 @@
 use super::{
     check::check,
     member::{Member, RunSnapshot},
-    snapshots::Content,
+    snapshots::content_of,
 };
 use crate::{
     cli::RestoreArgs,
@@ -11,6 +11,7 @@ use crate::{
     error::{Result, fault},
 };
 use holdfast_core::{ErrorKind, SourceRef};
+use holdfast_kind::snapshots::Content;
 use std::path::Path;
 
 /// Makes a dry run for each member, and reports all that fail. `contents` is the result of [`contents_of`].
@@ -69,7 +70,7 @@ pub(super) async fn check_all(
 pub(super) async fn contents_of(snapshots: &[RunSnapshot]) -> Result<Vec<(SourceRef, Content)>> {
     let mut contents = Vec::new();
     for snapshot in snapshots {
-        contents.push((snapshot.row.source.clone(), Content::of(snapshot).await?));
+        contents.push((snapshot.row.source.clone(), content_of(snapshot).await?));
     }
     Ok(contents)
 }

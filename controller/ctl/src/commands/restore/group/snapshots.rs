@@ -13,43 +13,25 @@ use crate::{
 };
 use holdfast_client::{data::Opener, latest, restore::refuse_rollback};
 use holdfast_core::UnixMillis;
+use holdfast_kind::snapshots::Content;
 use holdfast_repo::EntryKind;
-use holdfast_restore::{Difference, Snapshot, TreeEntry, bucket, compare, git, volumes};
+use holdfast_restore::{Difference, Snapshot, TreeEntry, compare};
 use parking_lot::Mutex;
 use std::{ops::ControlFlow, sync::Arc};
 
-/// What a member's snapshots contain, which determines the side of the target that they are taken from.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Content {
-    /// A physical PostgreSQL backup.
-    Postgres,
-    Redis,
-    /// Files or objects that rows may refer to. A surplus file is harmless, but a missing one is not.
-    Files,
-    /// Like `Files`, except that their number means nothing, because Git repacks them.
-    Repositories,
-    /// Any other state, such as a dump. A later snapshot would contain the changes that the user wants to undo.
-    State,
-}
-
-impl Content {
-    pub(super) async fn of(member: &RunSnapshot) -> Result<Self> {
-        // A user without keys can restore nothing but files.
-        let Some(snapshot) = &member.opened else {
-            return Ok(Self::Files);
-        };
-        let kind = snapshot.root().sealed.source_kind();
-        Ok(match kind.map(|kind| kind.as_str()) {
-            Some(holdfast_redis::KIND) => Self::Redis,
-            Some(bucket::KIND | volumes::KIND) => Self::Files,
-            Some(git::KIND) => Self::Repositories,
-            Some(_) => Self::State,
-            None => {
-                let backup = holdfast_restore::postgres::Backup::find(snapshot).await;
-                backup.map_err(lift)?.map_or(Self::Files, |_| Self::Postgres)
-            }
-        })
+/// What a member's snapshots contain.
+pub(super) async fn content_of(member: &RunSnapshot) -> Result<Content> {
+    // A user without keys can restore nothing but files.
+    let Some(snapshot) = &member.opened else {
+        return Ok(Content::Files);
+    };
+    if let Some(kind) = snapshot.root().sealed.source_kind() {
+        return Ok(holdfast_specs::snapshots(kind.as_str()).content);
     }
+    let backup = holdfast_restore::postgres::Backup::find(snapshot).await;
+    Ok(backup
+        .map_err(lift)?
+        .map_or(Content::Files, |_| Content::Postgres))
 }
 
 /// Chooses the snapshot that best represents `at`. `overwrites` means that the restore replaces existing data.
