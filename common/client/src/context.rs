@@ -5,7 +5,7 @@ use crate::{
     Notices,
     error::{Result, denied, invalid, io, lift, lift_display, not_found, unsupported},
 };
-use holdfast_core::{ClusterId, ErrorKind, Name};
+use holdfast_core::{ClusterId, Name};
 use holdfast_net::{
     Role,
     client::merged,
@@ -307,6 +307,8 @@ pub fn check_private(path: &Path) -> Result<()> {
 #[allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 pub mod tests {
     use super::*;
+    #[cfg(test)]
+    use holdfast_core::ErrorKind;
     use holdfast_net::{Identity, pki::RootCa};
 
     pub fn context(dir: &Path) -> Context {

@@ -10,7 +10,7 @@ use crate::{
     address::{Address, At},
     cluster::Cluster,
     context::Context,
-    error::{Result, fault, findings},
+    error::{Result, findings},
     output::{self, Format},
     rows::SnapshotRow,
 };

@@ -7,6 +7,7 @@ use crate::{
     keys,
     kv::Read,
     model::{ClosedJournal, Journal, SessionState, Source},
+    query::Queries,
 };
 use holdfast_core::Generation;
 use holdfast_core::SourceRef;
