@@ -18,7 +18,6 @@ pub mod cluster;
 mod compat;
 pub mod context;
 pub mod data;
-pub mod error;
 pub mod events;
 pub mod format;
 pub mod journal;
@@ -32,5 +31,6 @@ pub mod rows;
 pub mod search;
 mod streams;
 
+pub use holdfast_restore::fault as error;
 pub use notice::{Notice, Notices};
 pub use streams::{open_journal, open_streams};

@@ -6,14 +6,12 @@ mod backup;
 mod disaster;
 mod discover;
 mod drill;
-mod dump;
 mod events;
 mod examples;
 mod fleet;
 mod forced;
 mod groups;
 mod keys;
-mod kubernetes;
 mod logs;
 mod members;
 mod monitoring;
@@ -34,20 +32,18 @@ pub(crate) use backup::{BackupCommand, JobCommand, JournalCommand};
 pub(crate) use disaster::{DoctorArgs, ExportArgs, TakeoverArgs};
 pub(crate) use discover::{DiscoverArgs, DiscoverCommand};
 pub(crate) use drill::{DrillCommand, ReportFormat};
-pub(crate) use dump::DumpArgs;
 pub(crate) use events::EventsArgs;
 pub(crate) use fleet::{AddressCommand, AgentCommand, DeleteKind};
 pub(crate) use forced::{ForceArgs, FormerMemberArgs};
+pub(crate) use holdfast_restore::client::{DumpArgs, ExistingPolicy, GitArgs, KubernetesArgs, ServerArgs};
 pub(crate) use keys::{KeyArgs, KeyCommand};
-pub(crate) use kubernetes::{ExistingPolicy, KubernetesArgs};
 pub(crate) use logs::{LogFormat, LogsArgs};
 pub(crate) use members::{AddMembersArgs, ClusterCommand, SetAddressArgs};
 pub(crate) use monitoring::{ConsoleArgs, NotifyCommand, StatusArgs};
 pub(crate) use mount::{InstantCommand, MountArgs, StoreAccessArgs};
 pub(crate) use plan::{FollowArgs, PlanCommand, ProtectPlanArgs, RunPlanArgs};
 pub(crate) use restore::{
-    Action, FilesArgs, FindArgs, GitArgs, RecoverArgs, RestoreArgs, RestoreLayout, ServerArgs, TargetArgs,
-    Timeline,
+    Action, FilesArgs, FindArgs, RecoverArgs, RestoreArgs, RestoreLayout, TargetArgs, Timeline,
 };
 pub(crate) use setup::{CreateBackupArgs, PrimaryStoreArgs, SetupArgs};
 pub(crate) use site::SiteCommand;

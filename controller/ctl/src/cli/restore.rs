@@ -1,6 +1,6 @@
 //! Arguments of `restore`, `recover` and `find`.
 
-use super::OutputArgs;
+use super::{GitArgs, OutputArgs, ServerArgs};
 use clap::{Args, ValueEnum};
 use holdfast_core::Name;
 use holdfast_restore::{events::EventId, postgres::TimelineId};
@@ -66,76 +66,6 @@ impl RestoreArgs {
     pub(crate) fn dir(&self) -> &Path {
         self.to.as_deref().unwrap_or(Path::new(""))
     }
-}
-
-/// Options for restores into a running server, and for Redis and Valkey snapshots.
-#[derive(Debug, Args)]
-pub(crate) struct ServerArgs {
-    /// Restore into a running server instead of a directory. Takes redis://HOST:PORT, postgresql://USER@HOST:PORT/DATABASE,
-    /// a kubeconfig file, s3://BUCKET/PREFIX or azure://CONTAINER/PREFIX, or with --agent the name of a section in agent.toml.
-    #[arg(long, value_name = "SERVER", conflicts_with_all = ["to", "start", "in_place"])]
-    pub(crate) into: Option<String>,
-    /// Pass the data of a command snapshot to the standard input of this bash command, on this machine. The command starts after
-    /// all data has been downloaded to TMPDIR and verified.
-    #[arg(long, value_name = "COMMAND", conflicts_with_all = ["to", "into", "start", "in_place"], help_heading = "Command sources")]
-    pub(crate) into_command: Option<String>,
-    /// With --into: the keys to restore, as a SCAN pattern such as 'user:*'.
-    #[arg(long, value_name = "PATTERN", conflicts_with = "to", help_heading = "Redis")]
-    pub(crate) keys: Option<String>,
-    /// With --into: restore only this database (a name for PostgreSQL, a number for Redis).
-    #[arg(long, conflicts_with = "to")]
-    pub(crate) database: Option<String>,
-    /// With --into: overwrite keys, rows, objects or volumes that already exist. An existing PostgreSQL database is renamed and kept.
-    #[arg(long, conflicts_with = "to")]
-    pub(crate) replace: bool,
-    /// With --into: a file that contains the server's password.
-    #[arg(long, value_name = "FILE", conflicts_with = "to")]
-    pub(crate) password_file: Option<PathBuf>,
-    /// With --into: the CA certificates for TLS [default: the system's].
-    #[arg(long, value_name = "FILE", conflicts_with = "to")]
-    pub(crate) tls_ca_file: Option<PathBuf>,
-    /// The redis-server or valkey-server executable that loads the snapshot [default: found in PATH].
-    #[arg(long, value_name = "FILE", help_heading = "Redis")]
-    pub(crate) server_program: Option<PathBuf>,
-    /// With --into: restore only this volume, optionally under another name. May be repeated.
-    #[arg(
-        long = "volume",
-        value_name = "NAME[=TARGET]",
-        conflicts_with = "to",
-        requires = "into",
-        help_heading = "Volumes"
-    )]
-    pub(crate) volumes: Vec<String>,
-    /// With --into: the file with the endpoint and credentials of the target bucket.
-    #[arg(long, value_name = "FILE", conflicts_with = "to", help_heading = "Buckets")]
-    pub(crate) into_credentials: Option<PathBuf>,
-    /// With --into: restore only the objects whose keys begin with this prefix. May be repeated.
-    #[arg(
-        long = "key-prefix",
-        value_name = "PREFIX",
-        conflicts_with = "to",
-        help_heading = "Buckets"
-    )]
-    pub(crate) key_prefixes: Vec<String>,
-}
-
-/// Options for Git snapshots.
-#[derive(Debug, Args)]
-pub(crate) struct GitArgs {
-    /// Restore only this repository, such as team/app.git. The directory of --to becomes the repository.
-    #[arg(long, value_name = "NAME", conflicts_with_all = ["paths", "layout"], help_heading = "Git")]
-    pub(crate) repository: Option<String>,
-    /// Restore only this branch, tag or ref. With --in-place, add it to the existing repository at --to.
-    #[arg(
-        long = "ref",
-        value_name = "REF",
-        requires = "repository",
-        help_heading = "Git"
-    )]
-    pub(crate) reference: Option<String>,
-    /// Write the repository, or only --ref, as the file NAME.bundle in --to.
-    #[arg(long, requires = "repository", help_heading = "Git")]
-    pub(crate) bundle: bool,
 }
 
 /// Options that select the files to restore, their destination, and the handling of existing files.

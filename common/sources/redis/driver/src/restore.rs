@@ -14,8 +14,11 @@ pub mod undo;
 mod written;
 
 pub use holdfast_redis::KIND;
-pub use holdfast_restore_core::exact_time;
-pub use increment::{RECOVERED_UNTIL, ReplayOptions, position_of};
+pub use holdfast_restore_core::{
+    exact_time,
+    replay::{RECOVERED_UNTIL, ReplayOptions},
+};
+pub use increment::position_of;
 pub use keys::KeySelection;
 pub use modules::{MODULES_REMEDY, module_problem};
 pub use program::{Program, installed_programs};

@@ -4,7 +4,8 @@
 //! with the commands that were recorded after the snapshot.
 
 use super::{
-    increment::{Continuation, Increment, ReplayOptions},
+    ReplayOptions,
+    increment::{Continuation, Increment},
     program::{Program, list},
     server::{Purpose, Server},
 };

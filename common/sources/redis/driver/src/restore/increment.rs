@@ -11,40 +11,19 @@ use holdfast_redis::{
 };
 use holdfast_restore_core::{
     RestoreError, Result, Snapshot, StreamError, StreamReader, exact_time,
+    replay::{RECOVERED_UNTIL, ReplayOptions},
     restorer::{Report, RestoreJob},
 };
-use serde::{Deserialize, Serialize};
 use std::{
     cell::{Cell, RefCell},
     io::Write,
     sync::atomic::Ordering,
 };
 
-/// The name of the [`Report`] counter that holds the time up to which every command was restored.
-pub const RECOVERED_UNTIL: &str = "recovered_until_ms";
-
 /// Redis applies the current time to hash fields while it loads an AOF. Valkey does not.
 const FIELD_EXPIRY_WARNING: &str = "hash fields with an expiry time may be wrong or missing: Redis treats a field as expired \
     during the replay if an earlier expiry time of that field has passed, even if it was extended or removed in time; \
     SOURCE@SNAPSHOT restores a snapshot without this risk";
-
-/// How far the replication stream is replayed after the snapshot.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct ReplayOptions {
-    /// The target time; `None` replays the whole stream.
-    pub until: Option<UnixMillis>,
-    /// Restore an earlier state instead of refusing a target that cannot be reached.
-    pub accept_loss: bool,
-    /// Set if the caller does not know whether the snapshot is a base for replay. If it is not, only the snapshot is
-    /// restored, unless that would miss `until` for a continuous source.
-    pub if_possible: bool,
-    /// When the first base after the target finished. A refusal suggests this time.
-    pub next_base: Option<UnixMillis>,
-    /// Stop before the command at this position, and before its transaction. Agents that predate this option reject it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub before: Option<StreamPosition>,
-}
 
 /// A snapshot's position in the replication stream. Only Redis snapshots of continuous sources have one.
 ///

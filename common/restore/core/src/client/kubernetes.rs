@@ -4,10 +4,10 @@ use clap::{Args, ValueEnum};
 
 /// Options for Kubernetes snapshots.
 #[derive(Debug, Default, PartialEq, Eq, Args)]
-pub(crate) struct KubernetesArgs {
+pub struct KubernetesArgs {
     /// The context in the kubeconfig file of --into. It is required if the file has several.
     #[arg(long, value_name = "NAME", conflicts_with = "to", help_heading = "Kubernetes")]
-    pub(crate) kube_context: Option<String>,
+    pub kube_context: Option<String>,
     /// Restore only this namespace of the snapshot, with the definitions and volumes that it uses. May be repeated.
     #[arg(
         long = "namespace",
@@ -15,7 +15,7 @@ pub(crate) struct KubernetesArgs {
         conflicts_with = "to",
         help_heading = "Kubernetes"
     )]
-    pub(crate) namespaces: Vec<String>,
+    pub namespaces: Vec<String>,
     /// Restore a namespace under another name. May be repeated.
     #[arg(
         long = "map-namespace",
@@ -23,7 +23,7 @@ pub(crate) struct KubernetesArgs {
         conflicts_with = "to",
         help_heading = "Kubernetes"
     )]
-    pub(crate) map_namespaces: Vec<String>,
+    pub map_namespaces: Vec<String>,
     /// Restore only this resource or object, such as secrets, deployments.apps or configmaps/app. May be repeated.
     #[arg(
         long = "resource",
@@ -31,7 +31,7 @@ pub(crate) struct KubernetesArgs {
         conflicts_with = "to",
         help_heading = "Kubernetes"
     )]
-    pub(crate) resources: Vec<String>,
+    pub resources: Vec<String>,
     /// Do not restore this resource. May be repeated.
     #[arg(
         long = "exclude-resource",
@@ -39,13 +39,13 @@ pub(crate) struct KubernetesArgs {
         conflicts_with = "to",
         help_heading = "Kubernetes"
     )]
-    pub(crate) exclude_resources: Vec<String>,
+    pub exclude_resources: Vec<String>,
     /// The policy for objects that already exist [default: skip for Kubernetes, fail for a bucket].
     #[arg(long, value_name = "POLICY", conflicts_with_all = ["to", "replace"], help_heading = "Kubernetes")]
-    pub(crate) existing: Option<ExistingPolicy>,
+    pub existing: Option<ExistingPolicy>,
     /// Also restore the status of custom resources.
     #[arg(long, conflicts_with = "to", help_heading = "Kubernetes")]
-    pub(crate) restore_status: bool,
+    pub restore_status: bool,
     /// Use another storage class for claims. May be repeated.
     #[arg(
         long = "map-storage-class",
@@ -53,7 +53,7 @@ pub(crate) struct KubernetesArgs {
         conflicts_with = "to",
         help_heading = "Kubernetes"
     )]
-    pub(crate) map_storage_classes: Vec<String>,
+    pub map_storage_classes: Vec<String>,
     /// Create the volumes that were on one node on another. May be repeated.
     #[arg(
         long = "map-node",
@@ -61,13 +61,13 @@ pub(crate) struct KubernetesArgs {
         conflicts_with = "to",
         help_heading = "Kubernetes"
     )]
-    pub(crate) map_nodes: Vec<String>,
+    pub map_nodes: Vec<String>,
     /// Do not restore the contents of claims. Claims are bound to their original volumes if possible.
     #[arg(long, conflicts_with = "to", help_heading = "Kubernetes")]
-    pub(crate) no_claim_contents: bool,
+    pub no_claim_contents: bool,
     /// Request more space for a claim that is smaller than its files.
     #[arg(long, conflicts_with = "to", help_heading = "Kubernetes")]
-    pub(crate) enlarge_claims: bool,
+    pub enlarge_claims: bool,
     /// The image of the temporary Pods that fill claims. It needs GNU tar and coreutils [default: debian:stable-slim].
     #[arg(
         long,
@@ -75,18 +75,18 @@ pub(crate) struct KubernetesArgs {
         conflicts_with = "to",
         help_heading = "Kubernetes"
     )]
-    pub(crate) helper_image: Option<String>,
+    pub helper_image: Option<String>,
     /// Do not run those Pods as root, for example on NFS with root_squash. One user then owns all files of a claim.
     #[arg(long, conflicts_with = "to", help_heading = "Kubernetes")]
-    pub(crate) unprivileged_helper: bool,
+    pub unprivileged_helper: bool,
     /// The members that the dry run of a group has already covered.
     #[arg(skip)]
-    pub(crate) with_sources: Vec<holdfast_core::SourceRef>,
+    pub with_sources: Vec<holdfast_core::SourceRef>,
 }
 
 /// The policy for existing objects in Kubernetes or in a bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum ExistingPolicy {
+pub enum ExistingPolicy {
     /// Keep them.
     Skip,
     /// Update them to the state in the snapshot.

@@ -4,10 +4,10 @@ use clap::Args;
 
 /// Options for PostgreSQL dumps, and for tables or a database of a physical backup.
 #[derive(Debug, Default, PartialEq, Eq, Args)]
-pub(crate) struct DumpArgs {
+pub struct DumpArgs {
     /// With --into: restore only this table, from a dump or a physical backup. A missing table is created, and existing rows are kept. May be repeated; all tables are restored in one transaction.
     #[arg(long, value_name = "SCHEMA.TABLE", conflicts_with_all = ["to", "paths"], help_heading = "PostgreSQL")]
-    pub(crate) table: Vec<String>,
+    pub table: Vec<String>,
     /// With --table: restore only the rows that match this SQL condition.
     #[arg(
         long = "where",
@@ -16,10 +16,10 @@ pub(crate) struct DumpArgs {
         conflicts_with = "to",
         help_heading = "PostgreSQL"
     )]
-    pub(crate) condition: Option<String>,
+    pub condition: Option<String>,
     /// With --table: whether the triggers of an existing table fire for the restored rows. Required if it has any.
     #[arg(long, value_name = "MODE", value_parser = ["fire", "disable"], requires = "table", conflicts_with = "to", help_heading = "PostgreSQL")]
-    pub(crate) triggers: Option<String>,
+    pub triggers: Option<String>,
     /// With --into: the search path during the load, for functions that use names without a schema.
     #[arg(
         long,
@@ -27,7 +27,7 @@ pub(crate) struct DumpArgs {
         conflicts_with = "to",
         help_heading = "PostgreSQL"
     )]
-    pub(crate) search_path: Option<String>,
+    pub search_path: Option<String>,
     /// With --into: restore the table or database under this name.
     #[arg(
         long = "as",
@@ -35,14 +35,14 @@ pub(crate) struct DumpArgs {
         conflicts_with = "to",
         help_heading = "PostgreSQL"
     )]
-    pub(crate) rename: Option<String>,
+    pub rename: Option<String>,
     /// With --database: also create the roles that the server lacks. A restore of all databases does so by default.
     #[arg(long, conflicts_with_all = ["to", "table"], help_heading = "PostgreSQL")]
-    pub(crate) globals: bool,
+    pub globals: bool,
     /// With --into: do not restore ownership and privileges.
     #[arg(long, conflicts_with = "to", help_heading = "PostgreSQL")]
-    pub(crate) no_owner: bool,
+    pub no_owner: bool,
     /// With --into: the number of connections that load a database [default: the number of cores, up to 4].
     #[arg(long, value_name = "NUMBER", conflicts_with = "to", value_parser = clap::value_parser!(u8).range(1..=64), help_heading = "PostgreSQL")]
-    pub(crate) jobs: Option<u8>,
+    pub jobs: Option<u8>,
 }
