@@ -1,5 +1,7 @@
 //! The replay of a source's stream after one of its snapshots.
 
+use crate::{Result, Snapshot, StreamReader};
+use async_trait::async_trait;
 use holdfast_core::{StreamPosition, UnixMillis};
 use serde::{Deserialize, Serialize};
 
@@ -22,4 +24,30 @@ pub struct ReplayOptions {
     /// Stop before the command at this position, and before its transaction. Agents that predate this option reject it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub before: Option<StreamPosition>,
+}
+
+/// The changes to replay after a snapshot.
+#[derive(Debug, Clone)]
+pub struct StreamReplay {
+    /// Where the replay stops.
+    pub options: ReplayOptions,
+    /// The streams of the source's journal.
+    pub streams: StreamReader,
+}
+
+/// Where a snapshot of a continuous source is in that source's stream.
+#[derive(Debug, Clone, Copy)]
+pub struct Position {
+    /// The position from which a replay starts; `None` if the stream was not being stored when the snapshot was taken.
+    pub in_journal: Option<StreamPosition>,
+}
+
+/// What the selection of a base needs to know about a kind with a stream. The kind's restorer applies the changes.
+#[async_trait]
+pub trait Replay: Sync {
+    /// Reads the position of a snapshot of this kind; `None` if its source was not continuous.
+    ///
+    /// # Errors
+    /// If the snapshot cannot be read.
+    async fn position(&self, snapshot: &Snapshot) -> Result<Option<Position>>;
 }
