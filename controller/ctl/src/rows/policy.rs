@@ -2,7 +2,7 @@
 
 use super::or_dash;
 use crate::{
-    error::{Result, lift_display},
+    error::lift_display,
     output::{Row, count_of, short_time, time},
 };
 use holdfast_client::row;
