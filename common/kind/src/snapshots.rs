@@ -20,6 +20,8 @@ pub struct Snapshots {
     /// Explains how to recover the files that an event deleted, if `undo` cannot restore them in place. `restore` is the
     /// command that restores the last snapshot that has them.
     pub undo_hint: Option<fn(restore: &str) -> String>,
+    /// Returns the setting in which a backup job receives the start time of its group's run, if the source needs it.
+    pub run_start: fn(settings: &mut Value) -> Option<&mut Value>,
 }
 
 impl Snapshots {
@@ -32,6 +34,7 @@ impl Snapshots {
         is_log: false,
         objects_dir: None,
         undo_hint: None,
+        run_start: |_| None,
     };
 
     /// Calls [`role`](Self::role) with the JSON text of a source's settings.

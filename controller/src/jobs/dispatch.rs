@@ -130,19 +130,17 @@ pub(crate) async fn offer(catalog: &Catalog, hub: &Hub, job: &Job) -> Result<()>
     Ok(())
 }
 
-/// Tells a Kubernetes source that shares its claims with other nodes when its group's run started. It can then notice a
-/// claim that has moved to a node which was already read.
+/// Adds the start time of the group's current run to the settings of a source that needs it.
 fn with_run_start(view: &CatalogView, job: &Job, mut spec: SourceSpec) -> Result<SourceSpec> {
     let mut settings: serde_json::Value = serde_json::from_str(&spec.settings).unwrap_or_default();
-    if spec.kind == "kubernetes"
-        && settings["claims"]["other_nodes"].is_object()
+    if let Some(setting) = (holdfast_specs::snapshots(&spec.kind).run_start)(&mut settings)
         && let Some(group) = view.group_of(&job.source)?
         && let Some(newest) = view.find_group_run(&group.spec.name, |_| true)?
         && newest.condition == Condition::Running
         // The first member has no predecessor.
         && newest.run.started_at > 0
     {
-        settings["claims"]["run_started_at"] = newest.run.started_at.into();
+        *setting = newest.run.started_at.into();
         spec.settings = settings.to_string();
     }
     Ok(spec)

@@ -14,11 +14,7 @@ use serde_json::{Map, Value};
 
 /// Returns the restore rules of a source's kind. Fails if a plan cannot restore the kind.
 pub(super) fn rules_of(source: &Source) -> Result<&'static Restore> {
-    let name = match &source.spec {
-        Some(spec) => spec.kind.as_str(),
-        None if source.postgres.is_some() => "postgres",
-        None => "files",
-    };
+    let name = source.kind();
     // Files and PostgreSQL are valid only with their typed records.
     let is_valid = source.spec.is_none() || !matches!(name, "files" | "postgres");
     let rules = holdfast_specs::find(name).map(|kind| &kind.restore);

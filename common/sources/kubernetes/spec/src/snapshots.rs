@@ -9,5 +9,11 @@ pub(crate) const SNAPSHOTS: Snapshots = Snapshots {
         false => Role::Files,
     },
     objects_dir: Some("/kubernetes"),
+    // A source that shares its claims with other nodes can then notice a claim that has moved to a node which was
+    // already read.
+    run_start: |settings| match settings["claims"]["other_nodes"].is_object() {
+        true => Some(&mut settings["claims"]["run_started_at"]),
+        false => None,
+    },
     ..Snapshots::DEFAULT
 };
