@@ -1,6 +1,7 @@
 //! The YAML documents that `apply`, `diff` and `delete` read, and the `Source` document in particular.
 
 mod bounds;
+mod fields;
 mod input;
 mod kinds;
 mod limits;
@@ -14,115 +15,24 @@ use crate::error::{Result, invalid, lift_display};
 use holdfast_core::{Name, SourceRef};
 use holdfast_net::host_limits;
 use holdfast_proto::v1::{self, FilesSpec, PostgresSpec};
-use holdfast_restore::command;
+use holdfast_specs::Settings;
 use limits::Limits;
-use postgres::Postgres;
-use serde::{Deserialize, Serialize};
 
 /// Maximum size of a document file, in bytes.
 pub(crate) const FILE_MAX: usize = 1024 * 1024;
-/// Maximum number of root paths, and of exclude patterns, in one source.
-const LIST_MAX: usize = 256;
-/// Maximum length of a path or pattern, equal to `PATH_MAX`.
-const TEXT_MAX: usize = 4096;
-/// The accepted delays of `on_change`.
-const ON_CHANGE_MS: std::ops::RangeInclusive<u64> = 1000..=3_600_000;
 
-/// A document of kind Source.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+/// A document of kind Source. Its settings and limits may be written at the top level or under `spec`.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SourceDocument {
-    kind: Kind,
     /// `agent/name`.
     pub name: SourceRef,
-    /// A file source's settings. These and the settings of the other kinds may also be written under `spec`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    files: Option<Files>,
-    /// A command source, instead of `files`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    command: Option<command::Settings>,
-    /// A PostgreSQL source's settings, instead of `files`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    postgres: Option<Postgres>,
-    /// A Redis source's settings.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    redis: Option<holdfast_redis::Settings>,
-    /// A PostgreSQL dump source's settings.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    postgres_dump: Option<holdfast_dump::Settings>,
-    /// A Git source's settings.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    git: Option<holdfast_restore::git::Settings>,
-    /// A Kubernetes source's settings.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    kubernetes: Option<holdfast_kubernetes::Settings>,
-    /// The settings of a source of Docker or Podman volumes.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    volumes: Option<holdfast_restore::volumes::Settings>,
-    /// A bucket source's settings.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    bucket: Option<holdfast_restore::bucket::Settings>,
-    /// A log source's settings.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    logs: Option<holdfast_logs::Settings>,
-    /// Resource limits for the source's jobs.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    limits: Option<Limits>,
+    /// The settings of the source's kind. A valid document has exactly one entry.
+    settings: Vec<Settings>,
+    /// Resource limits for the source's jobs. A valid document has at most one entry.
+    limits: Vec<Limits>,
     /// The source's policy, or `none`. If omitted, a new source gets `standard` and an existing source keeps its
     /// policy.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) policy: Option<Name>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    spec: Option<Spec>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-enum Kind {
-    Source,
-}
-
-/// The settings of a source, if they are nested under `spec` instead of written at the top level.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Spec {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    command: Option<command::Settings>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    files: Option<Files>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    postgres: Option<Postgres>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    redis: Option<holdfast_redis::Settings>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    postgres_dump: Option<holdfast_dump::Settings>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    git: Option<holdfast_restore::git::Settings>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    kubernetes: Option<holdfast_kubernetes::Settings>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    volumes: Option<holdfast_restore::volumes::Settings>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    bucket: Option<holdfast_restore::bucket::Settings>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    logs: Option<holdfast_logs::Settings>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    limits: Option<Limits>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Files {
-    /// Absolute paths of the directories or files to back up.
-    roots: Vec<String>,
-    /// Patterns in gitignore's form, relative to each root.
-    #[serde(default)]
-    exclude: Vec<String>,
-    /// Descend into other file systems that are mounted below a root.
-    #[serde(default)]
-    cross_mounts: bool,
-    /// Back up when files have changed and then stayed unchanged for this duration.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    on_change: Option<String>,
 }
 
 /// A source's kind and settings, in wire format.
@@ -136,73 +46,30 @@ pub enum SourceSpec {
     Other(v1::SourceSpec),
 }
 
-/// A source's kind and settings, borrowed from the document.
-enum KindSettings<'d> {
-    Command(&'d command::Settings),
-    Files(&'d Files),
-    Postgres(&'d Postgres),
-    PostgresDump(&'d holdfast_dump::Settings),
-    Redis(&'d holdfast_redis::Settings),
-    Git(&'d holdfast_restore::git::Settings),
-    Kubernetes(&'d holdfast_kubernetes::Settings),
-    Volumes(&'d holdfast_restore::volumes::Settings),
-    Bucket(&'d holdfast_restore::bucket::Settings),
-    Logs(&'d holdfast_logs::Settings),
+/// Lists the keys of the source kinds for a message.
+fn kind_keys() -> String {
+    let mut keys: Vec<String> = holdfast_specs::all()
+        .map(|kind| format!("`{}`", kind.name))
+        .collect();
+    let last = keys.pop().unwrap_or_default();
+    format!("{} and {last}", keys.join(", "))
 }
 
 impl SourceDocument {
     /// Returns the settings of the one source kind that the document must specify.
-    fn kind_settings(&self) -> Result<KindSettings<'_>> {
-        let nested = self.spec.as_ref();
-        let all = [
-            self.command.as_ref().map(KindSettings::Command),
-            nested
-                .and_then(|spec| spec.command.as_ref())
-                .map(KindSettings::Command),
-            self.files.as_ref().map(KindSettings::Files),
-            self.postgres.as_ref().map(KindSettings::Postgres),
-            nested
-                .and_then(|spec| spec.files.as_ref())
-                .map(KindSettings::Files),
-            nested
-                .and_then(|spec| spec.postgres.as_ref())
-                .map(KindSettings::Postgres),
-            self.postgres_dump.as_ref().map(KindSettings::PostgresDump),
-            nested
-                .and_then(|spec| spec.postgres_dump.as_ref())
-                .map(KindSettings::PostgresDump),
-            self.redis.as_ref().map(KindSettings::Redis),
-            nested
-                .and_then(|spec| spec.redis.as_ref())
-                .map(KindSettings::Redis),
-            self.git.as_ref().map(KindSettings::Git),
-            nested.and_then(|spec| spec.git.as_ref()).map(KindSettings::Git),
-            self.kubernetes.as_ref().map(KindSettings::Kubernetes),
-            nested
-                .and_then(|spec| spec.kubernetes.as_ref())
-                .map(KindSettings::Kubernetes),
-            self.volumes.as_ref().map(KindSettings::Volumes),
-            nested
-                .and_then(|spec| spec.volumes.as_ref())
-                .map(KindSettings::Volumes),
-            self.bucket.as_ref().map(KindSettings::Bucket),
-            nested
-                .and_then(|spec| spec.bucket.as_ref())
-                .map(KindSettings::Bucket),
-            self.logs.as_ref().map(KindSettings::Logs),
-            nested.and_then(|spec| spec.logs.as_ref()).map(KindSettings::Logs),
-        ];
-        let mut found = all.into_iter().flatten();
-        match (found.next(), found.next()) {
-            (Some(settings), None) => Ok(settings),
-            (None, _) => Err(
-                invalid(format!("source {}: one of `files`, `postgres`, `postgres_dump`, `redis`, `git`, `kubernetes`, `volumes`, `bucket`, `logs` and `command` is required", self.name)).with_hint(
-                    "add, for example, `files: {roots: [/srv/uploads]}`, `postgres: {}` or `redis: {}`",
-                ),
-            ),
-            (Some(_), Some(_)) => Err(invalid(format!(
-                "source {}: only one of `files`, `postgres`, `postgres_dump`, `redis`, `git`, `kubernetes`, `volumes`, `bucket`, `logs` and `command` may be set, and only once, at the top level or under `spec`",
-                self.name
+    fn kind_settings(&self) -> Result<&Settings> {
+        match &self.settings[..] {
+            [settings] => Ok(settings),
+            [] => Err(invalid(format!(
+                "source {}: one of {} is required",
+                self.name,
+                kind_keys()
+            ))
+            .with_hint("add, for example, `files: {roots: [/srv/uploads]}`, `postgres: {}` or `redis: {}`")),
+            _ => Err(invalid(format!(
+                "source {}: only one of {} may be set, and only once, at the top level or under `spec`",
+                self.name,
+                kind_keys()
             ))
             .with_hint("a host can have several sources; write one document for each")),
         }
@@ -214,72 +81,18 @@ impl SourceDocument {
     /// `Invalid` if the settings are missing or given more than once.
     pub fn spec(&self) -> Result<SourceSpec> {
         Ok(match self.kind_settings()? {
-            KindSettings::Command(settings) => SourceSpec::Other(v1::SourceSpec {
-                kind: command::KIND.into(),
+            Settings::Files(files) => SourceSpec::Files(FilesSpec {
+                roots: files.roots.clone(),
+                exclude: files.exclude.clone(),
+                cross_mounts: files.cross_mounts,
+                on_change: files.on_change.clone().unwrap_or_default(),
+            }),
+            Settings::Postgres(settings) => SourceSpec::Postgres(postgres::spec(settings, &self.name)),
+            settings => SourceSpec::Other(v1::SourceSpec {
+                kind: settings.kind().into(),
                 settings: serde_json::to_string(settings).map_err(lift_display)?,
                 members: Vec::new(),
-                journal: String::new(),
-            }),
-            KindSettings::Files(files) => {
-                let Files {
-                    roots,
-                    exclude,
-                    cross_mounts,
-                    on_change,
-                } = files.clone();
-                SourceSpec::Files(FilesSpec {
-                    roots,
-                    exclude,
-                    cross_mounts,
-                    on_change: on_change.unwrap_or_default(),
-                })
-            }
-            KindSettings::Postgres(postgres) => SourceSpec::Postgres(postgres.spec(&self.name)),
-            KindSettings::PostgresDump(settings) => SourceSpec::Other(v1::SourceSpec {
-                kind: holdfast_dump::KIND.into(),
-                settings: serde_json::to_string(settings).map_err(lift_display)?,
-                members: Vec::new(),
-                journal: String::new(),
-            }),
-            KindSettings::Kubernetes(settings) => SourceSpec::Other(v1::SourceSpec {
-                kind: holdfast_kubernetes::KIND.into(),
-                settings: serde_json::to_string(settings).map_err(lift_display)?,
-                members: Vec::new(),
-                journal: String::new(),
-            }),
-            KindSettings::Volumes(settings) => SourceSpec::Other(v1::SourceSpec {
-                kind: holdfast_restore::volumes::KIND.into(),
-                settings: serde_json::to_string(settings).map_err(lift_display)?,
-                members: Vec::new(),
-                journal: String::new(),
-            }),
-            KindSettings::Bucket(settings) => SourceSpec::Other(v1::SourceSpec {
-                kind: holdfast_restore::bucket::KIND.into(),
-                settings: serde_json::to_string(settings).map_err(lift_display)?,
-                members: Vec::new(),
-                journal: String::new(),
-            }),
-            KindSettings::Redis(settings) => SourceSpec::Other(v1::SourceSpec {
-                kind: holdfast_redis::KIND.into(),
-                settings: settings
-                    .check()
-                    .map_err(|error| invalid(format!("source {}: {error}", self.name)))
-                    .and_then(|()| serde_json::to_string(settings).map_err(lift_display))?,
-                members: Vec::new(),
-                journal: if settings.continuous { "continuous" } else { "" }.into(),
-            }),
-            KindSettings::Logs(settings) => SourceSpec::Other(v1::SourceSpec {
-                kind: holdfast_logs::KIND.into(),
-                settings: serde_json::to_string(settings).map_err(lift_display)?,
-                members: Vec::new(),
-                // A log source has only a journal, and no snapshots.
-                journal: "only".into(),
-            }),
-            KindSettings::Git(settings) => SourceSpec::Other(v1::SourceSpec {
-                kind: holdfast_restore::git::KIND.into(),
-                settings: serde_json::to_string(settings).map_err(lift_display)?,
-                members: Vec::new(),
-                journal: String::new(),
+                journal: settings.inner().journal().into(),
             }),
         })
     }
@@ -291,15 +104,12 @@ impl SourceDocument {
     }
 
     fn limits(&self) -> Result<Option<&Limits>> {
-        match (
-            self.limits.as_ref(),
-            self.spec.as_ref().and_then(|spec| spec.limits.as_ref()),
-        ) {
-            (Some(_), Some(_)) => Err(invalid(format!(
+        match &self.limits[..] {
+            [_, _, ..] => Err(invalid(format!(
                 "source {}: `limits` is set both at the top level and under `spec`",
                 self.name
             ))),
-            (top_level, nested) => Ok(top_level.or(nested)),
+            limits => Ok(limits.first()),
         }
     }
 
@@ -322,34 +132,10 @@ impl SourceDocument {
     /// # Errors
     /// Same as [`Self::spec`].
     pub(crate) fn normalized(&self) -> Result<Self> {
-        let mut canonical = Self {
-            kind: self.kind,
-            name: self.name.clone(),
-            command: None,
-            files: None,
-            postgres: None,
-            postgres_dump: None,
-            redis: None,
-            git: None,
-            kubernetes: None,
-            volumes: None,
-            bucket: None,
-            logs: None,
-            limits: self.limits()?.cloned(),
-            policy: self.policy.clone(),
-            spec: None,
-        };
-        match self.kind_settings()? {
-            KindSettings::Command(settings) => canonical.command = Some(settings.clone()),
-            KindSettings::Files(files) => canonical.files = Some(files.clone()),
-            KindSettings::Postgres(postgres) => canonical.postgres = Some(postgres.normalized(&self.name)),
-            KindSettings::PostgresDump(settings) => canonical.postgres_dump = Some(settings.clone()),
-            KindSettings::Redis(settings) => canonical.redis = Some(settings.clone()),
-            KindSettings::Git(settings) => canonical.git = Some(settings.clone()),
-            KindSettings::Kubernetes(settings) => canonical.kubernetes = Some(settings.clone()),
-            KindSettings::Volumes(settings) => canonical.volumes = Some(settings.clone()),
-            KindSettings::Bucket(settings) => canonical.bucket = Some(settings.clone()),
-            KindSettings::Logs(settings) => canonical.logs = Some(settings.clone()),
+        self.limits()?;
+        let mut canonical = self.clone();
+        if let Settings::Postgres(settings) = self.kind_settings()? {
+            canonical.settings = vec![Settings::Postgres(settings.normalized(&self.name))];
         }
         Ok(canonical)
     }
@@ -379,105 +165,10 @@ impl SourceDocument {
     }
 
     fn check(&self) -> Result<()> {
-        if let KindSettings::Files(files) = self.kind_settings()? {
-            self.check_files(files)?;
-        }
-        if let KindSettings::Git(settings) = self.kind_settings()? {
-            settings
-                .check()
-                .map_err(|reason| invalid(format!("source {}: {reason}", self.name)))?;
-        }
-        if let KindSettings::Kubernetes(settings) = self.kind_settings()? {
-            settings
-                .check()
-                .map_err(|error| invalid(format!("source {}: {error}", self.name)))?;
-        }
-        if let KindSettings::Volumes(settings) = self.kind_settings()? {
-            self.check_on_change(settings.on_change.as_deref())?;
-            settings
-                .check()
-                .map_err(|reason| invalid(format!("source {}: {reason}", self.name)))?;
-        }
-        if let KindSettings::Bucket(settings) = self.kind_settings()? {
-            settings
-                .check()
-                .map_err(|reason| invalid(format!("source {}: {reason}", self.name)))?;
-        }
-        if let KindSettings::Logs(settings) = self.kind_settings()? {
-            settings
-                .check()
-                .map_err(|reason| invalid(format!("source {}: {reason}", self.name)))?;
-        }
+        let checked = self.kind_settings()?.inner().validate();
+        checked.map_err(|reason| invalid(format!("source {}: {reason}", self.name)))?;
         self.wire_limits().map(|_| ())
     }
-
-    fn check_on_change(&self, delay: Option<&str>) -> Result<()> {
-        let is_delay =
-            |text: &str| holdfast_policy::millis(text).is_some_and(|ms| ON_CHANGE_MS.contains(&ms));
-        if delay.is_none_or(is_delay) {
-            return Ok(());
-        }
-        Err(invalid(format!(
-            "source {}: `on_change` must be a duration from 1s to 1h, for example 10s",
-            self.name
-        )))
-    }
-
-    fn check_files(&self, files: &Files) -> Result<()> {
-        let Files {
-            roots,
-            exclude,
-            cross_mounts: _,
-            on_change,
-        } = files;
-        let reject = |reason: String| Err(invalid(format!("source {}: {reason}", self.name)));
-        self.check_on_change(on_change.as_deref())?;
-        if roots.is_empty() {
-            return reject("`roots` is empty; specify at least one directory or file".into());
-        }
-        if roots.len() > LIST_MAX || exclude.len() > LIST_MAX {
-            return reject(format!("more than {LIST_MAX} roots or patterns"));
-        }
-        for root in roots {
-            if !root.starts_with('/') || root.len() > TEXT_MAX || root.contains('\0') {
-                return reject(format!("root {root:?} is not an absolute path"));
-            }
-            if root.split('/').any(|part| part == ".." || part == ".") {
-                return reject(format!("root {root:?} contains `.` or `..`"));
-            }
-        }
-        if let Some((root, outer)) = find_nested_root(roots) {
-            return reject(format!(
-                "root {root:?} is inside root {outer:?}, which already includes it; remove it, and if another \
-                 file system is mounted there, define a separate source or set `cross_mounts: true`"
-            ));
-        }
-        match exclude
-            .iter()
-            .find(|pattern| pattern.is_empty() || pattern.len() > TEXT_MAX)
-        {
-            Some(pattern) => reject(format!("{pattern:?} is not a valid pattern")),
-            None => Ok(()),
-        }
-    }
-}
-
-/// Finds a root that is inside another root or equal to it. Returns `(inner, outer)`.
-fn find_nested_root(roots: &[String]) -> Option<(&str, &str)> {
-    // Compare by components, since `/srv//a` equals `/srv/a`. After sorting, a root's first descendant follows it
-    // directly.
-    let mut sorted: Vec<(Vec<&str>, &str)> = roots
-        .iter()
-        .map(|root| {
-            let names = root.split('/').filter(|name| !name.is_empty());
-            (names.collect(), root.as_str())
-        })
-        .collect();
-    sorted.sort();
-    sorted.windows(2).find_map(|pair| match pair {
-        [(outer, outer_root), (names, root)] if names.starts_with(outer) => Some((*root, *outer_root)),
-        _ => None,
-    })
 }
 
 #[cfg(test)]
@@ -527,6 +218,41 @@ mod tests {
         );
         let fault = parse(&format!("{GOOD}limits: {{bandwith: 1MiB}}\n")).unwrap_err();
         assert_eq!(fault.hint.as_deref(), Some("did you mean `bandwidth`?"));
+    }
+
+    #[test]
+    fn the_example_of_every_kind_is_valid_and_keeps_its_form() {
+        for kind in holdfast_specs::all() {
+            let (key, example) = (kind.name, kind.document.example);
+            let text = format!("policy: p\nspec: {{{key}: {example}}}\nname: a/b\nkind: Source\n");
+            let document = parse(&text).unwrap().remove(0).normalized().unwrap();
+            let json = document.to_json().unwrap();
+            assert!(
+                json.starts_with(&format!(r#"{{"kind":"Source","name":"a/b","{key}":{{"#)),
+                "{json}"
+            );
+            assert!(json.ends_with(r#"},"policy":"p"}"#), "{json}");
+            assert_eq!(SourceDocument::from_json(&json).unwrap(), document);
+            assert_eq!(parse(&document.to_yaml().unwrap()).unwrap(), [document]);
+        }
+    }
+
+    #[test]
+    fn missing_repeated_and_misplaced_keys_are_refused() {
+        for (text, expected) in [
+            (GOOD.replace("kind: Source\n", ""), "missing field `kind`"),
+            (GOOD.replace("name: web1/uploads\n", ""), "missing field `name`"),
+            (
+                format!("{GOOD}files: {{roots: [/a]}}\n"),
+                "duplicate field `files`",
+            ),
+            (format!("{GOOD}spec: {{policy: p}}\n"), "unknown field `policy`"),
+            (format!("{GOOD}polcy: p\n"), "`spec` at line 6 column 1"),
+            (format!("{GOOD}spec: 1\n"), "expected a mapping of settings"),
+        ] {
+            let fault = parse(&text).unwrap_err();
+            assert!(fault.message.contains(expected), "{fault}");
+        }
     }
 
     #[test]

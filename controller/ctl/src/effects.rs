@@ -4,57 +4,10 @@
 pub(crate) mod approval;
 
 use holdfast_core::Name;
+use holdfast_kind::document::{Narrowing, Setting};
 use holdfast_policy::{Policy, keeps_required_sites, keeps_schedule, retains_as_much};
 use serde_json::Value;
 use std::collections::BTreeSet;
-
-/// The keys of a source document that select its kind.
-const KINDS: [&str; 10] = [
-    "files",
-    "postgres",
-    "postgres_dump",
-    "redis",
-    "git",
-    "kubernetes",
-    "volumes",
-    "bucket",
-    "logs",
-    "command",
-];
-/// Settings that list the data to back up, as `(key, empty_means_all)`.
-const SELECTIONS: [(&str, bool); 9] = [
-    ("roots", false),
-    ("files", false),
-    ("remotes", false),
-    ("databases", true),
-    ("tables", true),
-    ("namespaces", true),
-    ("resources", true),
-    ("units", true),
-    ("prefixes", true),
-];
-/// Settings that protect data, with what happens when they are removed or disabled.
-const FEATURES: [(&str, &str); 8] = [
-    ("claims", "the contents of claims are no longer backed up"),
-    (
-        "cross_mounts",
-        "mounted file systems below the roots are no longer backed up",
-    ),
-    ("on_change", "changes no longer start a backup"),
-    ("continuous", "writes between backups are no longer recoverable"),
-    (
-        "streaming",
-        "WAL is no longer streamed; only archive_command, if it is set, protects new commits",
-    ),
-    (
-        "globals",
-        "roles and tablespace definitions are no longer backed up",
-    ),
-    ("journald", "the systemd journal is no longer recorded"),
-    ("olddir", "rotated files in `olddir` are no longer read"),
-];
-/// Settings that choose the server, or a part of its data.
-const SCOPES: [&str; 5] = ["cluster", "instance", "selector", "content", "cluster_resources"];
 
 /// Advice on how to unblock PostgreSQL commits that wait for a synchronously streaming agent.
 pub(crate) const RELEASE_COMMITS: &str =
@@ -74,9 +27,12 @@ pub(crate) struct Coverage<'a> {
 impl<'a> Coverage<'a> {
     /// Reads a source document in its stored form.
     pub(crate) fn of(document: &'a Value) -> Option<Self> {
-        KINDS.into_iter().find_map(|kind| {
-            let settings = document.get(kind)?;
-            Some(Self { kind, settings })
+        holdfast_specs::all().find_map(|kind| {
+            let settings = document.get(kind.name)?;
+            Some(Self {
+                kind: kind.name,
+                settings,
+            })
         })
     }
 
@@ -115,27 +71,43 @@ pub(crate) fn of_source(old: Coverage<'_>, new: Coverage<'_>) -> Vec<String> {
         removed_members
             .map(|names| format!("these members no longer back it up or archive its WAL: {names}")),
     );
-    if old.settings["method"] != "scan" && new.settings["method"] == "scan" {
-        effects.push("`scan` reads keys at different times, so its snapshots are not atomic".into());
-    }
-    if old.settings["skip_archived"] != true && new.settings["skip_archived"] == true {
-        effects.push("archived objects are omitted without making a snapshot partial".into());
-    }
-    if old.settings["allow_empty"] != true && new.settings["allow_empty"] == true {
-        effects.push("a backup that finds no objects succeeds".into());
-    }
-    add_coverage_losses(old.settings, new.settings, &mut effects);
-    for section in ["journald", "claims"] {
-        if old.settings[section].is_object() && new.settings[section].is_object() {
-            add_coverage_losses(&old.settings[section], &new.settings[section], &mut effects);
-        }
-    }
+    add_coverage_losses(&settings_of(old.kind), old.settings, new.settings, &mut effects);
     effects
 }
 
-/// Appends an effect for each way in which the `new` settings cover less data than the `old` ones.
-fn add_coverage_losses(old: &Value, new: &Value, effects: &mut Vec<String>) {
-    for (key, empty_means_all) in SELECTIONS {
+/// Returns the settings of a kind. A request from a later version can have an unknown kind, whose keys are assumed to
+/// mean what they mean for the known kinds.
+fn settings_of(kind: &str) -> Vec<Setting> {
+    if let Some(kind) = holdfast_specs::find(kind) {
+        return kind.document.settings.to_vec();
+    }
+    let mut names = BTreeSet::new();
+    holdfast_specs::all()
+        .flat_map(|kind| kind.document.settings)
+        .filter(|setting| setting.narrowing != Narrowing::None && names.insert(setting.name))
+        .copied()
+        .collect()
+}
+
+/// Appends an effect for each way in which the `new` values of `settings` protect less than the `old` ones.
+fn add_coverage_losses(settings: &[Setting], old: &Value, new: &Value, effects: &mut Vec<String>) {
+    let changed = || {
+        let all = settings.iter().map(|setting| (setting.name, setting.narrowing));
+        all.filter(|(key, _)| old[key] != new[key])
+    };
+    for (key, narrowing) in changed() {
+        match narrowing {
+            Narrowing::Enabled(effect) if new[key] == true => effects.push(effect.into()),
+            Narrowing::Value(value, effect) if new[key] == value => effects.push(effect.into()),
+            _ => {}
+        }
+    }
+    for (key, narrowing) in changed() {
+        let empty_means_all = match narrowing {
+            Narrowing::Selection => false,
+            Narrowing::SelectionOrAll => true,
+            _ => continue,
+        };
         let (before, after) = (list(&old[key]), list(&new[key]));
         let selects_all_before = empty_means_all && before.is_empty();
         let selects_all_after = empty_means_all && after.is_empty();
@@ -174,20 +146,30 @@ fn add_coverage_losses(old: &Value, new: &Value, effects: &mut Vec<String>) {
         }
     }
     let is_set = |value: &Value| !(value.is_null() || *value == false || *value == "");
-    for (key, effect) in FEATURES {
-        if is_set(&old[key]) && !is_set(&new[key]) {
+    for (key, narrowing) in changed() {
+        if let Narrowing::Feature(effect) = narrowing
+            && is_set(&old[key])
+            && !is_set(&new[key])
+        {
             effects.push(effect.into());
         }
     }
-    for key in SCOPES.into_iter().filter(|key| old[key] != new[key]) {
-        let is_widened = new[key] == "all" || (key == "selector" && new[key].is_null());
-        if !is_widened {
+    for (key, narrowing) in changed() {
+        let is_narrowed =
+            narrowing == Narrowing::Scope || (narrowing == Narrowing::Filter && !new[key].is_null());
+        if is_narrowed && new[key] != "all" {
             let shown = |value: &Value| value.as_str().unwrap_or("the default").to_owned();
             effects.push(format!(
                 "`{key}` changes from {} to {}, so data that it protects now may no longer be backed up",
                 shown(&old[key]),
                 shown(&new[key])
             ));
+        }
+    }
+    for setting in settings {
+        let (old, new) = (&old[setting.name], &new[setting.name]);
+        if old.is_object() && new.is_object() {
+            add_coverage_losses(setting.nested, old, new, effects);
         }
     }
 }

@@ -1,19 +1,64 @@
 //! The list of source kinds.
 
-use holdfast_kind::{Descriptor, protect::Protect, snapshots::Snapshots};
+use holdfast_kind::{Descriptor, document::SourceSettings, protect::Protect, snapshots::Snapshots};
+use serde::{Deserialize, Deserializer, Serialize};
 
-static DESCRIPTORS: &[&Descriptor] = &[
-    &holdfast_files_spec::DESCRIPTOR,
-    &holdfast_postgres_spec::DESCRIPTOR,
-    &holdfast_dump_spec::DESCRIPTOR,
-    &holdfast_redis_spec::DESCRIPTOR,
-    &holdfast_git_spec::DESCRIPTOR,
-    &holdfast_kubernetes_spec::DESCRIPTOR,
-    &holdfast_volumes_spec::DESCRIPTOR,
-    &holdfast_bucket_spec::DESCRIPTOR,
-    &holdfast_logs_spec::DESCRIPTOR,
-    &holdfast_command_spec::DESCRIPTOR,
-];
+/// Defines the list and [`Settings`]. Each crate exports `KIND`, `DESCRIPTOR` and `Settings`.
+macro_rules! kinds {
+    ($($variant:ident => $spec:ident,)*) => {
+        static DESCRIPTORS: &[&Descriptor] = &[$(&$spec::DESCRIPTOR),*];
+
+        /// The settings of a source of any kind. The kind's name is not serialised.
+        #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+        #[serde(untagged)]
+        pub enum Settings {
+            $(#[doc = concat!("See [`", stringify!($spec), "`].")] $variant($spec::Settings),)*
+        }
+
+        impl Settings {
+            /// Reads the settings of `kind`, or returns `None` if they are null. The kind's own type reads the input,
+            /// so that errors keep their position.
+            ///
+            /// # Errors
+            /// The kind is unknown, or its type rejects the input.
+            pub fn read<'de, D: Deserializer<'de>>(kind: &str, input: D) -> Result<Option<Self>, D::Error> {
+                match kind {
+                    $($spec::KIND => Ok(Option::deserialize(input)?.map(Self::$variant)),)*
+                    _ => Err(serde::de::Error::unknown_field(kind, &[$($spec::KIND),*])),
+                }
+            }
+
+            /// The name of the kind.
+            #[must_use]
+            pub fn kind(&self) -> &'static str {
+                match self {
+                    $(Self::$variant(_) => $spec::KIND,)*
+                }
+            }
+
+            /// The kind's own settings.
+            #[must_use]
+            pub fn inner(&self) -> &dyn SourceSettings {
+                match self {
+                    $(Self::$variant(settings) => settings,)*
+                }
+            }
+        }
+    };
+}
+
+kinds! {
+    Files => holdfast_files_spec,
+    Postgres => holdfast_postgres_spec,
+    Dump => holdfast_dump_spec,
+    Redis => holdfast_redis_spec,
+    Git => holdfast_git_spec,
+    Kubernetes => holdfast_kubernetes_spec,
+    Volumes => holdfast_volumes_spec,
+    Bucket => holdfast_bucket_spec,
+    Logs => holdfast_logs_spec,
+    Command => holdfast_command_spec,
+}
 
 /// All kinds, in the order in which help and forms list them.
 pub fn all() -> impl Iterator<Item = &'static Descriptor> + Clone {

@@ -2,7 +2,7 @@
 
 pub(crate) mod change_set;
 mod credentials;
-mod other_nodes;
+mod references;
 mod warnings;
 
 pub(crate) use change_set::ChangeSet;

@@ -40,6 +40,13 @@ pub(super) fn add_filters(environment: &mut Environment<'static>) {
     add("ago", |value| instant(value).map(|at| relative(at, now())));
     // Makes control characters and bidirectional overrides in untrusted text visible.
     add("text", |value| value.as_str().map(escape_lines));
+    // Empty unless the value is a source kind that has its own title.
+    environment.add_filter("kind_title", |kind: Value| {
+        let kind = kind.as_str().and_then(holdfast_specs::find);
+        kind.and_then(|kind| kind.document.title)
+            .unwrap_or_default()
+            .to_owned()
+    });
     environment.add_filter("count", |count: u64, noun: String| {
         count_of(grouped(count), &noun)
     });

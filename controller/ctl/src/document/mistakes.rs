@@ -95,19 +95,18 @@ fn first_line_with_indicator(text: &str, indicator: char) -> Option<usize> {
     text.lines().position(has_item).map(|line| line + 1)
 }
 
-/// Refuses a source kind, `streaming` or `on_change` that is written without a value. It would be ignored, although the
-/// user meant to enable it.
+/// Refuses a source kind, or a setting such as `on_change`, that is written without a value. It would be ignored,
+/// although the user meant to enable it.
 pub(super) fn refuse_empty_keys(text: &str) -> Result<()> {
     let parts = serde_norway::Deserializer::from_str(text).map_while(|part| Value::deserialize(part).ok());
     for document in parts.filter(|document| document["kind"].as_str() == Some("Source")) {
         for level in [&document, &document["spec"]] {
-            let kinds = SOURCE_KINDS.map(|(key, example)| (level, key, example));
-            let settings = [
-                (&level["postgres"], "streaming", "async"),
-                (&level["files"], "on_change", "10s"),
-                (&level["volumes"], "on_change", "5s"),
-            ];
-            for (parent, key, example) in kinds.into_iter().chain(settings) {
+            let kinds = holdfast_specs::all().map(|kind| (level, kind.name, kind.document.example));
+            let settings = holdfast_specs::all().flat_map(|kind| {
+                let settings = kind.document.settings.iter();
+                settings.filter_map(move |setting| Some((&level[kind.name], setting.name, setting.example?)))
+            });
+            for (parent, key, example) in kinds.chain(settings) {
                 if parent.get(key).is_some_and(Value::is_null) {
                     let name = document["name"].as_str().unwrap_or_default().escape_debug();
                     return Err(
@@ -121,20 +120,6 @@ pub(super) fn refuse_empty_keys(text: &str) -> Result<()> {
     }
     Ok(())
 }
-
-/// The source kinds, each with minimal example settings.
-const SOURCE_KINDS: [(&str, &str); 10] = [
-    ("files", "{roots: [/srv]}"),
-    ("command", "{}"),
-    ("postgres", "{}"),
-    ("postgres_dump", "{}"),
-    ("redis", "{}"),
-    ("git", "{roots: [/srv/git]}"),
-    ("kubernetes", "{}"),
-    ("volumes", "{}"),
-    ("bucket", "{}"),
-    ("logs", "{journald: {}}"),
-];
 
 fn has_tag(value: &Value) -> bool {
     match value {

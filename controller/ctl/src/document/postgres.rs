@@ -1,81 +1,27 @@
 //! The `postgres` section of a source document.
 
-use holdfast_core::{Name, SourceRef};
+use holdfast_core::SourceRef;
+use holdfast_postgres_spec::{Method, Settings, Streaming};
 use holdfast_proto::v1::PostgresSpec;
-use serde::{Deserialize, Serialize};
 
-/// The settings of a PostgreSQL source. The connection is configured only in agent.toml on the source's host.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct Postgres {
-    /// Selects the section `[postgres.NAME]` of agent.toml. Defaults to the source's name.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    cluster: Option<Name>,
-    /// Start the backup immediately instead of waiting for a spread checkpoint.
-    #[serde(default, alias = "fastCheckpoint")]
-    fast_checkpoint: bool,
-    /// Additional agents whose servers belong to the same PostgreSQL cluster.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    members: Vec<Name>,
-    /// Stream WAL through a replication slot.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    streaming: Option<Streaming>,
-    /// How a backup obtains the server's files. Defaults to `local`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    method: Option<Method>,
-}
-
-/// Whether the agent reads the server's files, or the server sends them.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-enum Method {
-    Local,
-    Replication,
-}
-
-/// Whether commits wait until their WAL is durable on the controllers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-enum Streaming {
-    Async,
-    Sync,
-}
-
-impl Postgres {
-    /// Returns the settings in wire format.
-    pub(super) fn spec(&self, source: &SourceRef) -> PostgresSpec {
-        PostgresSpec {
-            cluster: self.cluster.as_ref().unwrap_or(&source.source).to_string(),
-            fast_checkpoint: self.fast_checkpoint,
-            members: self.other_members(source).map(ToString::to_string).collect(),
-            streaming: match self.streaming {
-                None => "",
-                Some(Streaming::Async) => "async",
-                Some(Streaming::Sync) => "sync",
-            }
-            .into(),
-            method: match self.method {
-                None | Some(Method::Local) => "",
-                Some(Method::Replication) => "replication",
-            }
-            .into(),
+/// Returns the settings in wire format.
+pub(super) fn spec(settings: &Settings, source: &SourceRef) -> PostgresSpec {
+    let settings = settings.normalized(source);
+    PostgresSpec {
+        cluster: settings.cluster.as_ref().unwrap_or(&source.source).to_string(),
+        fast_checkpoint: settings.fast_checkpoint,
+        members: settings.members.iter().map(ToString::to_string).collect(),
+        streaming: match settings.streaming {
+            None => "",
+            Some(Streaming::Async) => "async",
+            Some(Streaming::Sync) => "sync",
         }
-    }
-
-    /// Returns the members other than the source's own agent, which is always a member and may also be listed.
-    fn other_members<'a>(&'a self, source: &'a SourceRef) -> impl Iterator<Item = &'a Name> {
-        self.members.iter().filter(|member| **member != source.agent)
-    }
-
-    /// Returns the canonical form with defaults filled in, so that equivalent documents compare equal.
-    pub(super) fn normalized(&self, source: &SourceRef) -> Self {
-        Self {
-            cluster: Some(self.cluster.clone().unwrap_or_else(|| source.source.clone())),
-            fast_checkpoint: self.fast_checkpoint,
-            members: self.other_members(source).cloned().collect(),
-            streaming: self.streaming,
-            method: self.method.filter(|method| *method != Method::Local),
+        .into(),
+        method: match settings.method {
+            None | Some(Method::Local) => "",
+            Some(Method::Replication) => "replication",
         }
+        .into(),
     }
 }
 

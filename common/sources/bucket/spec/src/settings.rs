@@ -1,11 +1,25 @@
 //! The settings of a bucket source.
 
 use holdfast_core::Name;
-use holdfast_kind::document::Document;
+use holdfast_kind::document::{Document, Narrowing, Setting, SourceSettings};
 use serde::{Deserialize, Serialize};
 use std::ops::Not;
 
-pub(crate) const DOCUMENT: Document = Document {};
+pub(crate) const DOCUMENT: Document = Document {
+    settings: &[
+        Setting::section("instance"),
+        Setting::new("prefixes", Narrowing::SelectionOrAll),
+        Setting::new(
+            "skip_archived",
+            Narrowing::Enabled("archived objects are omitted without making a snapshot partial"),
+        ),
+        Setting::new(
+            "allow_empty",
+            Narrowing::Enabled("a backup that finds no objects succeeds"),
+        ),
+    ],
+    ..Document::DEFAULT
+};
 
 /// Maximum number of prefixes in one list.
 const PREFIXES_MAX: usize = 256;
@@ -31,6 +45,12 @@ pub struct Settings {
     /// Accept a location or prefix without objects.
     #[serde(skip_serializing_if = "Not::not")]
     pub allow_empty: bool,
+}
+
+impl SourceSettings for Settings {
+    fn validate(&self) -> Result<(), String> {
+        self.check()
+    }
 }
 
 impl Settings {

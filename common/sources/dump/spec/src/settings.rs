@@ -1,10 +1,30 @@
 //! The `postgres_dump` section of a Source document. `holdfastctl` and the agent validate it with this type.
 
 use holdfast_core::Name;
-use holdfast_kind::document::Document;
+use holdfast_kind::document::{Document, Input, Narrowing, Setting, SourceSettings};
 use serde::{Deserialize, Serialize};
 
-pub(crate) const DOCUMENT: Document = Document {};
+pub(crate) const DOCUMENT: Document = Document {
+    title: Some("PostgreSQL dump"),
+    settings: &[
+        Setting::section("instance"),
+        Setting {
+            placeholder: "All",
+            ..Setting::new("databases", Narrowing::SelectionOrAll).field(
+                Input::Lines,
+                "Databases",
+                "One name per line.",
+            )
+        },
+        Setting::new("tables", Narrowing::SelectionOrAll),
+        Setting::new("content", Narrowing::Scope),
+        Setting::new(
+            "globals",
+            Narrowing::Feature("roles and tablespace definitions are no longer backed up"),
+        ),
+    ],
+    ..Document::DEFAULT
+};
 
 /// Settings of a dump source. Addresses and credentials are set in `agent.toml`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,6 +52,8 @@ pub struct Settings {
     /// Whether the dump is aborted when another session waits for one of its locks.
     pub yield_to_locks: bool,
 }
+
+impl SourceSettings for Settings {}
 
 impl Default for Settings {
     fn default() -> Self {

@@ -5,6 +5,8 @@ mod restore;
 mod settings;
 mod snapshots;
 
+pub use settings::Settings;
+
 /// The name of the kind.
 pub const KIND: &str = "files";
 

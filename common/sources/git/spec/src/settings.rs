@@ -1,11 +1,23 @@
 //! The `git` section of a Source document. `holdfastctl` and the agent validate it with this type.
 
 use holdfast_core::Name;
-use holdfast_kind::document::Document;
+use holdfast_kind::document::{Document, Input, Narrowing, Setting, SourceSettings};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, path::Path};
 
-pub(crate) const DOCUMENT: Document = Document {};
+pub(crate) const DOCUMENT: Document = Document {
+    example: "{roots: [/srv/git]}",
+    settings: &[
+        Setting::new("roots", Narrowing::Selection).field(
+            Input::Lines,
+            "Directories with repositories",
+            "One absolute path per line. `allow` in the host’s agent.toml must cover them.",
+        ),
+        Setting::exclude(),
+        Setting::new("remotes", Narrowing::Selection),
+    ],
+    ..Document::DEFAULT
+};
 
 /// The directory of the snapshot for content that has no path on the host.
 pub const RESERVED_DIR: &str = "/holdfast-git";
@@ -28,6 +40,12 @@ pub struct Settings {
     /// Accept repositories that lack objects and fetch them from their origin on demand.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub allow_partial_clones: bool,
+}
+
+impl SourceSettings for Settings {
+    fn validate(&self) -> Result<(), String> {
+        self.check()
+    }
 }
 
 impl Settings {

@@ -1,11 +1,34 @@
 //! The `kubernetes` section of a Source document. `holdfastctl` and the agent validate it with this type.
 
+mod other_nodes;
+
 use holdfast_core::{Name, SourceRef};
-use holdfast_kind::document::{Document, InvalidSettings};
+use holdfast_kind::document::{Document, Input, InvalidSettings, Narrowing, Setting, SourceSettings};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-pub(crate) const DOCUMENT: Document = Document {};
+pub(crate) const DOCUMENT: Document = Document {
+    check_references: Some(other_nodes::check),
+    settings: &[
+        Setting::section("instance"),
+        Setting {
+            placeholder: "All",
+            ..Setting::new("namespaces", Narrowing::SelectionOrAll).field(
+                Input::Words,
+                "Namespaces",
+                "Separate them with commas.",
+            )
+        },
+        Setting::new("resources", Narrowing::SelectionOrAll),
+        Setting::new("selector", Narrowing::Filter),
+        Setting::new("cluster_resources", Narrowing::Scope),
+        Setting::new(
+            "claims",
+            Narrowing::Feature("the contents of claims are no longer backed up"),
+        ),
+    ],
+    ..Document::DEFAULT
+};
 
 /// The resource of persistent volume claims.
 pub const CLAIMS: &str = "persistentvolumeclaims";
@@ -40,6 +63,12 @@ pub struct Settings {
     /// Backs up the contents of the selected claims too.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub claims: Option<ClaimSettings>,
+}
+
+impl SourceSettings for Settings {
+    fn validate(&self) -> Result<(), String> {
+        self.check().map_err(|error| error.0)
+    }
 }
 
 /// The cluster-scoped objects that are backed up in addition to the Namespace objects.

@@ -1,9 +1,31 @@
 //! The `logs` section of a Source document. `holdfastctl` and the agent validate it with this type.
 
-use holdfast_kind::document::Document;
+use holdfast_kind::document::{Document, Input, Narrowing, Setting, SourceSettings};
 use serde::{Deserialize, Serialize};
 
-pub(crate) const DOCUMENT: Document = Document {};
+pub(crate) const DOCUMENT: Document = Document {
+    example: "{journald: {}}",
+    settings: &[
+        Setting::new("files", Narrowing::Selection).field(
+            Input::Lines,
+            "Log files",
+            "One absolute pattern per line, such as `/var/log/nginx/*.log`. For journald, use YAML.",
+        ),
+        Setting::exclude(),
+        Setting {
+            nested: &[Setting::new("units", Narrowing::SelectionOrAll)],
+            ..Setting::new(
+                "journald",
+                Narrowing::Feature("the systemd journal is no longer recorded"),
+            )
+        },
+        Setting::new(
+            "olddir",
+            Narrowing::Feature("rotated files in `olddir` are no longer read"),
+        ),
+    ],
+    ..Document::DEFAULT
+};
 
 /// Maximum number of patterns or units in one list.
 const LIST_MAX: usize = 64;
@@ -42,6 +64,16 @@ pub struct Settings {
         deserialize_with = "default_if_empty"
     )]
     pub journald: Option<JournaldSettings>,
+}
+
+impl SourceSettings for Settings {
+    fn validate(&self) -> Result<(), String> {
+        self.check()
+    }
+
+    fn journal(&self) -> &'static str {
+        "only"
+    }
 }
 
 /// Which entries of the systemd journal are stored.

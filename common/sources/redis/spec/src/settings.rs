@@ -1,10 +1,27 @@
 //! The `redis` section of a Source document. `holdfastctl` and the agent validate it with this type.
 
 use holdfast_core::Name;
-use holdfast_kind::document::{Document, InvalidSettings};
+use holdfast_kind::document::{Document, Input, InvalidSettings, Narrowing, Setting, SourceSettings};
 use serde::{Deserialize, Serialize};
 
-pub(crate) const DOCUMENT: Document = Document {};
+pub(crate) const DOCUMENT: Document = Document {
+    settings: &[
+        Setting::section("instance"),
+        Setting::new(
+            "method",
+            Narrowing::Value(
+                "scan",
+                "`scan` reads keys at different times, so its snapshots are not atomic",
+            ),
+        ),
+        Setting::new(
+            "continuous",
+            Narrowing::Feature("writes between backups are no longer recoverable"),
+        )
+        .field(Input::Flag, "Store every write, for point-in-time recovery", ""),
+    ],
+    ..Document::DEFAULT
+};
 
 /// Settings of a Redis source. Addresses and credentials are set in `agent.toml`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,6 +37,16 @@ pub struct Settings {
     /// Whether the replication stream is stored for point-in-time recovery.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub continuous: bool,
+}
+
+impl SourceSettings for Settings {
+    fn validate(&self) -> Result<(), String> {
+        self.check().map_err(|error| error.0)
+    }
+
+    fn journal(&self) -> &'static str {
+        if self.continuous { "continuous" } else { "" }
+    }
 }
 
 impl Settings {

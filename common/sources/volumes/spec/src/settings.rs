@@ -1,11 +1,18 @@
 //! The settings in a source document.
 
 use holdfast_core::Name;
-use holdfast_kind::document::Document;
+use holdfast_kind::document::{Document, Setting, SourceSettings, check_on_change};
 use ignore::gitignore::GitignoreBuilder;
 use serde::{Deserialize, Serialize};
 
-pub(crate) const DOCUMENT: Document = Document {};
+pub(crate) const DOCUMENT: Document = Document {
+    settings: &[
+        Setting::section("instance"),
+        Setting::exclude(),
+        Setting::on_change("5s"),
+    ],
+    ..Document::DEFAULT
+};
 
 /// The settings of a source. Its section of `agent.toml` selects the volumes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,6 +27,13 @@ pub struct Settings {
     /// Back up when files have changed and then stayed unchanged for this duration.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on_change: Option<String>,
+}
+
+impl SourceSettings for Settings {
+    fn validate(&self) -> Result<(), String> {
+        check_on_change(self.on_change.as_deref())?;
+        self.check()
+    }
 }
 
 impl Settings {

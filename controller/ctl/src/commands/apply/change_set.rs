@@ -129,7 +129,7 @@ impl ChangeSet {
     /// Runs the checks that concern the whole set, and returns the existing resources.
     async fn validate(&self, cluster: &Cluster) -> Result<Current> {
         check_run_after(cluster, &self.documents).await?;
-        super::other_nodes::check(cluster, &self.documents).await?;
+        super::references::check(cluster, &self.documents).await?;
         let current = fetch_current(cluster, &self.documents).await?;
         if !self.change_kind {
             current.check_kinds(&self.documents)?;

@@ -2,7 +2,7 @@
 
 use super::{
     objects::{self, Kind, Object},
-    schema::{self, SOURCE_KINDS},
+    schema,
 };
 use crate::{
     cluster::Cluster,
@@ -63,7 +63,7 @@ impl Input {
             )
         })?;
         let document = &object.document;
-        let source_kind = SOURCE_KINDS.into_iter().find(|key| document.get(key).is_some());
+        let source_kind = source_kinds().find(|key| document.get(key).is_some());
         input.set("edit", name);
         input.set("version", &object.version());
         input.set(
@@ -72,7 +72,7 @@ impl Input {
         );
         input.set("current_policy", object.policy.as_deref().unwrap_or("none"));
         for setting in schema::of(kind) {
-            input.set(setting.0, &setting.read(document));
+            input.set(&setting.0, &setting.read(document));
         }
         Ok(input)
     }
@@ -112,7 +112,7 @@ impl Input {
             (None, _) => json!({ "kind": kind.name(), "name": name }),
         };
         for setting in schema::of(kind) {
-            setting.write(&mut document, self.get(setting.0))?;
+            setting.write(&mut document, self.get(&setting.0))?;
         }
         let needs_credentials = bucket_scheme(&document).is_some() && document["credentials"].is_null();
         let mut settings = document.as_object().cloned().unwrap_or_default();
@@ -171,10 +171,16 @@ impl Input {
             Kind::Source => {
                 let (agents, policies) =
                     tokio::join!(get::agents(cluster), objects::list(cluster, Kind::Policy));
+                let with_login = holdfast_specs::all().filter(|kind| kind.protect.creates_login);
+                let documents: BTreeMap<_, _> = holdfast_specs::all()
+                    .map(|kind| (kind.name, &kind.document))
+                    .collect();
                 context! {
                     agents => agents.into_iter().flatten().map(|agent| agent.name).collect::<Value>(),
                     policies => policies.into_iter().flatten().map(|policy| policy.name).collect::<Value>(),
-                    source_kinds => Serde(SOURCE_KINDS),
+                    source_kinds => source_kinds().collect::<Value>(),
+                    documents => Serde(documents),
+                    protect_kinds => with_login.map(|kind| kind.name).collect::<Value>(),
                 }
             }
             Kind::Policy | Kind::Store => {
@@ -185,6 +191,10 @@ impl Input {
         };
         context! { kind => Serde(kind), fields => self.public(), ..choices }
     }
+}
+
+fn source_kinds() -> impl Iterator<Item = &'static str> {
+    holdfast_specs::all().map(|kind| kind.name)
 }
 
 fn bucket_scheme(document: &Json) -> Option<&str> {

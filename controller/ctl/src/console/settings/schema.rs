@@ -1,93 +1,59 @@
-//! The settings that the forms offer, and their conversion between a document and a field's text. The template has the
-//! labels, and the document parser has the rules.
+//! The settings that the forms offer, and their conversion between a document and a field's text. The labels are in
+//! the template or the source kind's descriptor, and the document parser has the rules.
 
 use super::objects::Kind;
 use crate::error::{Result, invalid};
-use Type::{Flag, Lines, Number, Text, Words};
+use holdfast_kind::document::Input::{self, Flag, Lines, Number, Section, Text, Words};
 use serde_json::Value as Json;
 
 /// A setting's path in its document, which is also the name of its field, and its type.
-pub(super) struct Setting(pub(super) &'static str, Type);
+pub(super) struct Setting(pub(super) String, Input);
 
-enum Type {
-    Text,
-    Number,
-    Flag,
-    /// A list with one item per line.
-    Lines,
-    /// A list that is separated by commas or spaces.
-    Words,
-}
-
-/// The keys under which a source has the settings of its kind.
-pub(super) const SOURCE_KINDS: [&str; 10] = [
-    "files",
-    "postgres",
-    "redis",
-    "postgres_dump",
-    "git",
-    "kubernetes",
-    "volumes",
-    "bucket",
-    "logs",
-    "command",
+const POLICY: &[(&str, Input)] = &[
+    ("schedule", Text),
+    ("time_zone", Text),
+    ("window", Text),
+    ("test_restore", Text),
+    ("sites", Words),
+    ("keep.last", Number),
+    ("keep.hourly", Number),
+    ("keep.daily", Number),
+    ("keep.weekly", Number),
+    ("keep.monthly", Number),
+    ("keep.yearly", Number),
+    ("keep.within", Text),
+    ("keep.recovery", Text),
 ];
 
-const SOURCE: &[Setting] = &[
-    Setting("policy", Text),
-    Setting("files.roots", Lines),
-    Setting("files.exclude", Lines),
-    Setting("files.cross_mounts", Flag),
-    Setting("postgres.cluster", Text),
-    Setting("postgres.method", Text),
-    Setting("postgres.streaming", Text),
-    Setting("postgres.fast_checkpoint", Flag),
-    Setting("redis.instance", Text),
-    Setting("redis.continuous", Flag),
-    Setting("postgres_dump.instance", Text),
-    Setting("postgres_dump.databases", Lines),
-    Setting("git.roots", Lines),
-    Setting("git.exclude", Lines),
-    Setting("kubernetes.instance", Text),
-    Setting("kubernetes.namespaces", Words),
-    Setting("volumes.instance", Text),
-    Setting("volumes.exclude", Lines),
-    Setting("bucket.instance", Text),
-    Setting("logs.files", Lines),
-    Setting("logs.exclude", Lines),
+const STORE: &[(&str, Input)] = &[
+    ("location", Text),
+    ("site", Text),
+    ("offsite", Flag),
+    ("removable", Flag),
+    ("capacity", Text),
+    ("bandwidth", Text),
 ];
 
-const POLICY: &[Setting] = &[
-    Setting("schedule", Text),
-    Setting("time_zone", Text),
-    Setting("window", Text),
-    Setting("test_restore", Text),
-    Setting("sites", Words),
-    Setting("keep.last", Number),
-    Setting("keep.hourly", Number),
-    Setting("keep.daily", Number),
-    Setting("keep.weekly", Number),
-    Setting("keep.monthly", Number),
-    Setting("keep.yearly", Number),
-    Setting("keep.within", Text),
-    Setting("keep.recovery", Text),
-];
-
-const STORE: &[Setting] = &[
-    Setting("location", Text),
-    Setting("site", Text),
-    Setting("offsite", Flag),
-    Setting("removable", Flag),
-    Setting("capacity", Text),
-    Setting("bandwidth", Text),
-];
-
-pub(super) fn of(kind: Kind) -> &'static [Setting] {
-    match kind {
-        Kind::Source => SOURCE,
+pub(super) fn of(kind: Kind) -> Vec<Setting> {
+    let own: &[(&str, Input)] = match kind {
+        Kind::Source => &[("policy", Text)],
         Kind::Policy => POLICY,
         Kind::Store => STORE,
+    };
+    let mut all: Vec<_> = own
+        .iter()
+        .map(|&(path, input)| Setting(path.into(), input))
+        .collect();
+    for source in holdfast_specs::all().filter(|_| kind == Kind::Source) {
+        let settings = source.document.settings.iter();
+        all.extend(settings.filter_map(|setting| {
+            Some(Setting(
+                format!("{}.{}", source.name, setting.name),
+                setting.input?,
+            ))
+        }));
     }
+    all
 }
 
 impl Setting {
@@ -108,14 +74,14 @@ impl Setting {
     /// Stores the field's text in a document. An empty field removes the setting, and an unedited one leaves it exactly
     /// as it is.
     pub(super) fn write(&self, document: &mut Json, text: &str) -> Result<()> {
-        let path = self.0;
+        let path = self.0.as_str();
         if text.lines().eq(self.read(document).lines()) {
             return Ok(());
         }
         let is_filled = |item: &&str| !item.trim().is_empty();
         let value: Option<Json> = match self.1 {
             _ if !is_filled(&text) => None,
-            Text => Some(text.trim().into()),
+            Text | Section => Some(text.trim().into()),
             Flag => Some(true.into()),
             Number => {
                 let number = text.trim().parse::<u32>();
