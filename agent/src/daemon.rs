@@ -8,6 +8,7 @@ use crate::{
     jobs::{Jobs, OUTBOX_LEN},
     on_change,
     restore::{instant, service::RestoreService},
+    sources,
     supervisor::Supervisor,
 };
 use holdfast_core::{
@@ -18,7 +19,6 @@ use holdfast_driver_postgres::source::{
     Staging,
     wal::{self, Archives},
 };
-use holdfast_driver_volumes::source::pending;
 use holdfast_engine::{
     config::{Config, TestRestores},
     error::{AgentError, Result},
@@ -93,8 +93,8 @@ async fn serve(
     stop: CancellationToken,
 ) -> Result<()> {
     let state = Arc::new(State::open(&config.state_dir)?);
-    let resuming = tokio::spawn(pending::resume_pending(state.dir().into()));
-    tokio::spawn(pending::keep_resuming(state.dir().into()));
+    let drivers = sources::drivers();
+    let starting: Vec<_> = drivers.iter().map(|driver| driver.start(state.dir())).collect();
     state.name_controllers(&config.controllers)?;
     Staging::clear(state.dir())?;
     let config = Arc::new(config);
@@ -155,7 +155,7 @@ async fn serve(
         stop.clone(),
     ));
     // A post-hook may need the containers that an earlier run left suspended.
-    let _ = tokio::time::timeout(pending::RESUME_WAIT, resuming).await;
+    futures::future::join_all(starting).await;
     // Run the post-hooks that an earlier run left pending before the controllers can start the next backup of their
     // sources.
     holdfast_engine::sources::hooks::run_pending(&config, &state).await;
@@ -167,7 +167,9 @@ async fn serve(
     };
     stay_connected(components, &tls, boot_id, &reachability_reports, &stop).await;
     tokio::join!(jobs.stop(STOP_TIMEOUT), followers.stopped());
-    pending::wait_until_resumed(state.dir()).await;
+    for driver in drivers {
+        driver.stop(state.dir()).await;
+    }
     let _ = tokio::time::timeout(STOP_TIMEOUT, reloader).await;
     let _ = tokio::time::timeout(STOP_TIMEOUT, archives.close()).await;
     Ok(())

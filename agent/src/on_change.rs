@@ -11,12 +11,12 @@ use debounce::Debounce;
 use holdfast_engine::{
     blocking::blocking,
     config::Config,
+    driver::Watched,
     error::{AgentError, Result},
 };
 use holdfast_proto::v1::{FilesSpec, UnchangedSource, WatchedSource, WatchedSources};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
-use subject::Subject;
 use tokio::{sync::watch, task::AbortHandle, time::Instant};
 use unchanged::Unchanged;
 use watcher::{Watcher, root_identities};
@@ -166,7 +166,7 @@ async fn watch_source(
 
 /// A watcher, and the state of its source when it started.
 struct Running {
-    subject: Subject,
+    subject: Watched,
     watcher: Watcher,
     roots: Vec<Option<(u64, u64)>>,
     delay: Duration,
@@ -174,7 +174,7 @@ struct Running {
 
 impl Running {
     async fn start(source: &WatchedSource, config: &Config) -> Result<Self> {
-        let (subject, state_dir) = (Subject::find(source, config).await?, config.state_dir.clone());
+        let (subject, state_dir) = (subject::find(source, config).await?, config.state_dir.clone());
         // Creating and deleting a file system snapshot below a root must not start another backup.
         let mut files = subject.files.clone();
         let snapshots = config.hooks.values().flat_map(|hooks| hooks.read_from.values());
@@ -225,7 +225,7 @@ impl Running {
             checked_at = source.spec.is_none().then_some(now);
             if source.spec.is_some() && selected_at.elapsed() >= SELECT_INTERVAL {
                 // While the engine is unavailable, the known volumes are still watched.
-                if let Ok(subject) = Subject::find(source, &config).await {
+                if let Ok(subject) = subject::find(source, &config).await {
                     (self.subject, checked_at) = (subject, Some(now));
                 }
                 selected_at = Instant::now();

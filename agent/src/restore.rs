@@ -9,4 +9,3 @@ mod replay;
 pub mod service;
 pub mod test_restore;
 mod undo;
-mod volumes;

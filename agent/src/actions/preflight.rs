@@ -18,7 +18,6 @@ use crate::restore::{
 };
 use holdfast_core::{ErrorKind, HasKind as _, SnapshotId};
 use holdfast_driver_postgres::restore::{self as postgres, Backup, Request, StartTrial, TrialReport};
-use holdfast_driver_redis::restore::TRIAL_WARNING;
 use holdfast_engine::{
     blocking::blocking,
     config::actions,
@@ -32,7 +31,11 @@ use holdfast_proto::v1::{
     ActionWork, BuildStandbyAction, CheckFinding, ClusterRestoreSpec, JobResult, RestoreSpec,
     SourceRestoreSpec, StepRequirement, action_work::Action, step_requirement::Work,
 };
-use holdfast_restore_core::{Owners, Snapshot, endpoint::Endpoint, restorer::ABSENT_DIR};
+use holdfast_restore_core::{
+    Owners, Snapshot,
+    endpoint::Endpoint,
+    restorer::{ABSENT_DIR, TRIAL_WARNING},
+};
 use std::{collections::BTreeSet, path::Path};
 
 /// Maximum number of findings that the catalog keeps for a job.

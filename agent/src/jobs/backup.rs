@@ -56,7 +56,7 @@ pub struct BackupOutcome {
 pub async fn run(context: &JobContext, source: &SourceRef, work: Work) -> Result<BackupOutcome> {
     let labels = SnapshotLabels {
         kind: work.recorded_kind(),
-        selection_hash: measures::selection(&work),
+        selection_hash: measures::selection(&work, sources::driver(work.kind())?),
     };
     let implementation = open_source(context, source, work)?;
     let outage = Outage::default();
@@ -113,7 +113,7 @@ pub async fn run(context: &JobContext, source: &SourceRef, work: Work) -> Result
 /// Selects the implementation of a source, unless its hooks have a setting that it would ignore.
 fn open_source(context: &JobContext, source: &SourceRef, work: Work) -> Result<Box<dyn SourceKind>> {
     let hooks = Hooks::of(&context.config, &context.state, source);
-    if hooks.is_some_and(|hooks| hooks.has_snapshots()) && !work.reads_trees() {
+    if hooks.is_some_and(|hooks| hooks.has_snapshots()) && !sources::driver(work.kind())?.reads_trees() {
         return Err(AgentError::Invalid(format!(
             "`read_from` applies only to files, volumes and claims; remove it from the hooks of {source} in agent.toml"
         )));

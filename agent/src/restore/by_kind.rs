@@ -1,13 +1,13 @@
 //! The restore job for source kinds that have their own restorer.
 
 use crate::{
-    restore::{history, job, logical, replay, test_restore::Scratch, undo, volumes},
+    restore::{job, logical, replay, test_restore::Scratch, undo},
     sources,
 };
-use holdfast_core::{Name, SourceRef};
-use holdfast_driver_volumes::restore::{Manifest, Options};
+use holdfast_core::SourceRef;
 use holdfast_engine::{
     blocking::blocking,
+    driver::RestoreRequest,
     error::{self, AgentError, Result},
     job_context::{JobContext, Phase},
 };
@@ -55,19 +55,23 @@ pub(crate) async fn execute(
         allowed,
         ..job::options(context, &progress, spec.dry_run)
     };
-    let kind = snapshot.root().sealed.source_kind().map(Name::as_str);
-    if let (Some(holdfast_volumes_spec::KIND), Some(section)) = (kind, server) {
-        let requested: Options = sources::parse(&spec.options)?;
-        let report = tokio::select! {
-            report = volumes::run(context, snapshot, section, &requested, options) => report?,
+    if let Some(driver) = sources::driver_of(snapshot) {
+        let request = RestoreRequest {
+            context,
+            snapshot,
+            server,
+            options: &spec.options,
+            streams: None,
+        };
+        let restored = tokio::select! {
+            restored = driver.restore_directly(&request, &options) => restored?,
             never = job::track_progress(context, &progress) => match never {},
         };
-        let mut result = succeeded(spec, &progress, report);
-        if !spec.dry_run && requested.volumes.is_empty() {
-            let manifest = Manifest::of(snapshot).await.map_err(error::error_with_hint)?;
-            result.findings.extend(history::volumes(manifest));
+        if let Some((report, findings)) = restored {
+            let mut result = succeeded(spec, &progress, report);
+            result.findings.extend(findings);
+            return Ok(result);
         }
-        return Ok(result);
     }
     let restorer = match logical::restorer(context, &opened, server, &spec.options).await? {
         Some(restorer) => restorer,

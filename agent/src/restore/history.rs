@@ -5,11 +5,12 @@
 //! and removes them from the result.
 
 use crate::sources;
-use holdfast_driver_volumes::restore::{Manifest, RecordedSelection};
+use holdfast_driver_volumes::restore::RecordedSelection;
 use holdfast_engine::{
     blocking::blocking,
     error::{AgentError, Result},
     job_context::JobContext,
+    restore::{RESTORED_ITEM, RESTORED_SELECTION},
 };
 use holdfast_net::durable;
 use holdfast_proto::{
@@ -26,10 +27,6 @@ const FILE: &str = "restored.json";
 const FILE_MAX: usize = 16 << 20;
 /// Maximum number of restores that are remembered. A step of a plan has at most 64.
 const RESTORES_MAX: usize = 256;
-/// The label of a finding that names a restored path or volume.
-const FINDING: &str = "restored-item";
-/// The label of the finding that holds a `RecordedSelection` as JSON.
-const SELECTION_FINDING: &str = "restored-selection";
 
 /// Serialises the updates of the file.
 static LOCK: Mutex<()> = Mutex::new(());
@@ -64,7 +61,7 @@ pub(crate) async fn record(context: &JobContext, offer: &JobOffer, mut result: J
         let taken = result.findings.extract_if(.., |finding| finding.what == label);
         taken.map(|finding| finding.why).collect()
     };
-    let (mut items, selection) = (take(FINDING), take(SELECTION_FINDING).pop());
+    let (mut items, selection) = (take(RESTORED_ITEM), take(RESTORED_SELECTION).pop());
     let target = match &offer.work {
         Some(Work::Restore(spec) | Work::RestoreWithOptions(spec)) if !items.is_empty() => &spec.target,
         Some(Work::ClusterRestore(spec)) => &spec.target,
@@ -132,16 +129,8 @@ pub(super) fn paths(snapshot: &Snapshot, spec: &RestoreSpec) -> Vec<CheckFinding
     items(written.collect())
 }
 
-/// The findings for a restore of all volumes of a snapshot.
-pub(super) fn volumes(manifest: Manifest) -> Vec<CheckFinding> {
-    let selection = Vec::from_iter(serde_json::to_string(&manifest.selection).ok());
-    let mut findings = items(manifest.volumes.into_keys().collect());
-    findings.extend(sources::findings(SELECTION_FINDING, selection));
-    findings
-}
-
 fn items(names: Vec<String>) -> Vec<CheckFinding> {
-    sources::findings(FINDING, names).collect()
+    sources::findings(RESTORED_ITEM, names).collect()
 }
 
 /// The deeper of two paths, if one contains the other.

@@ -5,6 +5,8 @@ pub(crate) mod cluster;
 pub(crate) mod journal;
 pub(crate) mod recovery_target;
 
+pub(crate) use holdfast_engine::restore::{describe_problems, is_own_snapshot, privileges_finding};
+
 use async_trait::async_trait;
 use holdfast_core::{ChunkId, ErrorKind, PackId, SnapshotId, SourceRef, count_of};
 use holdfast_engine::{
@@ -17,7 +19,7 @@ use holdfast_net::client::Connection;
 use holdfast_proto::v1::{CheckFinding, JobResult, RestoreSpec, RunStats};
 use holdfast_restore_core::{
     AllowedTargets, BlobSource, Fetched, GrpcSource, Layout, OwnerInDoubt, Owners, Progress, RestoreError,
-    RestoreOptions, RestoreReport, Snapshot, extra_paths, plan::IfExists, restore, shown,
+    RestoreOptions, RestoreReport, Snapshot, extra_paths, plan::IfExists, restore,
 };
 use std::{
     path::{Component, Path},
@@ -30,8 +32,6 @@ use std::{
 
 /// The label of the finding about paths that the target has and the snapshot lacks.
 pub(crate) const EXTRA_PATHS: &str = "extra";
-/// Maximum number of entries listed in the finding about privileges that were not restored.
-const LISTED_PRIVILEGES_MAX: usize = 10;
 /// Maximum number of paths listed in each section of the restore plan. The controllers can see these paths.
 const LISTED_PATHS_MAX: usize = 5;
 /// How often the restore's progress is copied to the job's counters.
@@ -145,46 +145,6 @@ async fn describe_extra_paths(
     })
 }
 
-/// Whether this host created the snapshot, in which case restoring its privileges grants nothing new.
-///
-/// The controllers accept a source's snapshots only from its agent, so the agent's name is normally enough. The signing
-/// key is not compared then, because it changes each time the agent joins. A PostgreSQL source also accepts snapshots
-/// from its member agents, so for such a source the signer must match too.
-pub(crate) fn is_own_snapshot(context: &JobContext, snapshot: &Snapshot) -> bool {
-    let (public_root, state) = (&snapshot.root().clear, &context.state);
-    let mut clusters = context.config.postgres.iter();
-    let may_have_members = clusters.any(|(name, cluster)| match &cluster.source {
-        Some(source) => *source == public_root.source,
-        None => *name == public_root.source.source,
-    });
-    public_root.source.agent == state.membership.name
-        && (public_root.signer == state.signing.public() || !may_have_members)
-}
-
-/// The finding that lists the entries whose privileges were not restored, up to a limit.
-pub(crate) fn privileges_finding(report: &RestoreReport) -> Option<CheckFinding> {
-    let skipped = &report.privileges_left;
-    let listed = skipped.listed.iter().take(LISTED_PRIVILEGES_MAX);
-    let mut listed: Vec<String> = listed
-        .map(|entry| format!("{} ({})", shown(&entry.path), entry.reason))
-        .collect();
-    let more = skipped.count.saturating_sub(listed.len() as u64);
-    if more > 0 {
-        listed.push(format!("and {more} more"));
-    }
-    (skipped.count > 0).then(|| CheckFinding {
-        what: "privileges".into(),
-        why: format!(
-            "privileges are not restored from another host's snapshot; affected: {}",
-            listed.join(", ")
-        ),
-        fix:
-            "to restore them, set restore_foreign_privileges = true in agent.toml on that host, and restore \
-             again with --in-place"
-                .into(),
-    })
-}
-
 /// One finding for each section of the restore plan, and one for modes and times that the target refused to set.
 fn plan_findings(report: &RestoreReport) -> impl Iterator<Item = CheckFinding> {
     let lines = report
@@ -234,29 +194,6 @@ pub(crate) fn completed_result(missing: Option<String>) -> JobResult {
             ..JobResult::default()
         },
     }
-}
-
-/// Describes the paths that could not be restored.
-pub(crate) fn describe_problems(report: &RestoreReport) -> String {
-    let first = report
-        .problems
-        .listed
-        .first()
-        .map_or_else(String::new, |problem| {
-            format!("; the first is {}: {}", shown(&problem.path), problem.reason)
-        });
-    let hint = report
-        .problems
-        .hint()
-        .map_or_else(String::new, |hint| format!("; {hint}"));
-    let paths = match report.problems.count {
-        1 => "path",
-        _ => "paths",
-    };
-    format!(
-        "{} {paths} could not be restored{first}{hint}",
-        report.problems.count
-    )
 }
 
 /// Converts the report's counters to job statistics.

@@ -1,10 +1,9 @@
-//! Restores of PostgreSQL tables and databases that need more than a dump's options: several tables, or a physical backup.
+//! Restores of PostgreSQL tables and databases from a physical backup.
 
 use crate::{
     restore::job::{OpenSnapshot, journal::journal, recovery_target},
     sources,
 };
-use holdfast_core::Name;
 use holdfast_driver_dump::restore::{JobOptions, LogicalRestorer, Physical};
 use holdfast_driver_postgres::restore::{Backup, RecoverTo, TargetAction};
 use holdfast_engine::{
@@ -22,20 +21,15 @@ pub(super) async fn restorer(
     options: &str,
 ) -> Result<Option<Box<dyn Restorer>>> {
     let root = opened.snapshot.root();
-    let (source, kind) = (&root.clear.source, root.sealed.source_kind().map(Name::as_str));
-    let is_logical =
-        serde_json::from_str::<serde_json::Value>(options).is_ok_and(|json| json.get("restore").is_some());
-    if !is_logical || server.is_none() || kind.is_some_and(|kind| kind != holdfast_dump::KIND) {
+    let source = &root.clear.source;
+    if server.is_none() || root.sealed.source_kind().is_some() || !JobOptions::is_format_of(options) {
         return Ok(None);
     }
     let options: JobOptions = sources::parse(options)?;
-    let restore = sources::postgres_dump::restorer(context, source, server, options.restore)?;
+    let restore = holdfast_driver_dump::source::restorer(context, source, server, options.restore)?;
     let backup = Backup::find(&opened.snapshot).await.map_err(error_with_hint)?;
-    if backup.is_none() && (kind.is_none() || options.recovery.is_some()) {
-        return Err(AgentError::Invalid(
-            "the snapshot is not a physical PostgreSQL backup".into(),
-        ));
-    }
+    let backup = backup
+        .ok_or_else(|| AgentError::Invalid("the snapshot is not a physical PostgreSQL backup".into()))?;
     let mut recover_to = None;
     if let Some(recovery) = options.recovery {
         let spec = RecoverySpec {
@@ -50,7 +44,7 @@ pub(super) async fn restorer(
     }
     Ok(Some(Box::new(LogicalRestorer {
         more_tables: options.more_tables,
-        physical: backup.map(|backup| Physical {
+        physical: Some(Physical {
             backup,
             recover_to,
             accept_loss: options.accept_loss,

@@ -1,14 +1,24 @@
 //! What a source kind implements for the jobs of an agent.
 
 use crate::{
-    error::Result,
+    config::Config,
+    error::{AgentError, Result},
     job_context::JobContext,
     sources::{SourceKind, Work},
 };
-use holdfast_core::SourceRef;
-use holdfast_restore_core::restorer::Restorer;
+use async_trait::async_trait;
+use futures::future::BoxFuture;
+use holdfast_core::{Name, SourceRef};
+use holdfast_proto::v1::{CheckFinding, DrillRestoreWork, FilesSpec, SourceSpec};
+use holdfast_restore_core::{
+    RestoreError, RestoreOptions, Snapshot, StreamReader,
+    restorer::{Report, RestoreJob, Restorer},
+};
+use std::path::{Path, PathBuf};
 
-/// The backups, restores and tests of a source kind on an agent.
+/// The backups, restores and tests of a source kind on an agent. Most kinds implement only [`Self::open`] and
+/// [`Self::restorer`].
+#[async_trait]
 pub trait AgentDriver: Sync {
     /// Validates the settings of a source.
     ///
@@ -16,20 +26,143 @@ pub trait AgentDriver: Sync {
     /// `Invalid` if this agent does not support the settings.
     fn open(&self, work: Work) -> Result<Box<dyn SourceKind>>;
 
-    /// Returns the restorer for a snapshot of `source`, or `None` if it is restored as plain files.
-    ///
-    /// `server` names a running server in `agent.toml` to restore into. `options` holds the restore options of the
-    /// kind, as JSON.
+    /// Returns the restorer for a snapshot, or `None` if it is restored as plain files.
     ///
     /// # Errors
     /// If the options are invalid, or `agent.toml` does not allow the restore.
-    fn restorer(
-        &self,
-        _context: &JobContext,
-        _source: &SourceRef,
-        _server: Option<&str>,
-        _options: &str,
-    ) -> Result<Option<Box<dyn Restorer>>> {
+    fn restorer(&self, _request: RestoreRequest<'_>) -> Result<Option<Box<dyn Restorer>>> {
         Ok(None)
     }
+
+    /// Performs a restore that writes directly to its destination, without a restorer or a scratch directory. Returns
+    /// the report and further findings, or `None` if the request needs a restorer.
+    async fn restore_directly(
+        &self,
+        _request: &RestoreRequest<'_>,
+        _options: &RestoreOptions,
+    ) -> Result<Option<(Report, Vec<CheckFinding>)>> {
+        Ok(None)
+    }
+
+    /// Whether a test restore of a kind with a stream should try to replay it after this snapshot.
+    async fn may_replay(&self, _snapshot: &Snapshot) -> Result<bool> {
+        Ok(true)
+    }
+
+    /// Decides where a drill restores a snapshot.
+    async fn drill_target(
+        &self,
+        _context: &JobContext,
+        _snapshot: &Snapshot,
+        _work: &DrillRestoreWork,
+    ) -> Result<DrillTarget> {
+        Ok(DrillTarget::Directory)
+    }
+
+    /// Removes what a plan's drill has restored to a [`DrillTarget::External`].
+    async fn clean_up_drill(&self, _context: &JobContext, _plan: &Name) -> Result<()> {
+        Ok(())
+    }
+
+    /// Returns the lookup of the directories whose changes start a backup of the source `name`. Nothing is looked up
+    /// until the future is polled.
+    ///
+    /// # Errors
+    /// If the kind cannot be watched, or `agent.toml` does not allow it.
+    fn watch<'c>(
+        &self,
+        _config: &'c Config,
+        _name: &str,
+        spec: &SourceSpec,
+    ) -> Result<BoxFuture<'c, Result<Watched>>> {
+        Err(cannot_watch(spec))
+    }
+
+    /// Returns the JSON settings without those that select no data, if there are such. Anomaly detection compares only
+    /// backups for which they are equal.
+    fn selecting_settings(&self, _settings: &str) -> Option<String> {
+        None
+    }
+
+    /// Starts to undo what interrupted backups have left behind. The agent awaits the result before it runs any job.
+    fn start(&self, _state_dir: &Path) -> BoxFuture<'static, ()> {
+        Box::pin(async {})
+    }
+
+    /// Lets a stopping agent wait for the cleanup of its cancelled backups.
+    async fn stop(&self, _state_dir: &Path) {}
+
+    /// Whether a source consists of directory trees, which can be read from a file system snapshot.
+    fn reads_trees(&self) -> bool {
+        false
+    }
+
+    /// The memory that must be available for each byte of a snapshot, if a server loads all of it.
+    fn memory_factor(&self) -> u64 {
+        0
+    }
+
+    /// The prefix of the trees with applications' files, which a test restores and checks after the restorer's test.
+    fn tested_trees(&self) -> Option<String> {
+        None
+    }
+}
+
+/// A restore of one snapshot.
+pub struct RestoreRequest<'r> {
+    /// The job.
+    pub context: &'r JobContext,
+    /// The snapshot.
+    pub snapshot: &'r Snapshot,
+    /// The section of `agent.toml` for the running server to restore into; `None` for a directory.
+    pub server: Option<&'r str>,
+    /// The restore options of the kind, as JSON.
+    pub options: &'r str,
+    /// The streams of the source's journal, if the options have a `replay`.
+    pub streams: Option<StreamReader>,
+}
+
+impl RestoreRequest<'_> {
+    /// The source of the snapshot.
+    #[must_use]
+    pub fn source(&self) -> &SourceRef {
+        &self.snapshot.root().clear.source
+    }
+}
+
+/// Loads a snapshot into a new PostgreSQL server in the job's directory, and leaves the server running.
+pub type Loader = Box<dyn FnOnce(&mut RestoreJob<'_>) -> Result<Report, RestoreError> + Send>;
+
+/// Where a drill restores a snapshot.
+pub enum DrillTarget {
+    /// The scratch directory, as in any restore into a directory.
+    Directory,
+    /// The same with the option `start`, if this host can run the server.
+    Server {
+        /// The name of the server in messages.
+        product: &'static str,
+        /// `Unsupported` if this host has no suitable server program.
+        programs: Result<()>,
+    },
+    /// The scratch directory, and then a PostgreSQL server in it.
+    Loaded(Loader),
+    /// Another system, which this restorer writes to.
+    External(Box<dyn Restorer>),
+}
+
+/// The directories of a source with `on_change`.
+pub struct Watched {
+    /// The directories, as the settings of a file source.
+    pub files: FilesSpec,
+    /// The directories that `agent.toml` allows for it.
+    pub allow: Vec<PathBuf>,
+}
+
+/// The error for a kind that this agent cannot watch for changes.
+#[must_use]
+pub fn cannot_watch(spec: &SourceSpec) -> AgentError {
+    AgentError::Invalid(format!(
+        "this agent cannot watch sources of kind {:?}; upgrade it",
+        spec.kind
+    ))
 }

@@ -27,6 +27,7 @@ pub mod journal;
 pub mod lease;
 pub mod limits;
 pub mod remote;
+pub mod restore;
 pub mod running;
 pub mod selection;
 mod settled_stat;

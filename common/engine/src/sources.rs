@@ -64,18 +64,6 @@ impl Work {
         }
     }
 
-    /// Whether the source consists of directory trees, which can be read from a file system snapshot.
-    pub fn reads_trees(&self) -> bool {
-        match self {
-            Self::Files(_) => true,
-            Self::Postgres(_) => false,
-            Self::Other(spec) => matches!(
-                spec.kind.as_str(),
-                holdfast_volumes_spec::KIND | holdfast_kubernetes::KIND
-            ),
-        }
-    }
-
     /// The kind to record in the snapshot. It is `None` for files and PostgreSQL, whose snapshots are recognised by
     /// their trees.
     pub fn recorded_kind(&self) -> Option<Name> {

@@ -1,7 +1,7 @@
 //! Runs the test restore of a snapshot whose source kind has its own restorer, such as Redis or Git.
 
 use super::{
-    files::{check_claims, check_space, millis_since},
+    files::{check_space, check_trees, millis_since},
     findings::Findings,
     scratch::Scratch,
     verdict,
@@ -44,7 +44,7 @@ pub(super) async fn run(
     match outcome {
         Ok(restorer::Report { summary, notes, .. }) => {
             findings.checked("load", 0, summary);
-            check_claims(context, snapshot, scratch, &mut findings).await?;
+            check_trees(context, snapshot, scratch, &mut findings).await?;
             Ok(verdict::completed(TestReport { notes, ..report }, findings))
         }
         Err(error) if error.kind() == ErrorKind::Corrupt => Ok(verdict::failed(report, findings, &error)),

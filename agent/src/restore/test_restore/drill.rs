@@ -24,6 +24,7 @@ use holdfast_core::{ErrorKind, HasKind as _, Name, SourceRef, count_of};
 use holdfast_driver_postgres::restore::{self as postgres, Backup, Tablespace, describe_missing};
 use holdfast_engine::{
     blocking::blocking,
+    driver::DrillTarget,
     error::{self, AgentError, Result, error_with_hint},
     job_context::{JobContext, Phase},
 };
@@ -103,7 +104,9 @@ pub(crate) async fn clean_up(context: &JobContext, plan: &str) -> Result<JobResu
         let plan = plan.clone();
         blocking(move || directory::remove(&root, &plan)).await?;
     }
-    sources::kubernetes::drill::clean_up(context, &plan).await?;
+    for driver in sources::drivers() {
+        driver.clean_up_drill(context, &plan).await?;
+    }
     Ok(JobResult {
         state: "succeeded".into(),
         findings: sources::findings("result", vec!["removed the scratch data".into()]).collect(),
@@ -215,16 +218,13 @@ async fn restore_files(
     scratch: &Scratch,
 ) -> Result<JobResult> {
     let snapshot = &opened.snapshot;
-    let (kind, mut notes) = (snapshot.root().sealed.source_kind().map(Name::as_str), Vec::new());
-    let into_cluster = match kind {
-        Some(holdfast_kubernetes::KIND) => {
-            let (source, plan) = (&snapshot.root().clear.source, plan_name(&work.plan)?);
-            sources::kubernetes::drill::restorer(context, source, &plan, &work.options).await?
-        }
-        _ => None,
+    let mut notes = Vec::new();
+    let destination = match sources::driver_of(snapshot) {
+        Some(driver) => driver.drill_target(context, snapshot, work).await?,
+        None => DrillTarget::Directory,
     };
-    let is_into_cluster = into_cluster.is_some();
-    if work.paths.is_empty() && !is_into_cluster {
+    let is_external = matches!(destination, DrillTarget::External(_));
+    if work.paths.is_empty() && !is_external {
         check_space(snapshot, scratch)?;
     }
     let target = make_target(scratch)?;
@@ -233,13 +233,14 @@ async fn restore_files(
         allowed: Some(AllowedTargets::new(&[scratch.real_path()?])),
         ..job::options(context, &progress, false)
     };
-    // The restorers of the other kinds need a server or a command, so their snapshots are restored as plain files.
-    let restorer = match kind {
-        Some(holdfast_redis::KIND) => {
-            servers::redis_restorer(context, opened, work, scratch, &mut notes).await?
+    let (restorer, loader) = match destination {
+        DrillTarget::Directory => (servers::restorer(context, opened, work, false).await?, None),
+        DrillTarget::Server { product, programs } => {
+            let start = servers::prepare_start(snapshot, scratch, product, programs, &mut notes)?;
+            (servers::restorer(context, opened, work, start).await?, None)
         }
-        Some(holdfast_git_spec::KIND) => sources::restorer(context, snapshot, None, "{}")?,
-        _ => into_cluster.map(|restorer| Box::new(restorer) as _),
+        DrillTarget::Loaded(loader) => (None, Some(loader)),
+        DrillTarget::External(restorer) => (Some(restorer), None),
     };
     let mut recovery_point = None;
     let restoring = async {
@@ -252,7 +253,7 @@ async fn restore_files(
             };
             let report = report.map_err(error_with_hint)?;
             recovery_point = replay::recovery_point(&report);
-            if is_into_cluster {
+            if is_external {
                 notes.extend(report.notes);
             }
             return Ok::<_, AgentError>((stats, report.summary));
@@ -263,8 +264,8 @@ async fn restore_files(
         restored = restoring => restored?,
         never = job::track_progress(context, &progress) => match never {},
     };
-    if kind == Some(holdfast_dump::KIND) && work.paths.is_empty() {
-        let loaded = servers::load_dump(context, snapshot, work, scratch, &mut notes).await?;
+    if let Some(loader) = loader {
+        let loaded = servers::load_dump(context, snapshot, loader, scratch, &mut notes).await?;
         summary = loaded.unwrap_or(summary);
     }
     let mut findings: Vec<_> = sources::findings("result", vec![summary]).collect();

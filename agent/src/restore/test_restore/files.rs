@@ -1,8 +1,11 @@
 //! The test restore of a file snapshot: restores all of it into the scratch directory, reads it back and compares it.
 
 use super::{databases, findings::Findings, headroom, scratch::Scratch, verdict};
-use crate::restore::job::{self, describe_problems, restore_stats};
-use holdfast_core::{Name, count_of};
+use crate::{
+    restore::job::{self, describe_problems, restore_stats},
+    sources,
+};
+use holdfast_core::count_of;
 use holdfast_engine::{
     error::{AgentError, Result, to_agent_error},
     job_context::JobContext,
@@ -91,21 +94,19 @@ pub(super) async fn run(context: &JobContext, snapshot: &Snapshot, scratch: &Scr
     })
 }
 
-/// Restores the claims of a Kubernetes snapshot, and checks the SQLite databases in them. The API objects are
-/// not restored, because they include Secrets.
-pub(super) async fn check_claims(
+/// Restores the trees of a snapshot that hold applications' files, and checks the SQLite databases in them.
+pub(super) async fn check_trees(
     context: &JobContext,
     snapshot: &Snapshot,
     scratch: &Scratch,
     findings: &mut Findings,
 ) -> Result<()> {
-    let (sealed, prefix) = (
-        &snapshot.root().sealed,
-        holdfast_kubernetes::claims::tree_path(""),
-    );
-    let paths = sealed.trees.iter().map(|tree| tree.path.clone());
+    let Some(prefix) = sources::driver_of(snapshot).and_then(|driver| driver.tested_trees()) else {
+        return Ok(());
+    };
+    let paths = snapshot.root().sealed.trees.iter().map(|tree| tree.path.clone());
     let paths: Vec<_> = paths.filter(|path| path.starts_with(prefix.as_bytes())).collect();
-    if paths.is_empty() || sealed.source_kind().map(Name::as_str) != Some(holdfast_kubernetes::KIND) {
+    if paths.is_empty() {
         return Ok(());
     }
     let target = make_target(scratch)?;

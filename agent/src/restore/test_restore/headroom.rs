@@ -4,7 +4,8 @@
 //! when they are loaded, so [`supervise`] also monitors the remaining resources.
 
 use super::scratch::Scratch;
-use holdfast_core::{ErrorKind, Name};
+use crate::sources;
+use holdfast_core::ErrorKind;
 use holdfast_engine::error::{AgentError, Result};
 use holdfast_net::Fault;
 use holdfast_repo::EntryKind;
@@ -20,8 +21,6 @@ const FREE_SPACE_DIVISOR: u64 = 3;
 /// Maximum size of an automatic test. A larger test keeps the disk and the network busy for hours, so it runs only on
 /// request.
 const AUTOMATIC_BYTES_MAX: u64 = 100 << 30;
-/// Memory that must be available for each byte of a Redis snapshot, which is compressed and is loaded in full.
-const REDIS_MEMORY_FACTOR: u64 = 8;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Upper bound of the disk space that a requested test or a drill must leave free.
@@ -145,12 +144,10 @@ fn space_shortfall(need: u64, free: u64, is_automatic: bool) -> Option<String> {
     }
 }
 
-/// Fails with `NoSpace` if loading the snapshot could exhaust the host's memory. Only Redis holds all data in memory.
+/// Fails with `NoSpace` if loading the snapshot could exhaust the host's memory.
 pub(super) fn check_memory(snapshot: &Snapshot) -> Result<()> {
-    if snapshot.root().sealed.source_kind().map(Name::as_str) != Some(holdfast_redis::KIND) {
-        return Ok(());
-    }
-    let need = restored_bytes(snapshot, 0).saturating_mul(REDIS_MEMORY_FACTOR);
+    let factor = sources::driver_of(snapshot).map_or(0, |driver| driver.memory_factor());
+    let need = restored_bytes(snapshot, 0).saturating_mul(factor);
     let available = read_available_memory().unwrap_or(0);
     if need <= available {
         return Ok(());

@@ -1,29 +1,22 @@
 //! Reports a backup's measurements to the controllers, for anomaly detection.
 
 use super::Work;
+use crate::driver::AgentDriver;
 use holdfast_policy::{Measures, Tally};
 use holdfast_proto::v1;
-use holdfast_volumes_spec as volumes;
 
 /// A hash of the settings that select a source's data; never 0. Backups with different hashes are not compared.
-pub fn selection(work: &Work) -> u64 {
+pub fn selection(work: &Work, driver: &dyn AgentDriver) -> u64 {
     let settings = match work {
         Work::Files(files) => serde_json::json!([files.roots, files.exclude, files.cross_mounts]),
         Work::Postgres(postgres) if postgres.method.is_empty() => serde_json::json!([postgres.cluster]),
         Work::Postgres(postgres) => serde_json::json!([postgres.cluster, postgres.method]),
         Work::Other(spec) => {
-            let settings = without_on_change(spec).unwrap_or_else(|| spec.settings.clone());
-            serde_json::json!([spec.kind, settings])
+            let settings = driver.selecting_settings(&spec.settings);
+            serde_json::json!([spec.kind, settings.as_ref().unwrap_or(&spec.settings)])
         }
     };
     hash(&settings.to_string())
-}
-
-/// The settings of a volumes source as they were before `on_change` was added, which selects no data.
-fn without_on_change(spec: &v1::SourceSpec) -> Option<String> {
-    let mut settings: volumes::Settings = serde_json::from_str(&spec.settings).ok()?;
-    settings.on_change.take().filter(|_| spec.kind == volumes::KIND)?;
-    serde_json::to_string(&settings).ok()
 }
 
 /// The hash of a description of the selected data; never 0.

@@ -12,6 +12,8 @@ use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
 /// The name of a directory that does not exist. A dry run to it shows what a restore to an empty target would do.
 pub const ABSENT_DIR: &str = ".holdfast-dry-run";
+/// The start of each note of a trial start that needs the operator's attention.
+pub const TRIAL_WARNING: &str = "in a trial start, ";
 
 /// Turns a snapshot into a usable result. The methods run on a thread that may block.
 pub trait Restorer: Send {

@@ -1,4 +1,4 @@
-//! Starts the servers that a drill needs for Redis snapshots and PostgreSQL dumps. Like a restored PostgreSQL cluster,
+//! Starts the servers that a drill needs for restored data directories and dumps. Like a restored PostgreSQL cluster,
 //! each has its socket in the scratch subdirectory `s/`.
 //!
 //! If this host cannot run such a server, the drill does not fail. A real recovery may target another host, and `plan
@@ -11,6 +11,7 @@ use crate::{
         replay,
         test_restore::{
             files::{PRIVATE_DIR, TARGET_DIR},
+            headroom,
             queries::Server,
             scratch::Scratch,
             trial::SOCKET_DIR,
@@ -19,10 +20,10 @@ use crate::{
     sources,
 };
 use holdfast_core::{ErrorKind, HasKind as _};
-use holdfast_driver_dump::restore as dump;
-use holdfast_driver_postgres::restore::{DataDir, Network, scratch_settings};
+use holdfast_driver_postgres::restore::{DataDir, Network, SCRATCH_SUPERUSER, scratch_settings};
 use holdfast_engine::{
     blocking::blocking,
+    driver::Loader,
     error::{self, AgentError, Result, error_with_hint},
     job_context::JobContext,
 };
@@ -30,27 +31,24 @@ use holdfast_net::drill_report::NOT_TESTED;
 use holdfast_proto::v1::DrillRestoreWork;
 use holdfast_restore_core::{
     Progress, Snapshot,
-    restorer::{Report, Restorer},
+    restorer::{self, Report, Restorer},
 };
 use serde_json::json;
 use std::{path::Path, sync::Arc};
 
-/// Builds the restorer of a Redis snapshot. It starts a server if possible; otherwise the reason is added to `notes`.
-pub(super) async fn redis_restorer(
-    context: &JobContext,
-    opened: &OpenSnapshot,
-    work: &DrillRestoreWork,
+/// Returns whether the drill can start a server on the restored directory; otherwise the reason is added to `notes`.
+pub(super) fn prepare_start(
+    snapshot: &Snapshot,
     scratch: &Scratch,
+    product: &str,
+    programs: Result<()>,
     notes: &mut Vec<String>,
-) -> Result<Option<Box<dyn Restorer>>> {
-    let programs = sources::check_redis_programs(context, &opened.snapshot, true).await;
-    let start = match programs
-        .and_then(|()| crate::restore::test_restore::headroom::check_memory(&opened.snapshot))
-    {
+) -> Result<bool> {
+    let start = match programs.and_then(|()| headroom::check_memory(snapshot)) {
         Ok(()) => true,
         Err(error) if matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::NoSpace) => {
             notes.push(format!(
-                "Redis was not started, so loading was {NOT_TESTED}: {error}"
+                "{product} was not started, so loading was {NOT_TESTED}: {error}"
             ));
             false
         }
@@ -63,7 +61,21 @@ pub(super) async fn redis_restorer(
         )
         .map_err(AgentError::io("create a link in", scratch.path()))?;
     }
-    let replay = match &work.recovery {
+    Ok(start)
+}
+
+/// Builds the restorer for the scratch directory, or returns `None` if the snapshot is restored as plain files.
+pub(super) async fn restorer(
+    context: &JobContext,
+    opened: &OpenSnapshot,
+    work: &DrillRestoreWork,
+    start: bool,
+) -> Result<Option<Box<dyn Restorer>>> {
+    if sources::targets_of(&opened.snapshot).is_none_or(|targets| targets.is_plain_files()) {
+        return Ok(None);
+    }
+    let recovery = work.recovery.as_ref();
+    let replay = match recovery.filter(|_| replay::has_stream(&opened.snapshot)) {
         None => None,
         Some(target_spec) if target_spec.target == "time" => {
             let invalid =
@@ -81,8 +93,14 @@ pub(super) async fn redis_restorer(
         }
         Some(_) => Some(json!({"if_possible": true})),
     };
-    let options = json!({"start": start, "replay": replay}).to_string();
-    replay::replaying_restorer(context, opened, None, &options).await
+    let mut options = json!({});
+    if start {
+        options["start"] = true.into();
+    }
+    if let Some(replay) = replay {
+        options["replay"] = replay;
+    }
+    replay::replaying_restorer(context, opened, None, &options.to_string()).await
 }
 
 /// Loads a dump into a new server, which keeps running, and returns a summary. If the host cannot load it, adds the
@@ -90,20 +108,14 @@ pub(super) async fn redis_restorer(
 pub(super) async fn load_dump(
     context: &JobContext,
     snapshot: &Snapshot,
-    work: &DrillRestoreWork,
+    loader: Loader,
     scratch: &Scratch,
     notes: &mut Vec<String>,
 ) -> Result<Option<String>> {
-    let options = if work.options.is_empty() {
-        "{}"
-    } else {
-        &work.options
-    };
-    let restorer = sources::dump_restorer(context, &snapshot.root().clear.source, options)?;
     let progress = Arc::new(Progress::default());
     let options = job::options(context, &progress, false);
     let loaded = tokio::select! {
-        loaded = dump::serve(restorer, snapshot, scratch.fd_path(), options) => loaded,
+        loaded = restorer::run(snapshot, scratch.fd_path(), options, loader) => loaded,
         never = job::track_progress(context, &progress) => match never {},
     };
     let Report {
@@ -135,6 +147,6 @@ pub(super) async fn load_dump(
         port: scratch_settings::PORT,
         cancel: &context.cancel,
     };
-    notes.extend(isolation::examine(&server, &[dump::SCRATCH_SUPERUSER.into()], network).await?);
+    notes.extend(isolation::examine(&server, &[SCRATCH_SUPERUSER.into()], network).await?);
     Ok(Some(summary))
 }

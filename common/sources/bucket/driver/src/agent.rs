@@ -1,11 +1,9 @@
 //! The jobs of an agent.
 
 use crate::{Driver, source};
-use holdfast_core::SourceRef;
 use holdfast_engine::{
-    driver::AgentDriver,
+    driver::{AgentDriver, RestoreRequest},
     error::Result,
-    job_context::JobContext,
     sources::{SourceKind, Work},
 };
 use holdfast_restore_core::restorer::Restorer;
@@ -15,13 +13,7 @@ impl AgentDriver for Driver {
         Ok(Box::new(source::Bucket(work.settings()?)))
     }
 
-    fn restorer(
-        &self,
-        context: &JobContext,
-        name: &SourceRef,
-        server: Option<&str>,
-        options: &str,
-    ) -> Result<Option<Box<dyn Restorer>>> {
-        source::restorer(context, name, server, options)
+    fn restorer(&self, request: RestoreRequest<'_>) -> Result<Option<Box<dyn Restorer>>> {
+        source::restorer(request.context, request.source(), request.server, request.options)
     }
 }

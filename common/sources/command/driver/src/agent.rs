@@ -1,11 +1,9 @@
 //! The jobs of an agent.
 
 use crate::{Driver, source};
-use holdfast_core::SourceRef;
 use holdfast_engine::{
-    driver::AgentDriver,
+    driver::{AgentDriver, RestoreRequest},
     error::Result,
-    job_context::JobContext,
     sources::{SourceKind, Work},
 };
 use holdfast_restore_core::restorer::Restorer;
@@ -15,13 +13,8 @@ impl AgentDriver for Driver {
         Ok(Box::new(source::Command::new(work.settings()?)))
     }
 
-    fn restorer(
-        &self,
-        context: &JobContext,
-        name: &SourceRef,
-        server: Option<&str>,
-        _: &str,
-    ) -> Result<Option<Box<dyn Restorer>>> {
-        Ok(Some(Box::new(source::restorer(context, name, server)?)))
+    fn restorer(&self, request: RestoreRequest<'_>) -> Result<Option<Box<dyn Restorer>>> {
+        let restorer = source::restorer(request.context, request.source(), request.server)?;
+        Ok(Some(Box::new(restorer)))
     }
 }

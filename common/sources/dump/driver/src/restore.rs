@@ -8,6 +8,7 @@ mod serve;
 mod table;
 
 pub use logical::{JobOptions, JobRecovery, LogicalRestorer, Physical};
+pub(crate) use serve::loader;
 pub use serve::{SCRATCH_SUPERUSER, serve};
 pub use table::PhysicalTableRestorer;
 

@@ -14,4 +14,8 @@ impl AgentDriver for Driver {
         };
         Ok(Box::new(source::Files(spec)))
     }
+
+    fn reads_trees(&self) -> bool {
+        true
+    }
 }

@@ -1,11 +1,9 @@
 //! The jobs of an agent.
 
 use crate::{Driver, source};
-use holdfast_core::SourceRef;
 use holdfast_engine::{
-    driver::AgentDriver,
+    driver::{AgentDriver, RestoreRequest},
     error::Result,
-    job_context::JobContext,
     sources::{SourceKind, Work, parse},
 };
 use holdfast_restore_core::restorer::Restorer;
@@ -15,13 +13,7 @@ impl AgentDriver for Driver {
         Ok(Box::new(source::Git(work.settings()?)))
     }
 
-    fn restorer(
-        &self,
-        context: &JobContext,
-        _: &SourceRef,
-        server: Option<&str>,
-        options: &str,
-    ) -> Result<Option<Box<dyn Restorer>>> {
-        source::restorer(&context.config, server, parse(options)?).map(Some)
+    fn restorer(&self, request: RestoreRequest<'_>) -> Result<Option<Box<dyn Restorer>>> {
+        source::restorer(&request.context.config, request.server, parse(request.options)?).map(Some)
     }
 }

@@ -1,32 +1,56 @@
 //! The jobs of an agent.
 
 use crate::{Driver, source};
-use holdfast_core::SourceRef;
+use async_trait::async_trait;
+use holdfast_core::Name;
 use holdfast_engine::{
-    driver::AgentDriver,
-    error::Result,
+    driver::{AgentDriver, DrillTarget, RestoreRequest},
+    error::{AgentError, Result},
     job_context::JobContext,
     sources::{SourceKind, Work, parse},
 };
-use holdfast_restore_core::restorer::Restorer;
+use holdfast_proto::v1::DrillRestoreWork;
+use holdfast_restore_core::{Snapshot, restorer::Restorer};
 
+#[async_trait]
 impl AgentDriver for Driver {
     fn open(&self, work: Work) -> Result<Box<dyn SourceKind>> {
         Ok(Box::new(source::Kubernetes(work.settings()?)))
     }
 
-    fn restorer(
+    fn restorer(&self, request: RestoreRequest<'_>) -> Result<Option<Box<dyn Restorer>>> {
+        let options = parse(request.options)?;
+        let restorer = source::restorer(request.context, request.source(), request.server, options)?;
+        Ok(Some(Box::new(restorer)))
+    }
+
+    async fn drill_target(
         &self,
         context: &JobContext,
-        name: &SourceRef,
-        server: Option<&str>,
-        options: &str,
-    ) -> Result<Option<Box<dyn Restorer>>> {
-        Ok(Some(Box::new(source::restorer(
-            context,
-            name,
-            server,
-            parse(options)?,
-        )?)))
+        snapshot: &Snapshot,
+        work: &DrillRestoreWork,
+    ) -> Result<DrillTarget> {
+        let plan = work
+            .plan
+            .parse::<Name>()
+            .map_err(|error| AgentError::Invalid(error.to_string()))?;
+        let restorer =
+            source::drill::restorer(context, &snapshot.root().clear.source, &plan, &work.options).await?;
+        Ok(restorer.map_or(DrillTarget::Directory, |restorer| {
+            DrillTarget::External(Box::new(restorer))
+        }))
+    }
+
+    async fn clean_up_drill(&self, context: &JobContext, plan: &Name) -> Result<()> {
+        source::drill::clean_up(context, plan).await
+    }
+
+    fn reads_trees(&self) -> bool {
+        true
+    }
+
+    /// Only the claims. The API objects are not restored, because they include Secrets.
+    fn tested_trees(&self) -> Option<String> {
+        Some(holdfast_kubernetes::claims::tree_path(""))
     }
 }

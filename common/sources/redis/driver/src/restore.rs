@@ -17,12 +17,12 @@ pub use holdfast_redis::KIND;
 pub use holdfast_restore_core::{
     exact_time,
     replay::{RECOVERED_UNTIL, ReplayOptions},
+    restorer::TRIAL_WARNING,
 };
 pub use increment::position_of;
 pub use keys::KeySelection;
 pub use modules::{MODULES_REMEDY, module_problem};
 pub use program::{Program, installed_programs};
-pub use trial::TRIAL_WARNING;
 
 use backup::Backup;
 use data_dir::DirectoryRestore;

@@ -1,14 +1,109 @@
 //! The jobs of an agent.
 
-use crate::{Driver, source};
-use holdfast_engine::{
-    driver::AgentDriver,
-    error::Result,
-    sources::{SourceKind, Work},
+use crate::{
+    Driver,
+    restore::Manifest,
+    restore_job,
+    source::{self, client::Engine, directory, pending, selector},
 };
+use async_trait::async_trait;
+use futures::future::BoxFuture;
+use holdfast_engine::{
+    blocking::blocking,
+    config::{Config, volumes::VolumesConfig},
+    driver::{AgentDriver, RestoreRequest, Watched},
+    error::{AgentError, Result, error_with_hint},
+    restore::{RESTORED_ITEM, RESTORED_SELECTION},
+    sources::{SourceKind, Work, findings, parse},
+};
+use holdfast_proto::v1::{CheckFinding, FilesSpec, SourceSpec};
+use holdfast_restore_core::{RestoreOptions, restorer::Report};
+use holdfast_volumes_spec::Settings;
+use std::path::{Path, PathBuf};
 
+#[async_trait]
 impl AgentDriver for Driver {
     fn open(&self, work: Work) -> Result<Box<dyn SourceKind>> {
         Ok(Box::new(source::Volumes(work.settings()?)))
     }
+
+    async fn restore_directly(
+        &self,
+        request: &RestoreRequest<'_>,
+        options: &RestoreOptions,
+    ) -> Result<Option<(Report, Vec<CheckFinding>)>> {
+        let Some(section) = request.server else {
+            return Ok(None);
+        };
+        let (requested, snapshot) = (parse(request.options)?, request.snapshot);
+        let report =
+            restore_job::run(request.context, snapshot, section, &requested, options.clone()).await?;
+        let mut restored = Vec::new();
+        if !options.dry_run && requested.volumes.is_empty() {
+            let manifest = Manifest::of(snapshot).await.map_err(error_with_hint)?;
+            let selection = Vec::from_iter(serde_json::to_string(&manifest.selection).ok());
+            restored.extend(findings(RESTORED_ITEM, manifest.volumes.into_keys().collect()));
+            restored.extend(findings(RESTORED_SELECTION, selection));
+        }
+        Ok(Some((report, restored)))
+    }
+
+    fn watch<'c>(
+        &self,
+        config: &'c Config,
+        name: &str,
+        spec: &SourceSpec,
+    ) -> Result<BoxFuture<'c, Result<Watched>>> {
+        let settings: Settings = parse(&spec.settings)?;
+        let name = settings.instance.as_ref().map_or(name, |name| name.as_str());
+        let section = source::section(config, name)?;
+        section.check_on_change().map_err(AgentError::NotAllowed)?;
+        Ok(Box::pin(watched(settings, section)))
+    }
+
+    /// Returns the settings as they were before `on_change` was added.
+    fn selecting_settings(&self, settings: &str) -> Option<String> {
+        let mut settings: Settings = serde_json::from_str(settings).ok()?;
+        settings.on_change.take()?;
+        serde_json::to_string(&settings).ok()
+    }
+
+    fn start(&self, state_dir: &Path) -> BoxFuture<'static, ()> {
+        let resuming = tokio::spawn(pending::resume_pending(state_dir.into()));
+        tokio::spawn(pending::keep_resuming(state_dir.into()));
+        Box::pin(async {
+            let _ = tokio::time::timeout(pending::RESUME_WAIT, resuming).await;
+        })
+    }
+
+    async fn stop(&self, state_dir: &Path) {
+        pending::wait_until_resumed(state_dir).await;
+    }
+
+    fn reads_trees(&self) -> bool {
+        true
+    }
+}
+
+/// Locates the volumes that the section selects now.
+async fn watched(settings: Settings, section: &VolumesConfig) -> Result<Watched> {
+    let engine = Engine::connect(&section.socket).await?;
+    let volumes = selector::select(section, &engine.volumes().await?.0).map_err(AgentError::Invalid)?;
+    let pid = engine.pid;
+    let dirs: Vec<PathBuf> = blocking(move || {
+        volumes
+            .iter()
+            .map(|volume| directory::locate(volume, pid))
+            .collect()
+    })
+    .await?;
+    Ok(Watched {
+        files: FilesSpec {
+            roots: dirs.iter().map(|dir| dir.to_string_lossy().into()).collect(),
+            exclude: settings.exclude,
+            on_change: settings.on_change.unwrap_or_default(),
+            ..FilesSpec::default()
+        },
+        allow: dirs,
+    })
 }

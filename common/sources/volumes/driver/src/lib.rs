@@ -14,6 +14,7 @@
 mod agent;
 mod client;
 pub mod restore;
+mod restore_job;
 mod setup;
 pub mod source;
 pub mod suspended;

@@ -27,6 +27,14 @@ pub struct JobOptions {
     pub accept_loss: bool,
 }
 
+impl JobOptions {
+    /// Whether the JSON options of a job have this format, and not that of [`Options`].
+    #[must_use]
+    pub fn is_format_of(options: &str) -> bool {
+        serde_json::from_str::<serde_json::Value>(options).is_ok_and(|json| json.get("restore").is_some())
+    }
+}
+
 /// A recovery target, in the terms of the message `RecoverySpec`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -4,6 +4,7 @@ use super::{Dump, DumpRestorer, databases};
 use holdfast_core::ErrorKind;
 use holdfast_driver_postgres::restore::{self as postgres, Network, ScratchServer};
 use holdfast_dump::{Content, DumpError};
+use holdfast_engine::driver::Loader;
 use holdfast_restore_core::{
     RestoreOptions, Result, Snapshot,
     restorer::{self, Report},
@@ -20,12 +21,17 @@ pub const SCRATCH_SUPERUSER: &str = postgres::SCRATCH_SUPERUSER;
 /// `Unsupported` if this host lacks the server programs or an extension, or if the dump has no definitions. Otherwise
 /// those of a restore.
 pub async fn serve(
-    mut restorer: DumpRestorer,
+    restorer: DumpRestorer,
     snapshot: &Snapshot,
     dir: PathBuf,
     options: RestoreOptions,
 ) -> Result<Report> {
-    restorer::run(snapshot, dir, options, move |job| {
+    restorer::run(snapshot, dir, options, loader(restorer)).await
+}
+
+/// Returns the blocking part of [`serve`].
+pub(crate) fn loader(mut restorer: DumpRestorer) -> Loader {
+    Box::new(move |job| {
         let dump = Dump::read(job)?;
         let manifest = &dump.manifest;
         if manifest.content == Content::Data {
@@ -46,5 +52,4 @@ pub async fn serve(
         scratch.detach();
         Ok(report)
     })
-    .await
 }

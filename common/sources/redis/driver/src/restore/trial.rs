@@ -8,12 +8,13 @@ use super::{
 use holdfast_core::ErrorKind;
 use holdfast_redis::{RedisError, isolation};
 use holdfast_restore_core::{
-    RestoreError, Result, endpoint::Endpoint, error::io_error, owned_dir::Dir, restorer::RestoreJob,
+    RestoreError, Result,
+    endpoint::Endpoint,
+    error::io_error,
+    owned_dir::Dir,
+    restorer::{RestoreJob, TRIAL_WARNING},
 };
 use std::{collections::BTreeMap, fs::File};
-
-/// The start of each note of a trial that needs the operator's attention.
-pub const TRIAL_WARNING: &str = "in a trial start, ";
 
 /// Starts the server with the operator's `arguments` in a temporary directory, and returns warnings. Arguments that
 /// reach outside that directory are omitted, so the server has only a private socket. Its ports are tested separately.

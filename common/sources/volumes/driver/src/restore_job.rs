@@ -1,8 +1,6 @@
 //! Restores a snapshot of volumes into new or existing volumes of a container engine.
 
-use super::job;
-use holdfast_core::{ErrorKind, HasKind as _, count_of, escape};
-use holdfast_driver_volumes::{
+use crate::{
     restore::{Manifest, Options, tree_path},
     source::{
         client::{Engine, Volume, failure},
@@ -11,12 +9,14 @@ use holdfast_driver_volumes::{
         section,
     },
 };
+use holdfast_core::{ErrorKind, HasKind as _, count_of, escape};
 use holdfast_engine::{
     blocking::blocking,
     cancel::CANCEL_POLL_INTERVAL,
     config::volumes::VolumesConfig,
     error::{AgentError, Result, error_with_hint},
     job_context::JobContext,
+    restore::{describe_problems, is_own_snapshot, privileges_finding},
 };
 use holdfast_repo::EntryKind;
 use holdfast_restore_core::{
@@ -110,7 +110,7 @@ pub(super) async fn run(
     let options = RestoreOptions {
         // The IDs are those of the containers, whatever accounts this host has.
         owners: Owners::ByNumber,
-        unprivileged: !(job::is_own_snapshot(context, snapshot) || context.config.restore_foreign_privileges),
+        unprivileged: !(is_own_snapshot(context, snapshot) || context.config.restore_foreign_privileges),
         ..options
     };
     let restorer = VolumeRestorer {
@@ -150,7 +150,7 @@ pub(super) async fn run(
                 count_of(report.removed, "path")
             ),
         });
-        notes.extend(job::privileges_finding(&report).map(|finding| {
+        notes.extend(privileges_finding(&report).map(|finding| {
             format!("{}; to restore them, set restore_foreign_privileges = true in agent.toml, and repeat with --replace", finding.why)
         }));
         if let Some(existing) = &target.existing
@@ -440,7 +440,7 @@ impl VolumeRestorer<'_> {
         if report.problems.count > 0 {
             return Err(failure(
                 report.kind().unwrap_or(ErrorKind::Partial),
-                job::describe_problems(&report),
+                describe_problems(&report),
             ));
         }
         if report.is_delete_withheld {
