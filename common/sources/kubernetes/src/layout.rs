@@ -13,7 +13,7 @@ use serde_json::Value;
 use std::{borrow::Cow, collections::BTreeMap};
 
 /// The snapshot's tree of objects. The contents of claims are separate trees below `/claims`.
-pub const ROOT: &str = "/kubernetes";
+pub const ROOT: &str = holdfast_kubernetes_spec::OBJECTS_DIR;
 /// Maximum number of objects in a snapshot. Their paths are held in memory.
 pub const OBJECTS_MAX: usize = 200_000;
 /// The size limit of one file. By default, the API server accepts objects of up to 3 MiB.

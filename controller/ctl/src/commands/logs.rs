@@ -94,7 +94,7 @@ pub(crate) async fn is_log_source(cluster: &Cluster, source: &SourceRef) -> bool
 }
 
 /// The name of the kind that stores logs. A journal does not record the kind of its source.
-pub(crate) fn kind_name() -> &'static str {
+fn kind_name() -> &'static str {
     let found = holdfast_specs::all().find(|kind| kind.snapshots.is_log);
     found.map_or("", |kind| kind.name)
 }

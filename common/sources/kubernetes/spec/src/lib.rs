@@ -11,6 +11,9 @@ pub use settings::{
 /// The name of the kind.
 pub const KIND: &str = "kubernetes";
 
+/// The directory of the objects in a snapshot.
+pub const OBJECTS_DIR: &str = "/kubernetes";
+
 /// The descriptor of the kind.
 pub static DESCRIPTOR: holdfast_kind::Descriptor = holdfast_kind::Descriptor {
     name: KIND,

@@ -8,7 +8,7 @@ pub(crate) const SNAPSHOTS: Snapshots = Snapshots {
         true => Role::Other,
         false => Role::Files,
     },
-    objects_dir: Some("/kubernetes"),
+    objects_dir: Some(crate::OBJECTS_DIR),
     // A source that shares its claims with other nodes can then notice a claim that has moved to a node which was
     // already read.
     run_start: |settings| match settings["claims"]["other_nodes"].is_object() {
