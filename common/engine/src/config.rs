@@ -7,9 +7,11 @@ pub mod drop_in;
 pub mod git;
 pub mod journald;
 pub mod postgres;
+mod sections;
 mod server_settings;
 pub mod volumes;
 
+pub use sections::Sections;
 pub use server_settings::ServerFiles;
 pub use server_settings::ServerSettings;
 
@@ -25,7 +27,8 @@ use crate::{
 };
 use holdfast_core::{Name, limits::SEGMENT_CHUNKS_MAX};
 use holdfast_net::{address::with_port, settings, telemetry::TelemetryConfig};
-use serde::Deserialize;
+use sections::WithSections;
+use serde::{Deserialize, de::DeserializeOwned};
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
@@ -121,6 +124,9 @@ pub struct Config {
     /// Settings of the backup engine.
     #[serde(default)]
     pub pipeline: Pipeline,
+    /// The `[KIND.NAME]` sections of all other source kinds. See [`Config::section`].
+    #[serde(skip)]
+    pub sections: Sections,
 }
 
 /// When test restores of this host's sources run.
@@ -184,7 +190,7 @@ impl Config {
     /// # Errors
     /// `Invalid`, with the file, the line and the problem.
     pub fn load(path: &Path) -> Result<Self> {
-        let mut config: Self = settings::load(path)?;
+        let mut config = Self::read(path)?;
         config
             .check()
             .map_err(|reason| AgentError::Invalid(format!("{}: {reason}", path.display())))?;
@@ -193,6 +199,29 @@ impl Config {
             config.scratch = Some(default_scratch(&config.state_dir));
         }
         Ok(config)
+    }
+
+    /// Reads a configuration file without its drop-in files, and without validating it.
+    fn read(path: &Path) -> Result<Self> {
+        let WithSections::<Self>(config, sections) = settings::load(path)?;
+        Ok(Self { sections, ..config })
+    }
+
+    /// Returns the section `[KIND.NAME]` of a kind whose descriptor has `check_section`.
+    ///
+    /// # Errors
+    /// `NotAllowed` if there is no such section; `Invalid` if it does not have this type.
+    pub fn section<T: DeserializeOwned>(&self, kind: &str, name: &str) -> Result<T> {
+        let sections = self.sections.get(kind).zip(name.parse::<Name>().ok());
+        let section = sections
+            .and_then(|(sections, name)| sections.get(&name))
+            .ok_or_else(|| {
+                AgentError::NotAllowed(format!(
+                    "agent.toml has no section [{kind}.{name}]; add it and reload the agent"
+                ))
+            })?;
+        holdfast_kind::document::section(section)
+            .map_err(|reason| AgentError::Invalid(format!("[{kind}.{name}]: {reason}")))
     }
 
     /// Returns the configuration that a running agent uses after reloading `new`, and the names of the changed settings
@@ -226,11 +255,7 @@ impl Config {
         for address in &self.controllers {
             with_port(address).map_err(|error| format!("`controllers`: {error}"))?;
         }
-        for (name, remote) in &self.git {
-            remote
-                .check()
-                .map_err(|reason| format!("[git.{name}]: {reason}"))?;
-        }
+        check_each("git", &self.git, git::RemoteConfig::check)?;
         let dirs = self
             .allow
             .iter()
@@ -249,53 +274,29 @@ impl Config {
 
     /// Validates the `[KIND.NAME]` sections, other than those for Git and PostgreSQL clusters.
     fn check_named_sections(&self) -> std::result::Result<(), String> {
-        for (name, command) in &self.command {
-            command
-                .check()
-                .map_err(|reason| format!("[command.{name}]: {reason}"))?;
-        }
+        check_each("command", &self.command, CommandConfig::check)?;
         for (name, hooks) in &self.hooks {
             hooks
                 .check(name)
                 .map_err(|reason| format!("[hooks.{name}]: {reason}"))?;
         }
-        for (name, action) in &self.action {
-            action
-                .check()
-                .map_err(|reason| format!("[action.{name}]: {reason}"))?;
-        }
-        for (name, check) in &self.check {
-            check
-                .check()
-                .map_err(|reason| format!("[check.{name}]: {reason}"))?;
-        }
-        for (name, standby) in &self.standby {
-            standby
-                .check()
-                .map_err(|reason| format!("[standby.{name}]: {reason}"))?;
-        }
-        for (name, instance) in &self.redis {
-            instance
-                .check()
-                .map_err(|error| format!("[redis.{name}]: {error}"))?;
-        }
-        for (name, server) in &self.postgres_dump {
-            holdfast_dump::Server::new(server).map_err(|error| format!("[postgres_dump.{name}]: {error}"))?;
-        }
-        for (name, section) in &self.bucket {
-            section
-                .check()
-                .map_err(|reason| format!("[bucket.{name}]: {reason}"))?;
-        }
-        for (name, section) in &self.volumes {
-            section
-                .check()
-                .map_err(|reason| format!("[volumes.{name}]: {reason}"))?;
-        }
-        for (name, cluster) in &self.kubernetes {
-            cluster
-                .check()
-                .map_err(|error| format!("[kubernetes.{name}]: {error}"))?;
+        check_each("action", &self.action, ActionConfig::check)?;
+        check_each("check", &self.check, CheckConfig::check)?;
+        check_each("standby", &self.standby, StandbyConfig::check)?;
+        check_each("redis", &self.redis, holdfast_redis::InstanceConfig::check)?;
+        check_each("postgres_dump", &self.postgres_dump, holdfast_dump::Server::new)?;
+        check_each("bucket", &self.bucket, holdfast_bucket_spec::BucketConfig::check)?;
+        check_each("volumes", &self.volumes, volumes::VolumesConfig::check)?;
+        check_each(
+            "kubernetes",
+            &self.kubernetes,
+            holdfast_kubernetes::ClusterConfig::check,
+        )?;
+        for kind in holdfast_specs::all() {
+            if let (Some(check), Some(sections)) = (kind.document.check_section, self.sections.get(kind.name))
+            {
+                check_each(kind.name, sections, check)?;
+            }
         }
         Ok(())
     }
@@ -341,6 +342,18 @@ impl Config {
         }
         Ok(())
     }
+}
+
+/// Validates the sections `[KEY.NAME]`, and returns the first error.
+fn check_each<S, T, E: std::fmt::Display>(
+    key: &str,
+    sections: &BTreeMap<Name, S>,
+    check: impl Fn(&S) -> Result<T, E>,
+) -> Result<(), String> {
+    for (name, section) in sections {
+        check(section).map_err(|reason| format!("[{key}.{name}]: {reason}"))?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -132,5 +132,8 @@ fn fingerprint(config: &Config) -> String {
     if !config.volumes.is_empty() {
         text += &format!("{:?}", config.volumes);
     }
+    if !config.sections.is_empty() {
+        text += &format!("{:?}", config.sections);
+    }
     blake3::hash(text.as_bytes()).to_string()
 }

@@ -1,6 +1,8 @@
 //! Drop-in files: the `*.toml` files in `agent.d`, beside `agent.toml`. They add to it, and never override it.
 
-use super::{Config, STATE_DIR, TestRestores, postgres::ClusterConfig, volumes::VolumesConfig};
+use super::{
+    Config, STATE_DIR, TestRestores, postgres::ClusterConfig, sections::WithSections, volumes::VolumesConfig,
+};
 use crate::error::{AgentError, Result};
 use holdfast_core::{Name, escape, shell};
 use holdfast_net::{durable, settings};
@@ -127,13 +129,16 @@ pub(super) fn load_into(config: &mut Config, path: &Path) -> Result<()> {
     Ok(())
 }
 
-fn add(config: &mut Config, drop_in: DropIn) -> Result<(), String> {
+fn add(config: &mut Config, WithSections(drop_in, sections): WithSections<DropIn>) -> Result<(), String> {
     add_items(&mut config.allow, drop_in.allow);
     add_items(&mut config.restore_targets, drop_in.restore_targets);
     config.test_restores = config.test_restores.or(drop_in.test_restores);
     add_sections("postgres", &mut config.postgres, drop_in.postgres)?;
     add_sections("redis", &mut config.redis, drop_in.redis)?;
     add_sections("volumes", &mut config.volumes, drop_in.volumes)?;
+    for (kind, new) in sections {
+        add_sections(kind, config.sections.entry(kind).or_default(), new)?;
+    }
     config.check()
 }
 
@@ -185,7 +190,7 @@ impl Update {
             return Ok(None);
         }
         let text = after.to_string();
-        let mut merged: Config = settings::load(config)?;
+        let mut merged = Config::read(config)?;
         for other in files(config, "toml")?.iter().filter(|other| *other != file) {
             add(&mut merged, settings::load(other)?).map_err(|reason| invalid(other, reason))?;
         }
