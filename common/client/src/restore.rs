@@ -7,16 +7,16 @@ mod agent;
 mod archive;
 mod local;
 mod recovery;
-mod redis;
 mod request;
+mod stream;
 
 pub use crate::compat::in_restore::*;
 pub use agent::{AgentRestore, recovery_spec};
 pub use holdfast_net::job_records::RecoverySpec as RecoveryPlan;
 pub use local::{LocalOutcome, LocalRestore};
 pub use recovery::{Chosen, choose, choose_to};
-pub use redis::{RedisReplay, requested_replay, select_replay};
 pub use request::{FileOptions, RecoveryOptions, RestoreRequest};
+pub use stream::{RedisReplay, requested_replay, select_replay};
 
 use crate::{
     Notice,
