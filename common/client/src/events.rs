@@ -14,13 +14,13 @@ use futures::{StreamExt as _, stream};
 use holdfast_core::{ErrorKind, SourceRef, UnixMillis};
 use holdfast_net::Fault;
 use holdfast_restore::{
-    Journal, Snapshot, bucket,
+    Journal, Snapshot,
+    client::Events,
     events::{
         EventId, Filter, Findings, HISTORY_MS, Incident, Query, Unresolved, WalStop, find_incident,
-        locate_in_wal, scan_files, scan_stream, scan_wal,
+        locate_in_wal, scan_files, scan_wal,
     },
     postgres::{Backup, Generation},
-    redis, volumes,
 };
 
 /// Maximum number of snapshots within the period that are opened. Older ones are omitted.
@@ -47,18 +47,19 @@ pub async fn search(cluster: &Cluster, source: &SourceRef, query: Query, filter:
         return Err(invalid("--table applies only to physical backups of PostgreSQL"));
     }
     let mut findings = Findings::new(query).with_filter(filter);
-    match newest.root().sealed.source_kind().map(|kind| kind.as_str()) {
-        None if backup.is_some() => {}
-        Some(redis::KIND) => {}
-        None | Some(volumes::KIND | bucket::KIND) => {
-            let snapshots = open_period(&opener, rows, &query, &mut findings).await?;
-            return scan_files(&snapshots, findings).await.map_err(lift);
-        }
-        Some(kind) => {
-            let text = format!("events cannot be found in {kind} snapshots");
-            return Err(fault(ErrorKind::Unsupported, text)
-                .with_hint(format!("compare snapshots with holdfastctl diff {source}")));
-        }
+    let events = match newest.root().sealed.source_kind() {
+        None => backup.is_none().then_some(Events::Files),
+        Some(kind) => Some(events_of(kind.as_str()).ok_or_else(|| {
+            fault(
+                ErrorKind::Unsupported,
+                format!("events cannot be found in {kind} snapshots"),
+            )
+            .with_hint(format!("compare snapshots with holdfastctl diff {source}"))
+        })?),
+    };
+    if matches!(events, Some(Events::Files)) {
+        let snapshots = open_period(&opener, rows, &query, &mut findings).await?;
+        return scan_files(&snapshots, findings).await.map_err(lift);
     }
 
     let generation = Generation::of_snapshot(newest.root().clear.sequence);
@@ -93,7 +94,7 @@ pub async fn search(cluster: &Cluster, source: &SourceRef, query: Query, filter:
     let streamed_until = streams.spans().iter().map(|span| span.last_time).max();
     let wanted_until = query.until.min(holdfast_core::unix_millis(holdfast_core::now()));
     let has_stopped = streamed_until.is_none_or(|end| wanted_until.saturating_sub(end) > STREAM_LAG_MAX_MS);
-    let Some(backup) = backup else {
+    if let Some(Events::Stream(search)) = events {
         let Some(end) = streamed_until else {
             findings
                 .omit("everything: no replication stream is stored, which needs `continuous: true`".into());
@@ -103,12 +104,12 @@ pub async fn search(cluster: &Cluster, source: &SourceRef, query: Query, filter:
             let end = short_time(end);
             findings.omit(format!("after {end}: the stored replication stream ends there"));
         }
-        return scan_stream(&streams, snapshots, findings).await.map_err(lift);
-    };
-    if !journal.has_wal() {
+        return search.scan(&streams, snapshots, findings).await.map_err(lift);
+    }
+    let Some(backup) = backup.filter(|_| journal.has_wal()) else {
         findings.omit("everything: no WAL is archived or streamed".into());
         return Ok(findings);
-    }
+    };
     let mut findings = scan_wal(&journal, &snapshots, &backup, findings)
         .await
         .map_err(lift)?;
@@ -128,6 +129,11 @@ pub async fn search(cluster: &Cluster, source: &SourceRef, query: Query, filter:
         }
     }
     Ok(findings)
+}
+
+/// Where the accidents of a source kind are found; `None` if it has no events.
+pub(crate) fn events_of(kind: &str) -> Option<Events<'static>> {
+    holdfast_drivers::client(kind)?.events()
 }
 
 /// Checks that a PostgreSQL event is in the WAL of a source, and returns how a restore stops before it.

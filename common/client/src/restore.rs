@@ -11,12 +11,13 @@ mod request;
 mod stream;
 
 pub use crate::compat::in_restore::*;
-pub use agent::{AgentRestore, recovery_spec};
+pub use agent::AgentRestore;
 pub use holdfast_net::job_records::RecoverySpec as RecoveryPlan;
+pub use holdfast_restore::postgres::recovery_spec;
 pub use local::{LocalOutcome, LocalRestore};
 pub use recovery::{Chosen, choose, choose_to};
 pub use request::{FileOptions, RecoveryOptions, RestoreRequest};
-pub use stream::{RedisReplay, requested_replay, select_replay};
+pub use stream::{replay_for, select_replay};
 
 use crate::{
     Notice,

@@ -6,7 +6,7 @@ pub mod origin;
 
 pub use holdfast_driver_bucket::restore as bucket;
 pub use holdfast_driver_command::restore as command;
-pub use holdfast_driver_dump::restore as dump;
+pub use holdfast_driver_dump::{client as logical, restore as dump};
 pub use holdfast_driver_git::restore as git;
 pub use holdfast_driver_kubernetes::restore as kubernetes;
 pub use holdfast_driver_logs::restore as logs;

@@ -8,7 +8,7 @@ use crate::{
 use bytes::Bytes;
 use holdfast_core::{ErrorKind, JobId, Name, SnapshotId};
 use holdfast_proto::v1;
-use holdfast_restore::postgres::{Recovery, RecoveryTarget, TargetAction};
+use holdfast_restore::postgres::TargetAction;
 use std::ffi::{OsStr, OsString};
 
 /// A validated restore of one snapshot by an agent.
@@ -68,23 +68,6 @@ impl AgentRestore {
                 job_id(&cluster.call(Control::run_restore, &request).await?.job)
             }
         }
-    }
-}
-
-/// Converts a PostgreSQL recovery target to its wire form.
-pub fn recovery_spec(recovery: &Recovery) -> v1::RecoverySpec {
-    let (target, value) = match &recovery.target {
-        RecoveryTarget::Latest => ("latest", String::new()),
-        RecoveryTarget::Immediate => ("immediate", String::new()),
-        RecoveryTarget::Time(time) => ("time", time.to_string()),
-        RecoveryTarget::Xid(xid) => ("xid", xid.to_string()),
-        RecoveryTarget::Lsn(lsn) => ("lsn", lsn.to_string()),
-        RecoveryTarget::Name(name) => ("name", name.clone()),
-    };
-    v1::RecoverySpec {
-        target: target.into(),
-        value,
-        timeline: recovery.timeline.to_string(),
     }
 }
 

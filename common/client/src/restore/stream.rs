@@ -1,4 +1,4 @@
-//! Selects the base snapshot and the commands to replay for a point-in-time recovery of a continuous Redis source.
+//! Selects the base snapshot and the commands to replay for a point-in-time recovery of a continuous source.
 //!
 //! The commands come from the source's replication *stream*, which the journal stores in *spans* without gaps. A
 //! snapshot records its *position* in that stream, and can be the *base* of a replay only if a span continues from it.
@@ -15,26 +15,22 @@ use crate::{
     streams::open_streams,
 };
 use holdfast_core::{ErrorKind, SourceRef, StreamId, StreamPosition, UnixMillis};
+use holdfast_drivers::position_of;
 use holdfast_restore::{
     Snapshot, StreamReader,
-    events::{EventId, flush_time},
-    latest::selection::{Measure, Rule},
+    client::Events,
+    events::EventId,
+    exact_time,
+    latest::selection::Rule,
     postgres::Generation,
-    redis::{ReplayOptions, exact_time, position_of},
+    replay::{ReplayOptions, StreamReplay},
 };
 
 /// Maximum number of snapshots that are opened in the search for a base.
 const TRIED_MAX: usize = 32;
 
-/// The commands to replay after a Redis snapshot.
-#[derive(Debug, Clone)]
-pub struct RedisReplay {
-    pub options: ReplayOptions,
-    pub streams: StreamReader,
-}
-
-/// The replay that `--at` or `--latest` requests, if any.
-pub fn requested_replay(recovery: &RecoveryOptions) -> Result<Option<ReplayOptions>> {
+/// The replay that `--at` or `--latest` requests for a source of this kind, if any.
+pub fn replay_for(kind: &str, recovery: &RecoveryOptions) -> Result<Option<ReplayOptions>> {
     let until = match recovery.at.as_deref().map(parse_at).transpose()? {
         Some(At::Time(time)) => Some(time),
         Some(At::Snapshot(_)) => return Ok(None),
@@ -42,9 +38,9 @@ pub fn requested_replay(recovery: &RecoveryOptions) -> Result<Option<ReplayOptio
         Some(At::Latest) | None => None,
     };
     if recovery.exclusive || recovery.implied_target().is_some() {
-        return Err(invalid(
-            "--exclusive, --action and --timeline do not apply to a redis snapshot",
-        ));
+        return Err(invalid(format!(
+            "--exclusive, --action and --timeline do not apply to a {kind} snapshot"
+        )));
     }
     Ok(Some(ReplayOptions {
         until,
@@ -57,7 +53,7 @@ pub fn requested_replay(recovery: &RecoveryOptions) -> Result<Option<ReplayOptio
 pub async fn select_replay(
     cluster: &Cluster,
     request: &RestoreRequest,
-) -> Result<Option<(Snapshot, RedisReplay)>> {
+) -> Result<Option<(Snapshot, StreamReplay)>> {
     let (address, recovery) = (&request.address, &request.recovery);
     if let Some(position) = recovery.before {
         return select_before(cluster, request, position).await.map(Some);
@@ -67,12 +63,12 @@ pub async fn select_replay(
     if !request.files.is_whole() || (is_given_by_id && !has_target) {
         return Ok(None);
     }
-    let Some(mut rows) = snapshots_if_continuous(cluster, &address.source).await? else {
+    let Some((kind, mut rows)) = snapshots_if_continuous(cluster, &address.source).await? else {
         return Ok(None);
     };
     // The target comes from the options or, if they have none, from the address. Other combinations restore only a
     // snapshot.
-    let mut options = match (requested_replay(recovery)?, address.at) {
+    let mut options = match (replay_for(&kind, recovery)?, address.at) {
         (Some(options), At::Latest | At::Snapshot(_)) => options,
         (None, At::Latest | At::Time(_)) if !has_target => ReplayOptions {
             until: match address.at {
@@ -92,8 +88,8 @@ pub async fn select_replay(
         .filter(|row| is_after_target(row) && latest::is_base(row) && row.position.is_some());
     options.next_base = later_bases.map(|row| row.finished_millis).min();
 
-    // The replay repeats any commands that deleted keys, so a snapshot that lost keys is no reason to use an older base.
-    let rule = Rule::complete(Measure::Keys).accepting_loss(true);
+    // The replay repeats any commands that deleted data, so a snapshot that lost data is no reason to use an older base.
+    let rule = Rule::complete(holdfast_specs::snapshots(&kind).measure).accepting_loss(true);
     rows.retain(|row| !is_after_target(row));
     // The snapshots that could be the base, newest first.
     let bases = if is_given_by_id {
@@ -127,16 +123,16 @@ pub async fn select_replay(
     if request.agent.is_some() {
         super::agent::refuse_local_only_options(request)?;
     }
-    Ok(Some((base, RedisReplay { options, streams })))
+    Ok(Some((base, StreamReplay { options, streams })))
 }
 
-/// Selects the newest base before a flush. The stream position decides, so a snapshot that finished after the flush can
+/// Selects the newest base before an event. The stream position decides, so a snapshot that finished after the event can
 /// still be its base.
 async fn select_before(
     cluster: &Cluster,
     request: &RestoreRequest,
     position: StreamPosition,
-) -> Result<(Snapshot, RedisReplay)> {
+) -> Result<(Snapshot, StreamReplay)> {
     let (address, source) = (&request.address, &request.address.source);
     let not_found = || events::not_found(source, EventId::Redis(position));
     if request.recovery.implied_target().is_some() {
@@ -145,9 +141,12 @@ async fn select_before(
     if request.agent.is_some() {
         super::agent::refuse_local_only_options(request)?;
     }
-    let mut rows = snapshots_if_continuous(cluster, source)
+    let (kind, mut rows) = snapshots_if_continuous(cluster, source)
         .await?
         .ok_or_else(not_found)?;
+    let Some(Events::Stream(search)) = events::events_of(&kind) else {
+        return Err(not_found());
+    };
     match address.at {
         At::Snapshot(_) => rows = vec![cluster.resolve(address).await?],
         At::Time(time) => rows.retain(|row| latest::is_base(row) && row.finished_millis <= time),
@@ -156,7 +155,8 @@ async fn select_before(
     let newest = rows.first().ok_or_else(not_found)?;
     let generation = Generation::of_snapshot(newest.sequence);
     let streams = open_streams(cluster, source, newest.vault, Some(generation)).await?;
-    flush_time(&streams, position)
+    search
+        .time_at(&streams, position)
         .await
         .map_err(lift)?
         .ok_or_else(not_found)?;
@@ -177,13 +177,13 @@ async fn select_before(
     for row in candidates {
         let snapshot = opener.open(row).await?;
         let start = position_of(&snapshot).await.map_err(lift)?;
-        if start.and_then(|start| start.in_journal()).is_some_and(precedes) {
+        if start.and_then(|start| start.in_journal).is_some_and(precedes) {
             let options = ReplayOptions {
                 before: Some(position),
                 accept_loss: request.recovery.accept_loss,
                 ..ReplayOptions::default()
             };
-            return Ok((snapshot, RedisReplay { options, streams }));
+            return Ok((snapshot, StreamReplay { options, streams }));
         }
     }
     let text =
@@ -191,16 +191,21 @@ async fn select_before(
     Err(fault(ErrorKind::NotFound, text).with_hint(format!("holdfastctl get snapshots {source}")))
 }
 
-/// Returns the visible snapshots, newest first, of a Redis source that is or was continuous. Returns `None` for other
-/// sources.
-async fn snapshots_if_continuous(cluster: &Cluster, source: &SourceRef) -> Result<Option<Vec<SnapshotRow>>> {
-    let is_continuous = match cluster.source(source).await? {
+/// Returns the kind and the visible snapshots, newest first, of a source that is or was continuous. Returns `None` for
+/// other sources.
+async fn snapshots_if_continuous(
+    cluster: &Cluster,
+    source: &SourceRef,
+) -> Result<Option<(String, Vec<SnapshotRow>)>> {
+    let has_stream =
+        |kind: &str| holdfast_specs::find(kind).is_some_and(|found| found.restore.replays_stream);
+    let (kind, is_continuous) = match cluster.source(source).await? {
         Some(definition) => match definition.spec {
-            Some(spec) if spec.kind == holdfast_restore::redis::KIND => !spec.journal.is_empty(),
+            Some(spec) if has_stream(&spec.kind) => (Some(spec.kind), !spec.journal.is_empty()),
             _ => return Ok(None),
         },
         // The source was deleted. The positions of its snapshots show whether it was continuous.
-        None => false,
+        None => (None, false),
     };
     let mut rows = cluster.snapshots(Some(source), false).await?;
     if !is_continuous && rows.iter().all(|row| row.position.is_none()) {
@@ -211,7 +216,29 @@ async fn snapshots_if_continuous(cluster: &Cluster, source: &SourceRef) -> Resul
         context.note_head(&source.to_string(), newest.sequence, &cluster.notices)?;
     }
     rows.retain(|row| row.is_visible());
-    Ok(Some(rows))
+    let kind = match kind {
+        None => recorded_kind(cluster, &rows).await?,
+        known => known,
+    };
+    Ok(kind.map(|kind| (kind, rows)))
+}
+
+/// Reads the kind of a deleted source from its newest intact snapshot, preferably one with a position.
+async fn recorded_kind(cluster: &Cluster, rows: &[SnapshotRow]) -> Result<Option<String>> {
+    let opener = Opener::new(cluster).await?;
+    let mut outcome = Ok(None);
+    let mut rows: Vec<&SnapshotRow> = rows.iter().collect();
+    rows.sort_by_key(|row| row.position.is_none());
+    for row in rows {
+        match opener.open(row).await {
+            Ok(snapshot) => return Ok(snapshot.root().sealed.source_kind().map(ToString::to_string)),
+            Err(fault) if matches!(fault.kind, ErrorKind::Corrupt | ErrorKind::NotFound) => {
+                outcome = Err(fault)
+            }
+            Err(fault) => return Err(fault),
+        }
+    }
+    outcome
 }
 
 /// Finds the newest snapshot in `rows` from which a stored stream continues. An older snapshot qualifies only if its
@@ -235,7 +262,7 @@ async fn find_base(
             newest_is_continuous = position.is_some();
             newest_started_at = snapshot.root().clear.started_at;
         }
-        let span = position.and_then(|position| streams.span_at(position.in_journal()?));
+        let span = position.and_then(|position| streams.span_at(position.in_journal?));
         if span.is_some_and(|span| index == 0 || span.last_time >= newest_started_at) {
             return Ok(Some(snapshot));
         }

@@ -5,7 +5,7 @@
 #![forbid(unsafe_code)]
 
 use holdfast_engine::{driver::AgentDriver, setup::SetupDriver};
-use holdfast_restore_core::client::ClientDriver;
+use holdfast_restore_core::{Snapshot, client::ClientDriver, replay::Position};
 
 macro_rules! drivers {
     ($($driver:ident,)*) => {
@@ -50,4 +50,16 @@ pub fn client(kind: &str) -> Option<&'static dyn ClientDriver> {
 /// The drivers for discovery and `protect`, each with the name of its kind.
 pub fn setups() -> impl Iterator<Item = (&'static str, &'static dyn SetupDriver)> {
     SETUP.iter().copied()
+}
+
+/// Reads a snapshot's position in its source's stream. Only the snapshots of continuous sources have one.
+///
+/// # Errors
+/// If the snapshot cannot be read.
+pub async fn position_of(snapshot: &Snapshot) -> holdfast_restore_core::Result<Option<Position>> {
+    let kind = snapshot.root().sealed.source_kind();
+    match kind.and_then(|kind| client(kind.as_str())?.replay()) {
+        Some(replay) => replay.position(snapshot).await,
+        None => Ok(None),
+    }
 }

@@ -14,16 +14,13 @@ use holdfast_client::{
     journal, latest,
     restore::RecoveryOptions,
 };
-use holdfast_core::{
-    ErrorKind, SnapshotId, SourceRef, StoreId, StreamPosition, UnixMillis, VaultId, message, shell,
-};
+use holdfast_core::{ErrorKind, SnapshotId, SourceRef, StoreId, UnixMillis, VaultId, message, shell};
 use holdfast_net::sealed;
 use holdfast_restore::{
     Export, ExportedKeys, JournalSelection, ListedFile, Progress, ReplayStart, Snapshot, TailState,
     VerifiedExport,
     postgres::{Backup, Generation, RecoverTo, RecoveryTarget, find_recovery_path},
     read_tail,
-    redis::position_of,
 };
 use serde::Serialize;
 use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
@@ -204,10 +201,12 @@ async fn examine(row: SnapshotRow, snapshot: Snapshot) -> Result<Chosen> {
         Some(Backup { manifest, .. }) => {
             Some(ReplayStart::Wal(manifest.start_lsn, manifest.wal_segment_size))
         }
-        None => position_of(&snapshot).await.map_err(lift)?.and_then(|position| {
-            let (stream, offset) = (position.stream?, position.offset);
-            Some(ReplayStart::Stream(StreamPosition { stream, offset }))
-        }),
+        None => {
+            let position = holdfast_drivers::position_of(&snapshot).await.map_err(lift)?;
+            position
+                .and_then(|position| position.in_journal)
+                .map(ReplayStart::Stream)
+        }
     };
     Ok(Chosen {
         row,

@@ -11,13 +11,14 @@ use crate::{
     error::{Result, fault, invalid, lift},
     output::{self, Format, Row, bytes, short_time, time},
 };
-use holdfast_client::restore::{LocalRestore, RedisReplay, partial_warning, requested_replay};
+use holdfast_client::restore::{LocalRestore, partial_warning, replay_for};
 use holdfast_core::{ErrorKind, HasKind as _, SnapshotId, SourceRef, StoreId, VaultId, message};
+use holdfast_drivers::position_of;
 use holdfast_net::{Fault, kit::RecoveryKit};
 use holdfast_restore::{
     Cause, OfflineRepository, RecoveredSnapshot, Snapshot,
     postgres::{DATA, RecoverTo, RecoveryTarget},
-    redis::position_of,
+    replay::StreamReplay,
     shown,
 };
 use holdfast_store::{
@@ -148,7 +149,7 @@ pub(crate) async fn run(args: &RecoverArgs) -> Result<()> {
     }
     let snapshot = opened.map_err(|error| findings::add_cause_hint(&repository, id, lift(error)))?;
     findings::warn_gaps(&repository.missing_roots(), Some(&snapshot.root().clear.source));
-    let replay = redis_replay(args, &repository, &snapshot).await?;
+    let replay = stream_replay(args, &repository, &snapshot).await?;
     let recover_to = match replay {
         Some(_) => None,
         None => recover_to(args, target, &repository, &snapshot)?,
@@ -179,18 +180,23 @@ pub(crate) async fn run(args: &RecoverArgs) -> Result<()> {
     restore::restore_locally(&local, &args.files, &backups, args.output.output).await
 }
 
-/// Returns the commands to replay after the snapshot of a continuous Redis source. Returns `None` for other snapshots,
+/// Returns the commands to replay after the snapshot of a continuous source. Returns `None` for other snapshots,
 /// for a restore of selected files, and if no target is given.
-async fn redis_replay(
+async fn stream_replay(
     args: &RecoverArgs,
     repository: &OfflineRepository,
     snapshot: &Snapshot,
-) -> Result<Option<RedisReplay>> {
+) -> Result<Option<StreamReplay>> {
     let is_whole = restore::request::file_options(&args.files, &args.target).is_whole();
     if !is_whole || position_of(snapshot).await.map_err(lift)?.is_none() {
         return Ok(None);
     }
-    let Some(options) = requested_replay(&restore::request::recovery_options(&args.target))? else {
+    let kind = snapshot
+        .root()
+        .sealed
+        .source_kind()
+        .map_or("", |kind| kind.as_str());
+    let Some(options) = replay_for(kind, &restore::request::recovery_options(&args.target))? else {
         message!(
             "note: restoring only the snapshot; use --latest or --at TIME to replay the commands after it"
         );
@@ -200,7 +206,7 @@ async fn redis_replay(
         findings::check_later_roots(repository, snapshot)?;
     }
     let streams = repository.journal(snapshot).streams();
-    Ok(Some(RedisReplay { options, streams }))
+    Ok(Some(StreamReplay { options, streams }))
 }
 
 fn is_postgres(snapshot: &Snapshot) -> bool {

@@ -1,24 +1,17 @@
 //! `restore`: restores a snapshot to this machine with the administrator's keys, or to another host through its agent.
 
 mod before;
-mod bucket;
 pub(crate) mod by_kind;
-mod command;
 mod confirm;
 pub(crate) mod description;
-mod dump;
-mod git;
 pub(crate) mod group;
-mod kubernetes;
 pub(super) mod on_agent;
 mod owners;
 mod postgres;
 mod postgres_report;
-mod redis;
 mod report;
 pub(super) mod request;
 mod successor;
-mod volumes;
 
 pub(crate) use confirm::this_host;
 pub(crate) use postgres::{start as start_server, start_and_wait};
@@ -72,8 +65,8 @@ pub(crate) async fn run(cluster: &Cluster, mut address: Address, args: &mut Rest
     if args.before.is_none()
         && let Some((plan, restore)) = prepare_without_keys(cluster, &request).await?
     {
-        git::check_kind(&args.git, None)?;
-        redis::reject_options(&args.server)?;
+        by_kind::reject_repository(&args.git)?;
+        args.server.reject_for_files()?;
         return on_agent::run(cluster, &restore, &plan, args).await;
     }
     let Planned { snapshot, method, .. } = plan(cluster, request.address, args).await?;
@@ -100,7 +93,7 @@ pub(crate) async fn run(cluster: &Cluster, mut address: Address, args: &mut Rest
 pub(crate) async fn plan(cluster: &Cluster, mut address: Address, args: &mut RestoreArgs) -> Result<Planned> {
     before::resolve(cluster, &mut address, args).await?;
     let mut request = request::from_args(address, args);
-    // A Redis restore that replays recorded commands on top of a snapshot.
+    // A restore that replays recorded commands on top of a snapshot.
     if let Some((base, replay)) = select_replay(cluster, &request).await?
         && let Some(restore) = by_kind::Request::from(&*args)
             .replaying(Some(replay))
@@ -124,7 +117,7 @@ pub(crate) async fn plan(cluster: &Cluster, mut address: Address, args: &mut Res
     args.target.at.clone_from(&request.recovery.at);
     let (snapshot, recover_to) = (chosen.snapshot.clone(), chosen.recover_to.clone());
     if args.agent.is_some() && !request.files.is_whole() {
-        redis::reject_options(&args.server)?;
+        args.server.reject_for_files()?;
     } else if let Some(restore) = by_kind::Request::from(&*args)
         .prepare_with_recovery(&chosen.snapshot, chosen.recover_to.as_ref())
         .await?

@@ -1,6 +1,127 @@
-//! The restores on the operator's machine.
+//! Translates command-line options into a logical PostgreSQL restore.
 
-use crate::Driver;
-use holdfast_restore_core::client::ClientDriver;
+use crate::{
+    Driver,
+    restore::{DumpRestorer, JobOptions, JobRecovery, LogicalRestorer, Options, Physical, bin_dirs},
+};
+use holdfast_driver_postgres::restore::recovery_spec;
+use holdfast_dump::{Server, ServerConfig, table::Triggers};
+use holdfast_restore_core::{
+    client::{ClientDriver, DumpArgs, Prepared, Request, ServerArgs, absolute, to_json},
+    fault::{Result, invalid, lift},
+};
+use std::sync::Arc;
 
-impl ClientDriver for Driver {}
+impl ClientDriver for Driver {
+    fn prepare(&self, request: &Request<'_>) -> Result<Prepared> {
+        prepare(request, None)
+    }
+}
+
+/// Prepares a restore into a PostgreSQL server, from a dump unless `physical` is given.
+///
+/// # Errors
+/// If the options are invalid.
+pub fn prepare(request: &Request<'_>, physical: Option<Physical>) -> Result<Prepared> {
+    let on_warning = Arc::clone(&request.on_warning);
+    let restorer = LogicalRestorer {
+        restore: restorer(request)?,
+        more_tables: request.dump.table.iter().skip(1).cloned().collect(),
+        physical,
+        on_warning: Box::new(move |warning: &str| on_warning(warning)),
+    };
+    Ok(Prepared {
+        agent_options: agent_options(&restorer, request.server),
+        restorer: Box::new(restorer),
+    })
+}
+
+/// Builds the restorer for this machine. With `--agent`, `--into` names a section of `agent.toml` and is not parsed as
+/// a connection string.
+///
+/// # Errors
+/// If the options are invalid.
+pub fn restorer(request: &Request<'_>) -> Result<DumpRestorer> {
+    let (args, server_args) = (request.dump, request.server);
+    if server_args.keys.is_some() || server_args.server_program.is_some() || request.start {
+        return Err(invalid(
+            "--keys, --server-program and --start do not apply to a restore into a PostgreSQL server",
+        ));
+    }
+    let config = ServerConfig {
+        connection: server_args.into.clone().unwrap_or_default(),
+        password_file: absolute(&server_args.password_file)?,
+        tls_ca_file: absolute(&server_args.tls_ca_file)?,
+        ..ServerConfig::default()
+    };
+    if args.table.len() > 1 && args.rename.is_some() {
+        return Err(invalid("--as cannot be used with several tables"));
+    }
+    // An empty `--into`, for example from an unset shell variable, must not select the local server.
+    if config.connection.trim().is_empty() {
+        return Err(invalid("--into requires a server"));
+    }
+    Ok(DumpRestorer {
+        options: options(args, server_args),
+        condition: args.condition.clone(),
+        into: (!request.is_on_agent)
+            .then(|| Server::new(&config))
+            .transpose()
+            .map_err(lift)?,
+        bin_dirs: bin_dirs(),
+    })
+}
+
+/// The options for an agent, as JSON.
+fn agent_options(restorer: &LogicalRestorer, server_args: &ServerArgs) -> Result<String> {
+    if server_args.password_file.is_some() || server_args.tls_ca_file.is_some() {
+        return Err(
+            invalid("--password-file and --tls-ca-file cannot be used with --agent")
+                .with_hint("set them in agent.toml on that host"),
+        );
+    }
+    if restorer.restore.condition.is_some() {
+        return Err(
+            invalid("--where cannot be used with --agent, because agents do not run SQL from a job")
+                .with_hint("run holdfastctl without --agent on a host that can reach the server"),
+        );
+    }
+    let (options, physical) = (&restorer.restore.options, restorer.physical.as_ref());
+    // Older agents understand only this form.
+    if physical.is_none() && restorer.more_tables.is_empty() {
+        return to_json(options);
+    }
+    let recover_to = physical.and_then(|physical| physical.recover_to.as_ref());
+    let options = JobOptions {
+        restore: options.clone(),
+        more_tables: restorer.more_tables.clone(),
+        recovery: recover_to.map(|to| {
+            let spec = recovery_spec(&to.recovery);
+            JobRecovery {
+                target: spec.target,
+                value: spec.value,
+                timeline: spec.timeline,
+                inclusive: to.recovery.inclusive,
+            }
+        }),
+        accept_loss: physical.is_some_and(|physical| physical.accept_loss),
+    };
+    to_json(&options)
+}
+
+fn options(args: &DumpArgs, server_args: &ServerArgs) -> Options {
+    Options {
+        database: server_args.database.clone(),
+        table: args.table.first().cloned(),
+        rename: args.rename.clone(),
+        replace: server_args.replace,
+        globals: args.globals,
+        no_owner: args.no_owner,
+        jobs: args.jobs.map(usize::from),
+        triggers: args.triggers.as_deref().map(|mode| match mode {
+            "fire" => Triggers::Fire,
+            _ => Triggers::Disable,
+        }),
+        search_path: args.search_path.clone(),
+    }
+}

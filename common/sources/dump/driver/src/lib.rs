@@ -12,7 +12,7 @@
 )]
 
 mod agent;
-mod client;
+pub mod client;
 pub mod restore;
 mod setup;
 pub mod source;

@@ -1,6 +1,48 @@
 //! The restores on the operator's machine.
 
-use crate::Driver;
-use holdfast_restore_core::client::ClientDriver;
+use crate::{
+    Driver,
+    restore::{
+        GitRestorer,
+        manifest::{self, Manifest},
+    },
+};
+use holdfast_restore_core::{
+    BlobOpener, RestoreError, Snapshot,
+    client::{ClientDriver, Location, Prepared, Request, temporary_dir, to_json},
+    fault::{Result, invalid},
+};
 
-impl ClientDriver for Driver {}
+impl ClientDriver for Driver {
+    fn prepare(&self, request: &Request<'_>) -> Result<Prepared> {
+        request.server.reject_for_files()?;
+        if request.start {
+            return Err(invalid("--start does not apply to a git snapshot"));
+        }
+        let restorer = GitRestorer {
+            repository: request.git.repository.clone(),
+            reference: request.git.reference.clone(),
+            bundle: request.git.bundle,
+            temporary_dir: Some(temporary_dir()),
+        };
+        Ok(Prepared {
+            agent_options: to_json(&restorer),
+            restorer: Box::new(restorer),
+        })
+    }
+
+    fn location(&self, snapshot: &Snapshot, opener: &mut BlobOpener) -> Result<Location, RestoreError> {
+        let bytes = Location::read(snapshot, opener, manifest::PATH)?;
+        let Manifest {
+            base, repositories, ..
+        } = serde_json::from_slice(&bytes).unwrap_or_default();
+        Ok(Location {
+            dir: Some(base).filter(|base| !base.starts_with(manifest::RESERVED_DIR)),
+            repositories: repositories
+                .iter()
+                .map(|found| found.top_level().to_owned())
+                .collect(),
+            ..Location::default()
+        })
+    }
+}

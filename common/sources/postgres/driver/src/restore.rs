@@ -24,6 +24,7 @@ mod backup;
 mod data_dir;
 mod files;
 pub mod instant;
+mod job_spec;
 mod locked_data_dir;
 mod manifest;
 mod marker;
@@ -41,6 +42,7 @@ pub use data_dir::DataDir;
 pub use holdfast_process::{Network, RunAs};
 pub use holdfast_restore_core::error::postgres::program_dirs::package_bin_dirs;
 pub use holdfast_restore_core::error::postgres::{PostgresError, space_shortfall::SpaceShortfall};
+pub use job_spec::recovery_spec;
 pub use manifest::{DamagedBlock, Manifest, Tablespace};
 pub use plan::{
     Plan, StartMode, TablespaceTarget,

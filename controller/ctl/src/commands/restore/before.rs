@@ -8,7 +8,8 @@ use crate::{
 };
 use holdfast_client::events::{database_of, wal_stop};
 use holdfast_core::{SourceRef, UnixMillis, shell};
-use holdfast_restore::events::EventId;
+use holdfast_restore::{events::EventId, logical};
+use std::sync::Arc;
 
 /// Replaces `--before` with the equivalent options. A Redis event has none, so it stays for the selection of the replay.
 pub(super) async fn resolve(cluster: &Cluster, address: &mut Address, args: &mut RestoreArgs) -> Result<()> {
@@ -68,7 +69,8 @@ async fn refuse_other_database(
     if args.dump.table.is_empty() || args.server.into.is_none() || args.server.database.is_some() {
         return Ok(());
     }
-    let restorer = super::dump::restorer(&args.dump, &args.server, &args.target, args.agent.is_some())?;
+    let request = super::by_kind::Request::from(args);
+    let restorer = logical::restorer(&request.for_driver("postgres", Arc::default()))?;
     let Some(selected) = restorer.into.and_then(|server| server.database) else {
         return Ok(());
     };

@@ -1,9 +1,8 @@
 //! Restores a snapshot with the restorer for its source kind, on this machine or through an agent.
 
 use super::{
-    bucket, command,
     confirm::{self, Origin},
-    dump, git, kubernetes, redis, request, volumes,
+    request,
 };
 use crate::{
     cli::{
@@ -12,18 +11,20 @@ use crate::{
     },
     cluster::{Cluster, Control, bytes_of, job_id, request_id},
     commands::backup::job,
-    error::{Result, fault, invalid, io, lift},
+    error::{Result, invalid, io, lift},
     output::{self, Format},
     progress::Ticker,
 };
-use holdfast_client::restore::RedisReplay;
-use holdfast_core::{ErrorKind, JobId, Name, message};
+use holdfast_core::{JobId, Name, message};
+use holdfast_kind::restore::Restore;
 use holdfast_proto::v1;
 use holdfast_restore::{
     RestoreError, RestoreOptions, Snapshot,
-    dump::{LogicalRestorer, Physical},
+    client::{self, Prepared},
+    dump::Physical,
+    logical,
     postgres::{Backup, RecoverTo},
-    redis::ReplayOptions,
+    replay::{ReplayOptions, StreamReplay},
     restorer::{self, Report, RestoreJob, Restorer},
 };
 use parking_lot::Mutex;
@@ -33,9 +34,6 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 use tokio::signal::unix::{SignalKind, signal};
-
-/// The parent of temporary directories unless `TMPDIR` is set. `/tmp` is avoided, because it is often held in memory.
-const TEMPORARY_DIR: &str = "/var/tmp";
 
 /// The options that `restore` and `recover` share.
 pub(in super::super) struct Request<'a> {
@@ -50,7 +48,7 @@ pub(in super::super) struct Request<'a> {
     delete: bool,
     dump: &'a DumpArgs,
     format: Format,
-    replay: Option<RedisReplay>,
+    replay: Option<StreamReplay>,
 }
 
 impl<'a> From<&'a RestoreArgs> for Request<'a> {
@@ -90,149 +88,105 @@ impl<'a> From<&'a RecoverArgs> for Request<'a> {
 }
 
 impl Request<'_> {
-    /// Adds the commands to replay after a Redis snapshot.
-    pub(in super::super) fn replaying(self, replay: Option<RedisReplay>) -> Self {
+    /// Adds the commands to replay after the snapshot.
+    pub(in super::super) fn replaying(self, replay: Option<StreamReplay>) -> Self {
         Self { replay, ..self }
     }
 
     /// Checks the options against the snapshot's source kind and builds its restorer. Returns `None` if the snapshot is
     /// restored as files or as a PostgreSQL cluster.
     pub(in super::super) fn prepare(self, snapshot: &Snapshot) -> Result<Option<KindRestore>> {
-        git::check_kind(self.git, snapshot.root().sealed.source_kind())?;
-        let files = self.files;
-        let is_whole_snapshot = files.paths.is_empty() && files.layout == RestoreLayout::Auto;
-        let kind = match snapshot.root().sealed.source_kind() {
-            Some(kind) if is_whole_snapshot => kind,
-            Some(kind) if kind.as_str() == holdfast_restore::bucket::KIND && self.server.into.is_some() => {
-                return Err(
-                    invalid("--path and --layout do not apply to a restore into a bucket")
-                        .with_hint("select objects with --key-prefix"),
-                );
-            }
-            _ => return self.without_restorer(),
+        let kind = snapshot.root().sealed.source_kind().map(Name::as_str);
+        let rules = kind
+            .and_then(holdfast_specs::find)
+            .map(|descriptor| &descriptor.restore);
+        let accepts = |option| rules.is_some_and(|rules| rules.accepts(option));
+        if !accepts("repository") {
+            reject_repository(self.git)?;
+        }
+        let is_whole = self.files.paths.is_empty() && self.files.layout == RestoreLayout::Auto;
+        if !is_whole && accepts("key-prefix") && self.server.into.is_some() {
+            return Err(
+                invalid("--path and --layout do not apply to a restore into a bucket")
+                    .with_hint("select objects with --key-prefix"),
+            );
+        }
+        let is_plain_files = self.to.is_some() && rules.is_some_and(Restore::is_plain_files);
+        let Some(kind) = kind.filter(|_| is_whole && !is_plain_files) else {
+            return self.server.reject_for_files().map(|()| None);
         };
-        let (restorer, agent_options): (Box<dyn Restorer>, _) = match kind.as_str() {
-            // With `--to`, the stored output is restored as ordinary files.
-            holdfast_restore::command::KIND if self.to.is_some() => return self.without_restorer(),
-            holdfast_restore::command::KIND => (
-                Box::new(command::restorer(self.server, self.is_on_agent)?),
-                Ok("{}".into()),
-            ),
-            holdfast_redis::KIND => (
-                Box::new(redis::restorer(self.server, self.target, self.replay.as_ref())?),
-                redis::agent_options(self.server, self.target, self.replay.as_ref()),
-            ),
-            holdfast_dump::KIND | holdfast_kubernetes::KIND | holdfast_restore::volumes::KIND
-                if self.to.is_some() =>
-            {
-                return self.without_restorer();
-            }
-            holdfast_dump::KIND => {
-                let restore = self.prepare_logical(snapshot, kind.as_str(), None)?;
-                self.reject_inapplicable_options(kind.as_str())?;
-                return Ok(Some(restore));
-            }
-            holdfast_kubernetes::KIND => kubernetes::restorer(self.kubernetes, self.server)?,
-            holdfast_restore::bucket::KIND if self.to.is_some() => return self.without_restorer(),
-            holdfast_restore::bucket::KIND => {
-                bucket::restorer(self.server, self.kubernetes, self.is_on_agent)?
-            }
-            holdfast_restore::volumes::KIND => volumes::restorer(self.server)?,
-            holdfast_restore::git::KIND => {
-                redis::reject_options(self.server)?;
-                let temporary = std::env::var_os("TMPDIR").unwrap_or_else(|| TEMPORARY_DIR.into());
-                git::restorer(self.git, self.target, temporary.into())?
-            }
-            _ => {
-                return Err(fault(
-                    ErrorKind::Unsupported,
-                    format!("this version cannot restore {kind} snapshots"),
-                )
-                .with_hint("upgrade holdfastctl, or use --layout files"));
-            }
+        let (Some(rules), Some(driver)) = (rules, holdfast_drivers::client(kind)) else {
+            return Err(client::cannot_restore(kind));
         };
-        self.reject_inapplicable_options(kind.as_str())?;
-        Ok(Some(self.with_restorer(
-            snapshot,
-            kind.as_str(),
-            restorer,
-            agent_options,
-        )))
+        let restore = self.build(snapshot, kind, |request| driver.prepare(request))?;
+        self.reject_inapplicable_options(kind, rules)?;
+        Ok(Some(restore))
     }
 
-    /// Prepares a restore into a PostgreSQL server, from a dump unless `physical` is given.
-    fn prepare_logical(
-        &self,
-        snapshot: &Snapshot,
-        kind: &str,
-        physical: Option<Physical>,
-    ) -> Result<KindRestore> {
-        let printed = PrintedWarnings::default();
-        let shared = Arc::clone(&printed);
-        let restorer = LogicalRestorer {
-            restore: dump::restorer(self.dump, self.server, self.target, self.is_on_agent)?,
-            more_tables: self.dump.table.iter().skip(1).cloned().collect(),
-            physical,
-            on_warning: Box::new(move |warning: &str| {
-                if let Some(printed) = shared.lock().as_mut() {
+    /// The options as a driver receives them. Warnings are printed if `printed` permits it.
+    pub(super) fn for_driver<'a>(&'a self, kind: &'a str, printed: PrintedWarnings) -> client::Request<'a> {
+        client::Request {
+            kind,
+            server: self.server,
+            git: self.git,
+            kubernetes: self.kubernetes,
+            dump: self.dump,
+            start: self.target.start,
+            server_options: self.target.server_options.as_deref(),
+            is_on_agent: self.is_on_agent,
+            replay: self.replay.as_ref(),
+            on_warning: Arc::new(move |warning: &str| {
+                if let Some(printed) = printed.lock().as_mut() {
                     message!("warning: {warning}");
                     printed.push(warning.to_owned());
                 }
             }),
-        };
-        let agent_options = dump::agent_options(&restorer, self.server);
-        Ok(KindRestore {
-            printed,
-            ..self.with_restorer(snapshot, kind, Box::new(restorer), agent_options)
-        })
+        }
     }
 
-    fn with_restorer(
+    fn build(
         &self,
         snapshot: &Snapshot,
         kind: &str,
-        restorer: Box<dyn Restorer>,
-        agent_options: Result<String>,
-    ) -> KindRestore {
-        KindRestore {
+        prepare: impl FnOnce(&client::Request<'_>) -> Result<Prepared>,
+    ) -> Result<KindRestore> {
+        let printed = PrintedWarnings::default();
+        let prepared = prepare(&self.for_driver(kind, Arc::clone(&printed)))?;
+        Ok(KindRestore {
             snapshot: snapshot.clone(),
             kind: kind.to_owned(),
             replay: self.replay.as_ref().map(|replay| replay.options),
-            restorer: SharedRestorer(Arc::new(Mutex::new(restorer))),
-            agent_options,
-            printed: PrintedWarnings::default(),
+            restorer: SharedRestorer(Arc::new(Mutex::new(prepared.restorer))),
+            agent_options: prepared.agent_options,
+            printed,
             to: self.to.map(Path::to_path_buf),
             into: self.server.into.clone(),
             in_place: self.files.in_place,
             dry_run: self.files.dry_run,
             no_space_check: self.target.no_space_check,
             format: self.format,
-        }
-    }
-
-    /// The result of `prepare` for a snapshot that needs no restorer. Fails if options for a target server are given.
-    fn without_restorer(&self) -> Result<Option<KindRestore>> {
-        redis::reject_options(self.server)?;
-        Ok(None)
+        })
     }
 
     /// Fails if an option is given that does not apply to a snapshot of this source kind.
-    fn reject_inapplicable_options(&self, kind: &str) -> Result<()> {
+    fn reject_inapplicable_options(&self, kind: &str, rules: &Restore) -> Result<()> {
         let mut recovery = request::recovery_options(self.target);
         if self.replay.is_some() {
-            // The Redis replay has consumed these two options, so they must not be rejected below.
+            // The replay has consumed these two options, so they must not be rejected below.
             (recovery.at, recovery.latest) = (None, false);
         }
-        let is_bucket = kind == holdfast_restore::bucket::KIND;
         let inapplicable = [
-            ("--key-prefix", !is_bucket && !self.server.key_prefixes.is_empty()),
+            (
+                "--key-prefix",
+                !rules.accepts("key-prefix") && !self.server.key_prefixes.is_empty(),
+            ),
             (
                 "--into-credentials",
-                !is_bucket && self.server.into_credentials.is_some(),
+                !rules.accepts("into-credentials") && self.server.into_credentials.is_some(),
             ),
             (
                 "--into-command",
-                self.server.into_command.is_some() && kind != holdfast_restore::command::KIND,
+                !rules.accepts("into-command") && self.server.into_command.is_some(),
             ),
             ("--delete", self.delete),
             ("--instant", self.target.instant),
@@ -244,17 +198,15 @@ impl Request<'_> {
             ("--tablespace", !self.files.tablespaces.is_empty()),
             (
                 "a PostgreSQL option",
-                kind != holdfast_dump::KIND && *self.dump != DumpArgs::default(),
+                !rules.accepts("table") && *self.dump != DumpArgs::default(),
             ),
             (
                 "a Kubernetes option",
-                kind != holdfast_kubernetes::KIND
-                    && !is_bucket
-                    && *self.kubernetes != KubernetesArgs::default(),
+                !rules.accepts("existing") && *self.kubernetes != KubernetesArgs::default(),
             ),
             (
                 "--volume",
-                kind != holdfast_restore::volumes::KIND && !self.server.volumes.is_empty(),
+                !rules.accepts("volume") && !self.server.volumes.is_empty(),
             ),
             ("this recovery target", recovery.has_target()?),
         ];
@@ -309,8 +261,18 @@ impl Request<'_> {
             recover_to: recover_to.cloned(),
             accept_loss: target.accept_loss,
         };
-        self.prepare_logical(snapshot, "postgres", Some(physical))
-            .map(Some)
+        self.build(snapshot, "postgres", |request| {
+            logical::prepare(request, Some(physical))
+        })
+        .map(Some)
+    }
+}
+
+/// Fails if `--repository` is given. It is called for snapshots that have no repositories.
+pub(super) fn reject_repository(args: &GitArgs) -> Result<()> {
+    match args.repository {
+        Some(_) => Err(invalid("--repository requires a Git snapshot")),
+        None => Ok(()),
     }
 }
 
@@ -321,7 +283,7 @@ type PrintedWarnings = Arc<Mutex<Option<Vec<String>>>>;
 pub(crate) struct KindRestore {
     snapshot: Snapshot,
     pub(crate) kind: String,
-    /// Set if a Redis stream is replayed.
+    /// Set if a stream is replayed.
     pub(crate) replay: Option<ReplayOptions>,
     restorer: SharedRestorer,
     /// The kind's options as JSON, or the reason why an agent cannot run this restore.
@@ -380,8 +342,7 @@ impl KindRestore {
         let dir = match self.to.as_deref() {
             Some(to) => to,
             None => {
-                let parent = std::env::var_os("TMPDIR").unwrap_or_else(|| TEMPORARY_DIR.into());
-                temporary = tempfile::TempDir::with_prefix_in("holdfast-", parent)
+                temporary = tempfile::TempDir::with_prefix_in("holdfast-", client::temporary_dir())
                     .map_err(io("create a temporary directory in TMPDIR or /var/tmp"))?;
                 temporary.path()
             }

@@ -28,7 +28,7 @@ use holdfast_client::data::Opener;
 use holdfast_core::{ErrorKind, Name, SnapshotId, SourceRef, UnixMillis, escape, message};
 use holdfast_proto::group_run_state;
 use holdfast_repo::EntryKind;
-use holdfast_restore::{Snapshot, redis::exact_time};
+use holdfast_restore::{Snapshot, exact_time};
 use member::{Member, RunSnapshot, Timing};
 use serde::Serialize;
 use std::path::Path;

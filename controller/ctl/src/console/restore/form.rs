@@ -16,16 +16,16 @@ use crate::{
 use holdfast_client::data::Opener;
 use holdfast_core::{ErrorKind, SourceRef};
 use holdfast_kind::restore::Restore;
-use holdfast_restore::{Snapshot, names, origin::Origin, postgres::Backup, redis::position_of, shown};
+use holdfast_restore::{Snapshot, names, origin::Origin, postgres::Backup, shown};
 use minijinja::{Value, context, value::Serde};
 
 const FILES: &str = "files";
 const POSTGRES: &str = "postgres";
 
-/// Whether the snapshot belongs to a continuous Redis source, whose later writes are not in the snapshot's files.
+/// Whether the snapshot belongs to a continuous source, whose later writes are not in the snapshot's files.
 /// Returns `false` for an unreadable manifest, which must not prevent a restore of those files.
 pub(super) async fn has_stream(snapshot: &Snapshot) -> bool {
-    position_of(snapshot)
+    holdfast_drivers::position_of(snapshot)
         .await
         .is_ok_and(|position| position.is_some())
 }

@@ -17,7 +17,7 @@ use holdfast_kind::snapshots::Content;
 use holdfast_proto::v1;
 use holdfast_restore::{
     postgres::{Backup, find_recovery_path},
-    redis::RECOVERED_UNTIL,
+    replay::RECOVERED_UNTIL,
 };
 use std::path::Path;
 

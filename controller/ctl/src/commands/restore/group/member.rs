@@ -11,7 +11,7 @@ use crate::{
 };
 use holdfast_client::address::parse_time;
 use holdfast_core::{SnapshotId, SourceRef, UnixMillis};
-use holdfast_restore::{Snapshot, postgres::RecoveryTarget, redis::exact_time};
+use holdfast_restore::{Snapshot, exact_time, postgres::RecoveryTarget};
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 

@@ -24,9 +24,8 @@ use holdfast_kind::snapshots::Content;
 use holdfast_net::Fault;
 use holdfast_policy::{GroupDocument, consistency::Role};
 use holdfast_restore::{
-    RestoreError,
+    RestoreError, exact_time,
     postgres::{Backup, PostgresError, find_recovery_path},
-    redis::exact_time,
 };
 use std::path::Path;
 
