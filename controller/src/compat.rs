@@ -171,7 +171,7 @@ pub(crate) mod in_api_authorise {
         catalog::{CatalogView, Queries as _},
         error::{Error, Result},
     };
-    use holdfast_core::{ErrorKind, Name};
+    use holdfast_core::Name;
 
     /// Returns the vault that an agent may use.
     ///

@@ -1,6 +1,6 @@
 //! Discovery: lists and counts the servers and file systems that agents find, and ignores them on request.
 
-use super::{Control, request_id_of};
+use super::Control;
 use crate::{
     catalog::{
         Actor, CatalogView, Command, Queries as _,
@@ -90,8 +90,7 @@ impl Control {
         } else {
             DiscoveryChange::Unignore { agent, item }
         };
-        self.catalog
-            .propose(actor, request_id_of(&request_id)?, Command::Discovery(change))
+        self.propose(actor, &request_id, Command::Discovery(change))
             .await?;
         Ok(v1::IgnoreDiscoveredResponse {})
     }
