@@ -9,12 +9,7 @@ mod endpoint;
 mod volumes;
 
 use holdfast_core::Name;
-use holdfast_engine::{
-    blocking::blocking,
-    config::{Config, drop_in},
-    coverage::HostSources as Host,
-    detect::{self, Scan},
-};
+use holdfast_engine::{blocking::blocking, config::{Config, drop_in}, setup::coverage::HostSources as Host, detect::{self, Scan}};
 use holdfast_proto::v1::{AgentMessage, AskDiscovery, DiscoveredItem, DiscoveryReport, agent_message::Body};
 use std::{sync::Arc, time::Duration};
 use tokio::sync::{mpsc, watch};

@@ -3,30 +3,17 @@
 //!
 //! The controllers list that data. The host accepts only what its own history of restores confirms.
 
-use super::{
-    args::{Options, PostgresArgs, RedisArgs, VolumesArgs},
-    host::{Host, real_path},
-    paths,
-    plan::{Plan, is_confirmed, print},
-    postgres,
-    record::Record,
-    redis, refusal,
-    registrar::SourceData,
-    selector, source, volumes,
-};
+use holdfast_driver_postgres::protect::{PostgresArgs, self as postgres};
+use holdfast_driver_redis::protect::{RedisArgs, self as redis};
 use crate::restore::history::{self, Restored};
 use holdfast_core::{ErrorKind, HasKind as _, Name, count_of, escape, shell};
-use holdfast_driver_volumes::source::{client::Engine, selector::is_selected};
-use holdfast_engine::{
-    config::volumes::{Quiesce, VolumesConfig},
-    detect,
-    error::{AgentError, Result},
-};
 use holdfast_proto::v1::{RecoveredKey, RecoveredSource};
 use std::{
     collections::BTreeSet,
     path::{Component, Path, PathBuf},
 };
+use holdfast_engine::{setup::protect::{Options, host::{Host, real_path}, paths, plan::{Plan, is_confirmed, print}, record::Record, refusal, registrar::SourceData, selector, source}, config::volumes::{Quiesce, VolumesConfig}, detect, error::{AgentError, Result}};
+use holdfast_driver_volumes::{protect::{VolumesArgs, self as volumes}, source::{client::Engine, selector::is_selected}};
 
 const VOLUMES: &str = holdfast_volumes_spec::KIND;
 

@@ -5,11 +5,7 @@ use super::{
     selector::{is_in_project, is_selected},
 };
 use holdfast_core::{escape, shell};
-use holdfast_engine::{
-    config::volumes::VolumesConfig,
-    coverage::{HostSources, Root, is_repository},
-    detect::{self, Database, Mounts, find_database, has_other_files},
-};
+use holdfast_engine::{config::volumes::VolumesConfig, setup::coverage::{HostSources, Root, is_repository}, detect::{self, Database, Mounts, find_database, has_other_files}};
 use holdfast_volumes_spec::{KIND, Settings};
 use std::{
     collections::BTreeSet,

@@ -1,0 +1,157 @@
+//! The record of what `protect` creates for a source. It is written before the first change, and removed after the
+//! last step of `--undo`.
+
+use holdfast_core::Name;
+use crate::{config::drop_in, error::{AgentError, Result}};
+use holdfast_net::durable;
+use serde::{Deserialize, Serialize};
+use std::path::{Path, PathBuf};
+use zeroize::Zeroizing;
+
+const FILE_MAX: usize = 1 << 20;
+/// Maximum size of a password file.
+const PASSWORD_MAX: usize = 4096;
+/// The start of every record's marker.
+pub(super) const MARKER_PREFIX: &str = "Added by holdfast-agent protect (";
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Record {
+    pub name: Name,
+    /// The subcommand, such as `postgres`.
+    pub kind: String,
+    /// A comment with a random ID. It marks the role and the lines that `protect` has created.
+    pub marker: String,
+    /// The data directory of PostgreSQL, the socket of Redis, the roots, or an engine's socket and the volume selectors.
+    pub paths: Vec<PathBuf>,
+    pub port: Option<u16>,
+    /// The system identifier of a PostgreSQL cluster.
+    pub system_id: Option<String>,
+    pub is_streamed: bool,
+    /// Whether `--no-restore` was given. It also applies when the command is repeated.
+    pub declines_restores: bool,
+    /// The server setting that was changed: `max_slot_wal_keep_size` or `repl-backlog-size`.
+    pub setting: Option<ChangedSetting>,
+    /// The files of a Redis server for which an ACL user was created.
+    pub redis_files: Option<RedisFiles>,
+    /// The agent's name during the last run. Older records lack this field and those below.
+    pub agent: Option<Name>,
+    /// The names of the roles and their slots, or of the ACL user. The first is the current one.
+    #[serde(default)]
+    pub logins: Vec<String>,
+    /// The administrator's login that the last run used, unless it was the default.
+    pub admin: Option<AdminLogin>,
+    /// The backup from which a PostgreSQL cluster was restored.
+    pub origin: Option<Origin>,
+    /// Whether the data shows that an earlier installation of this agent has protected it under the same name.
+    #[serde(default)]
+    pub is_inherited: bool,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct AdminLogin {
+    pub user: Option<String>,
+    pub password_file: Option<PathBuf>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Origin {
+    /// The WAL position at which the backup started.
+    pub backup: String,
+    /// The role of the backup's source, and its marker if `protect` had created it.
+    pub role: String,
+    pub marker: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ChangedSetting {
+    pub value: String,
+    /// The value to restore. If there is none, the setting is reset.
+    pub previous: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct RedisFiles {
+    /// The user ID of the server.
+    pub owner: u32,
+    /// The file that defines the ACL users.
+    pub users: PathBuf,
+    pub config: Option<PathBuf>,
+}
+
+impl Record {
+    pub fn new(kind: &str, name: Name) -> Result<Self> {
+        Ok(Self {
+            name,
+            kind: kind.into(),
+            marker: format!("{MARKER_PREFIX}{})", *random_hex::<8>()?),
+            paths: Vec::new(),
+            port: None,
+            system_id: None,
+            is_streamed: false,
+            declines_restores: false,
+            setting: None,
+            redis_files: None,
+            agent: None,
+            logins: Vec::new(),
+            admin: None,
+            origin: None,
+            is_inherited: false,
+        })
+    }
+
+    /// Reads all records that belong to a configuration file.
+    pub fn read_all(config: &Path) -> Result<Vec<Self>> {
+        let read = |file: &PathBuf| -> Result<Self> {
+            serde_json::from_slice(&durable::read(file, FILE_MAX)?)
+                .map_err(|error| AgentError::Invalid(format!("{}: {error}", file.display())))
+        };
+        drop_in::files(config, "record")?.iter().map(read).collect()
+    }
+}
+
+impl AdminLogin {
+    /// The logins to try in turn: the one on the command line, or else the recorded one and then the default.
+    pub fn candidates(
+        user: Option<&str>,
+        password_file: Option<&Path>,
+        record: Option<&Record>,
+    ) -> Vec<Self> {
+        let given = Self {
+            user: user.map(str::to_owned),
+            password_file: password_file
+                .map(|file| std::path::absolute(file).unwrap_or_else(|_| file.into())),
+        };
+        let recorded = record.and_then(|record| record.admin.clone());
+        let recorded = recorded.filter(|_| given == Self::default());
+        recorded.into_iter().chain([given]).collect()
+    }
+
+    /// The value for [`Record::admin`].
+    pub fn to_record(&self) -> Option<Self> {
+        (*self != Self::default()).then(|| self.clone())
+    }
+}
+
+/// Reads a password file, without its line ending.
+pub(super) fn read_password(file: &Path) -> Result<Zeroizing<String>> {
+    Ok(durable::read_text(file, PASSWORD_MAX)?
+        .trim_end_matches(['\r', '\n'])
+        .to_owned()
+        .into())
+}
+
+/// The password that an earlier run has saved in `file`, or else a new one.
+pub(super) fn saved_or_new_password(file: &Path) -> Result<Zeroizing<String>> {
+    if file.exists() {
+        read_password(file)
+    } else {
+        random_hex::<32>()
+    }
+}
+
+fn random_hex<const BYTES: usize>() -> Result<Zeroizing<String>> {
+    let mut bytes = Zeroizing::new([0; BYTES]);
+    aws_lc_rs::rand::fill(&mut bytes[..])
+        .map_err(|_| AgentError::Internal("cannot generate random bytes".into()))?;
+    Ok(hex::encode(&bytes[..]).into())
+}

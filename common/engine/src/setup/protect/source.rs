@@ -1,0 +1,177 @@
+//! The steps that involve the controllers: registration, the check and the first backup.
+
+use super::{
+    host::Host,
+    plan::{Plan, print},
+    record::Record,
+    refusal,
+    registrar::{ON_CHANGE_DELAY, OnChange, Registered, SourceData},
+};
+use holdfast_core::{ErrorKind, Name};
+use crate::error::Result;
+use holdfast_proto::{job_state, v1::GetOwnSourceResponse};
+use std::cell::Cell;
+
+const PROTECTED: &str = "protected";
+/// The state of a source that has no schedule.
+const MANUAL: &str = "manual";
+const NO_POLICY: &str = "none";
+
+/// Adds the last steps of a set-up. Fails if the controllers would refuse the source.
+pub(super) async fn register<'a>(
+    host: &'a Host,
+    plan: &mut Plan<'a>,
+    record: &Record,
+    data: SourceData,
+) -> Result<()> {
+    let (registrar, policy) = (&host.registrar, host.options.policy.as_ref());
+    let source = registrar.source(&record.name);
+    let (effect, on_change) = registrar.register(&record.name, &data, policy, true).await?;
+    if effect != Registered::Created {
+        // The default name may have belonged to another server.
+        if host.is_new(record) && host.options.name.is_none() && !record.is_inherited {
+            let next = format!(
+                "if it is a backup of the same data, continue it with --name {}; otherwise, choose another --name",
+                record.name
+            );
+            return Err(refusal(
+                ErrorKind::Conflict,
+                format!("source {source} already exists"),
+                next,
+            ));
+        }
+        let kept = match on_change {
+            _ if registrar.recovered.is_some() => "",
+            OnChange::Added => ", other settings and policy",
+            _ => ", settings and policy",
+        };
+        plan.note(format!("{source} already exists, and keeps its backups{kept}."));
+    }
+    match (data.on_change(), on_change) {
+        (Some(true), OnChange::Off) => {
+            let text = format!("this host cannot turn on `on_change` for {source}");
+            let next = format!(
+                "ask an administrator to add `on_change: {ON_CHANGE_DELAY}` to the source, or to upgrade the controllers if they are older than this agent"
+            );
+            return Err(refusal(ErrorKind::Conflict, text, next));
+        }
+        (Some(false), OnChange::Off) => plan.note(
+            "Files that are written between two scheduled backups can be lost, even if a database that refers to them is streamed. --on-change backs them up within about a minute.",
+        ),
+        (Some(true), _) => plan.note("Each change starts a backup, at most once a minute. These snapshots never displace the scheduled ones."),
+        _ => {}
+    }
+    let has_check = !matches!(data, SourceData::Files { .. });
+    let is_standby = data == SourceData::Postgres { is_streamed: false };
+    let text = match effect {
+        Registered::Created => Some(format!(
+            "Register {source} with the policy {}",
+            policy.map_or("standard", Name::as_str)
+        )),
+        Registered::Resumed => Some(format!("Resume {source}")),
+        Registered::Unchanged if on_change == OnChange::Added => {
+            Some(format!("Turn on backups on change for {source}"))
+        }
+        Registered::Unchanged => None,
+    };
+    if let Some(text) = text {
+        let name = record.name.clone();
+        plan.step(text, async move {
+            registrar.register(&name, &data, policy, false).await.map(drop)
+        });
+    }
+    if has_check {
+        let name = record.name.clone();
+        plan.step(format!("Check {source}"), async move {
+            // The plan has already stated that a standby's WAL is not archived.
+            for finding in registrar
+                .check(&name)
+                .await?
+                .iter()
+                .filter(|finding| !(is_standby && finding.what == "socket"))
+                .filter(|finding| finding.what != "note")
+            {
+                print(&format!(
+                    "  warning: {}: {}\n    fix: {}",
+                    finding.what,
+                    finding.why,
+                    finding.fix.replace('\n', "\n         ")
+                ));
+            }
+            Ok(())
+        });
+    }
+    plan.step(
+        "Take a backup, unless this set-up already has one",
+        back_up(host, record.name.clone()),
+    );
+    Ok(())
+}
+
+/// Takes the first backup, and reports the source's state as the controllers see it.
+async fn back_up(host: &Host, name: Name) -> Result<()> {
+    let (registrar, source) = (&host.registrar, host.registrar.source(&name));
+    let last_reason = Cell::new(String::new());
+    let explain_wait = |state: &GetOwnSourceResponse, is_settled: bool| {
+        if !is_settled && last_reason.replace(state.reason.clone()) != state.reason {
+            print(&format!("  {}: {}", state.state, state.reason));
+        }
+        is_settled
+    };
+    // Point-in-time recovery needs a backup that starts after the stream.
+    registrar
+        .wait_for_state(&name, |state| {
+            explain_wait(
+                state,
+                matches!(state.stream_state.as_str(), "" | "streaming" | "standby"),
+            )
+        })
+        .await?;
+    let next = format!("for details, run on a controller: holdfastctl describe source {source}");
+    let job = registrar.first_backup(&name).await?;
+    if let Some(job) = job.as_ref().filter(|job| job.state == job_state::PARTIAL) {
+        let text = format!(
+            "{source} is set up, but its first backup is partial: {}",
+            job.error
+        );
+        return Err(refusal(ErrorKind::Partial, text, next));
+    }
+    let state = registrar
+        .wait_for_state(&name, |state| {
+            explain_wait(state, [PROTECTED, MANUAL].contains(&state.state.as_str()))
+        })
+        .await?;
+    let requested = host.options.policy.as_ref().map(Name::as_str);
+    let actual = if state.policy.is_empty() {
+        NO_POLICY
+    } else {
+        &state.policy
+    };
+    if requested.map_or(actual == NO_POLICY, |requested| requested != actual) {
+        let text = format!("{source} is set up, but its policy is {actual}");
+        let next = format!(
+            "ask an administrator to run: holdfastctl policy set {} --source {source}",
+            requested.unwrap_or("standard")
+        );
+        return Err(refusal(ErrorKind::Findings, text, next));
+    }
+    if state.state == MANUAL {
+        print(&format!(
+            "\n{source} has a backup, but no further backups are scheduled."
+        ));
+    } else if state.state == PROTECTED {
+        print(&format!(
+            "\n{source} is protected, with the policy {}.",
+            state.policy
+        ));
+    } else {
+        let text = format!("{source} is set up, but not protected: {}", state.reason);
+        return Err(refusal(ErrorKind::Findings, text, next));
+    }
+    // The state concerns only the selected data, so the warnings must not scroll out of sight.
+    let findings = job.iter().flat_map(|job| &job.findings);
+    for finding in findings.filter(|finding| finding.what == "warning") {
+        print(&format!("Warning: {}", finding.why));
+    }
+    Ok(())
+}

@@ -1,0 +1,94 @@
+//! The first steps of every `--undo`: they withdraw the source, and stop the agent from using its data.
+//!
+//! The host is cleaned up even if the controllers are unreachable or no longer know it. A file in the state directory
+//! then marks the withdrawal as pending, so that a later `--undo` can complete it.
+
+use super::{
+    host::{LocalHost, remove_file},
+    plan::Plan,
+    record::Record,
+    registrar::Registrar,
+};
+use holdfast_core::{ErrorKind, HasKind as _, Name};
+use crate::{config::drop_in, error::{AgentError, Result}};
+use holdfast_net::durable;
+use std::path::PathBuf;
+
+/// Starts the plan of `--undo`. After these steps, the agent no longer uses the source's server.
+pub(super) async fn plan<'a>(host: &'a LocalHost, record: &'a Record) -> Result<Plan<'a>> {
+    let name = &record.name;
+    let mut plan = match withdraw(host, name, record.agent.as_ref()).await {
+        Ok(plan) => plan,
+        // The controllers know of a synchronous stream or of other hosts that depend on this set-up.
+        Err(error) if error.kind() == ErrorKind::Conflict => return Err(error),
+        Err(error) => postpone(host, record, &error),
+    };
+    let restores = drop_in::restores_file(&host.options.config);
+    if restores.exists() {
+        plan.note(format!(
+            "{} is kept, so that restores to this host remain possible.",
+            restores.display()
+        ));
+    }
+    host.remove(&mut plan, name, &["toml"]);
+    host.reload(&mut plan);
+    Ok(plan)
+}
+
+/// The plan that completes a pending withdrawal, if `--name` refers to one.
+pub(super) async fn pending(host: &LocalHost) -> Result<Option<Plan<'_>>> {
+    match &host.options.name {
+        Some(name) if marker(host, name).exists() && !host.file(name, "record").exists() => {
+            withdraw(host, name, None).await.map(Some)
+        }
+        _ => Ok(None),
+    }
+}
+
+/// Starts a plan with the withdrawal. `registered_by` is the agent's name at the time of the set-up.
+async fn withdraw<'a>(host: &LocalHost, name: &'a Name, registered_by: Option<&Name>) -> Result<Plan<'a>> {
+    let registrar = Registrar::connect(&host.config).await?;
+    let source = registrar.source(name);
+    let mut plan = Plan::new(format!("Stop protecting {source}:"));
+    if registrar.withdraw(name, true).await? {
+        plan.note(format!("Existing backups remain restorable. The source is reported as at risk until an administrator runs: holdfastctl policy set none --source {source}"));
+    }
+    if let Some(former) = registered_by.filter(|agent| **agent != source.agent) {
+        plan.note(format!("This host set the source up as {former}/{name}, which it cannot withdraw under its new name. If that agent still exists, an administrator must run: holdfastctl delete agent {former}"));
+    }
+    let marker = marker(host, name);
+    plan.step(format!("Withdraw {source}"), async move {
+        registrar.withdraw(name, false).await?;
+        remove_file(&marker)
+    });
+    Ok(plan)
+}
+
+/// Starts a plan that leaves the source registered.
+fn postpone<'a>(host: &LocalHost, record: &Record, error: &AgentError) -> Plan<'a> {
+    let name = &record.name;
+    let mut plan = Plan::new(format!("Stop protecting {name}, without the controllers:"));
+    plan.note(format!("The source cannot be withdrawn now: {error}"));
+    let agent = record.agent.as_ref().map_or("AGENT", Name::as_str);
+    let mut remaining = format!(
+        "Existing backups remain restorable. If this host's agent was deleted, nothing remains to do on the controllers. \
+         Otherwise, they report the source as failing until you do one of the following:\n  \
+         To retire the host, run on a controller: holdfastctl delete agent {agent}"
+    );
+    if host.config.state_dir.is_dir() {
+        remaining.push_str(&format!(
+            "\n  To keep the host, run on it when they are available: {} --undo",
+            drop_in::protect_command(&record.kind, name.as_str(), &host.options.config)
+        ));
+        let marker = marker(host, name);
+        plan.step("Record that the withdrawal is pending", async move {
+            Ok(durable::write(&marker, b"", durable::PRIVATE_FILE)?)
+        });
+    }
+    plan.note(remaining);
+    plan
+}
+
+fn marker(host: &LocalHost, name: &Name) -> PathBuf {
+    host.config.state_dir.join(format!("withdraw-{name}.pending"))
+}

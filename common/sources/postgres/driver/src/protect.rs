@@ -1,0 +1,366 @@
+//! Plans `protect postgres`.
+
+mod admin;
+mod hba;
+mod location;
+mod obsolete;
+mod role;
+mod slot_limit;
+pub(super) mod undo;
+
+use admin::Admin;
+use holdfast_core::{ErrorKind, HasKind as _};
+use holdfast_net::retry::Backoff;
+use holdfast_postgres::{RESTORED_SETTING, RETURN_TO_PRODUCTION};
+use holdfast_process::RunAs;
+use obsolete::RestoredFrom;
+use role::{Role, Roles};
+use std::{os::unix::fs::MetadataExt as _, path::PathBuf, time::Duration};
+use crate::{protect::PostgresArgs, restore::programs, source::{slot_name, test_login}, detect::PostgresServer};
+use holdfast_engine::{setup::protect::{host::{Host, real_path, section}, plan::Plan, record::{Record, saved_or_new_password}, refusal, registrar::SourceData, selector, source}, config::{drop_in::{path_list, path_text}, postgres::ClusterConfig}, detect::{self, Scan}, error::{AgentError, Result}};
+
+const KIND: &str = "postgres";
+/// How long a login is retried while the server reloads `pg_hba.conf`.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) async fn plan<'a>(host: &'a Host, args: &PostgresArgs) -> Result<Plan<'a>> {
+    let scan = detect::postgres();
+    let server = select(host, args, &scan)?;
+    let mut record = find_record(host, args, &scan.found, &server)?;
+    let admin = Admin::connect(&server, args, Some(&record)).await?;
+    let is_standby = admin.is_true("pg_is_in_recovery()").await?;
+    if host.is_new(&record) {
+        if let Some(section) = location::section_of(host, &server) {
+            return Err(selector::already_configured(KIND, section));
+        }
+        record.is_streamed = !is_standby;
+    }
+    let system_id: String = admin
+        .value("SELECT system_identifier FROM pg_control_system()")
+        .await?;
+    if *record.system_id.get_or_insert_with(|| system_id.clone()) != system_id {
+        return Err(refusal(
+            ErrorKind::Conflict,
+            format!(
+                "{} now holds another cluster than the one that was set up",
+                server.data_dir.display()
+            ),
+            "run this command with --undo, and then with a new --name",
+        ));
+    }
+    let recorded = host.logins(&record);
+    let restored_from = RestoredFrom::read(&server.data_dir);
+    let roles = Roles::query(&admin, &[]).await?;
+    // The restored cluster shows which of its sources a rebuilt host continues.
+    let names = (restored_from.iter()).map(|backup| backup.source.source.clone());
+    let inherited = names.chain([record.name.clone()]).find(|name| {
+        roles
+            .get(&slot_name(&host.registrar.source(name)))
+            .marker
+            .is_some()
+    });
+    if let Some(name) = inherited.filter(|_| !is_standby) {
+        selector::inherit(host, &mut record, name);
+    }
+    let source = host.registrar.source(&record.name);
+    let roles = Roles::query(&admin, &[&recorded[..], &[slot_name(&source)]].concat()).await?;
+    let role = roles.get(&slot_name(&source));
+    check_ownership(&role, &record, recorded.contains(&role.name))?;
+    if let Some(backup) = restored_from {
+        backup.note_in(&mut record, &roles);
+    }
+
+    let mut plan = Plan::new(format!(
+        "Protect PostgreSQL {} (port {}, {}) as {source}:",
+        server.version,
+        server.port,
+        server.data_dir.display()
+    ));
+    let obsolete = obsolete::find(&mut plan, &admin, &roles, &mut record, &recorded, &role.name).await?;
+    check_server(&admin, &record, &role, &obsolete).await?;
+    if let Some(note) = location::stale_copy_note(&record, &server, &recorded) {
+        plan.note(note);
+    }
+    let mut former_dirs = std::mem::replace(&mut record.paths, vec![server.data_dir.clone()]);
+    (record.port, record.admin) = (Some(server.port), admin.login.to_record());
+    if admin.database != "postgres" {
+        plan.note(format!(
+            "The agent connects to the database {}. If you drop or rename it, repeat this command.",
+            admin.database
+        ));
+    }
+    let mut limit = None;
+    if is_standby {
+        plan.note("This server is a standby, so its WAL is not streamed, and a restore reaches only the end of a backup. For point-in-time recovery, protect the primary.");
+    } else if record.is_streamed {
+        plan.note(format!("WAL is streamed asynchronously through the slot {}. Each backup starts with an immediate checkpoint.", role.name));
+        limit = slot_limit::choose(
+            &mut plan,
+            &admin,
+            &server.data_dir,
+            &role.name,
+            &obsolete,
+            args.slot_limit,
+            record.setting.as_ref(),
+        )
+        .await?;
+    } else {
+        plan.note("This server was set up as a standby. Point-in-time recovery requires `streaming: async` in the source, which an administrator can add.");
+    }
+    let owner = RunAs {
+        uid: server.owner.uid,
+        gid: server.owner.gid,
+    };
+    if programs(server.version, owner).is_none() {
+        plan.note("The server's programs are not in a standard location. For test restores and --start, add their directory to the PATH of holdfast-restore@.service.");
+    }
+    // Version 15 renamed the backup functions.
+    if server.version < 15 {
+        plan.note("Run this command with --undo before pg_upgrade, which fails on the role's privileges.");
+    }
+    record.setting = limit.clone().or(record.setting);
+    let password_file = host.file(&record.name, "password");
+    let password = saved_or_new_password(&password_file)?;
+    host.save(&mut plan, &record, Some(password.clone()))?;
+    // A copy on this host may share its pg_hba.conf with the original, which still needs its lines.
+    let others = (host.records.iter()).filter(|other| other.name != record.name);
+    let needed: Vec<_> = others.flat_map(|other| host.logins(other)).collect();
+    let names = (obsolete.iter().map(|role| role.name.clone())).filter(|name| !needed.contains(name));
+    hba::remove(&mut plan, &admin, &server, names.collect(), None).await?;
+    obsolete::remove(&mut plan, &admin, &roles, &obsolete);
+    roles
+        .establish(&mut plan, &role, &record.marker, &password)
+        .await?;
+    let address = hba::admit(
+        &mut plan,
+        &admin,
+        &server,
+        &host.agent()?,
+        &role.name,
+        &record.marker,
+    )
+    .await?;
+    let quoted = |text: &str| format!("'{}'", text.replace('\\', r"\\").replace('\'', r"\'"));
+    let database = match admin.database.as_str() {
+        name @ "postgres" => name.to_owned(),
+        name => quoted(name),
+    };
+    let connection = format!(
+        "host={} port={} user={} dbname={database}",
+        quoted(&address),
+        server.port,
+        role.name
+    );
+    let account = server
+        .owner
+        .name
+        .clone()
+        .unwrap_or_else(|| server.owner.uid.to_string());
+    let mut settings = path_list("allow", &directories(&admin, &server).await?)?;
+    // With `source`, the section never serves as the default for another source.
+    settings.extend(section(
+        &record,
+        &[
+            ("connection", &connection),
+            ("password_file", path_text(&password_file)?),
+            ("user", &account),
+            ("source", &source.to_string()),
+        ],
+    ));
+    let login = ClusterConfig {
+        connection,
+        password_file: Some(password_file),
+        ..ClusterConfig::default()
+    };
+    plan.step(
+        "Test the role's login, reloading PostgreSQL if necessary",
+        log_in(admin.clone(), login, record.is_streamed),
+    );
+    if let Some(limit) = &limit {
+        slot_limit::set(&mut plan, &admin, limit);
+    }
+    former_dirs.retain(|dir| *dir != server.data_dir);
+    host.reconfigure(&mut plan, &record, path_list("allow", &former_dirs)?, settings)?;
+    source::register(
+        host,
+        &mut plan,
+        &record,
+        SourceData::Postgres {
+            is_streamed: record.is_streamed,
+        },
+    )
+    .await?;
+    Ok(plan)
+}
+
+fn select(host: &Host, args: &PostgresArgs, scan: &Scan<PostgresServer>) -> Result<PostgresServer> {
+    let record = (host.named_record(KIND)).filter(|_| args.port.is_none() && args.data_dir.is_none());
+    let named = record.and_then(|record| location::server_of(host, record, &scan.found, None));
+    let matches = |server: &PostgresServer| match named {
+        Some(named) => named == server,
+        None => {
+            args.port.is_none_or(|port| port == server.port)
+                && args
+                    .data_dir
+                    .as_ref()
+                    .map_or(!server.is_private_copy(), |dir| real_path(dir) == server.data_dir)
+        }
+    };
+    selector::server(host, KIND, scan, matches, |server| {
+        format!(
+            "--port {} --data-dir {}",
+            server.port,
+            selector::shell_word(&server.data_dir)
+        )
+    })
+}
+
+/// Whether the cluster in a directory was started from a backup of `source`.
+pub(super) fn is_restored_from(data_dir: &std::path::Path, source: &str) -> bool {
+    RestoredFrom::read(data_dir).is_some_and(|backup| backup.source.to_string() == source)
+}
+
+/// Returns the record of the server's cluster, or else that of its directory, or else a new one.
+fn find_record(
+    host: &Host,
+    args: &PostgresArgs,
+    running: &[PostgresServer],
+    server: &PostgresServer,
+) -> Result<Record> {
+    let is_selected = args.port.is_some() || args.data_dir.is_some();
+    let own = host.records.iter().find(|record| {
+        let is_requested = is_selected && host.named_record(KIND) == Some(*record);
+        record.kind == KIND
+            && location::server_of(host, record, running, is_requested.then_some(server)) == Some(server)
+    });
+    selector::record(host, KIND, &server.port.to_string(), |record| {
+        own.map_or_else(|| record.paths.contains(&server.data_dir), |own| own == record)
+    })
+}
+
+/// Refuses a role or slot of the agent's name that `protect` has not created, or that another agent is using. Those of
+/// an earlier installation are taken over.
+fn check_ownership(role: &Role, record: &Record, is_recorded: bool) -> Result<()> {
+    let name = &role.name;
+    let (object, removal) = if role.exists && role.marker.is_none() {
+        ("role", format!("DROP OWNED BY {name}; DROP ROLE {name};"))
+    } else if is_recorded || role.marker.as_ref() == Some(&record.marker) {
+        return Ok(());
+    } else if role.has_sessions || role.is_slot_active {
+        return Err(refusal(
+            ErrorKind::Conflict,
+            format!(
+                "the role or replication slot {name} is in use, and this host has no record of creating it"
+            ),
+            "stop the agent that uses it, or choose another --name",
+        ));
+    } else if role.has_slot && !role.exists {
+        (
+            "replication slot",
+            format!("SELECT pg_drop_replication_slot('{name}');"),
+        )
+    } else {
+        return Ok(());
+    };
+    Err(refusal(
+        ErrorKind::Conflict,
+        format!("the {object} {name} exists, and this host has no record of creating it"),
+        format!("choose another --name or, if it is left from an earlier set-up, run: {removal}"),
+    ))
+}
+
+/// Refuses a server that would need a restart, or that the agent could harm.
+async fn check_server(admin: &Admin, record: &Record, role: &Role, obsolete: &[Role]) -> Result<()> {
+    let name = &role.name;
+    let refuse = |text: &str, next: &str| Err(refusal(ErrorKind::Conflict, text, next));
+    if record.is_streamed && admin.setting(RESTORED_SETTING).await? == "on" {
+        return refuse(
+            "this server is a restored copy, which is isolated from production",
+            &format!("{RETURN_TO_PRODUCTION}; then repeat this command"),
+        );
+    }
+    // The agent's sessions would block CREATE DATABASE, and new databases would inherit its privileges.
+    if admin.database == admin::TEMPLATE {
+        return refuse(
+            "this server has only template databases",
+            "connect to template1, and run: CREATE DATABASE postgres;",
+        );
+    }
+    if admin.setting("wal_level").await? == "minimal" {
+        return refuse(
+            "wal_level is minimal, which does not support backups",
+            "set wal_level = replica and max_wal_senders = 10, and restart the server",
+        );
+    }
+    // The remaining conditions were met when the agent started to stream.
+    if role.has_slot {
+        return Ok(());
+    }
+    // A backup uses a temporary slot, and a stream uses a second connection at times.
+    let (slots, senders) = if record.is_streamed { (2_usize, 2) } else { (1, 0) };
+    let slots = slots.saturating_sub(obsolete.iter().filter(|role| role.has_slot).count());
+    for (setting, view, needed) in [
+        ("max_replication_slots", "pg_replication_slots", slots),
+        ("max_wal_senders", "pg_stat_replication", senders),
+    ] {
+        if admin
+            .is_true(&format!(
+                "SELECT count(*) + {needed} > current_setting('{setting}')::int FROM {view}"
+            ))
+            .await?
+        {
+            return refuse(
+                &format!("{setting} is too low: the agent needs {needed} in addition to those in use"),
+                "raise it, and restart the server",
+            );
+        }
+    }
+    if record.is_streamed && admin.may_wait_for(name).await? {
+        return refuse(
+            "synchronous_standby_names would match the agent, so it could delay commits or take the place of a standby",
+            "list the standbys by name in that setting, without *",
+        );
+    }
+    Ok(())
+}
+
+/// The directories that a backup reads: the data directory, and the WAL and tablespaces if they are elsewhere.
+async fn directories(admin: &Admin, server: &PostgresServer) -> Result<Vec<PathBuf>> {
+    let tablespaces = admin
+        .list("SELECT pg_tablespace_location(oid) FROM pg_tablespace ORDER BY oid")
+        .await?;
+    let mut dirs: Vec<PathBuf> = Vec::new();
+    for location in ["", "pg_wal"]
+        .into_iter()
+        .chain(tablespaces.iter().map(String::as_str))
+    {
+        let dir = real_path(&server.data_dir.join(location));
+        if dirs.iter().any(|known| dir.starts_with(known)) {
+            continue;
+        }
+        // Otherwise, the server's account could have any directory added to `allow`.
+        if dir.metadata().map_err(AgentError::io("open", &dir))?.uid() != server.owner.uid {
+            return Err(AgentError::NotAllowed(format!(
+                "{} is part of the cluster, but does not belong to the server's account",
+                dir.display()
+            )));
+        }
+        dirs.push(dir);
+    }
+    Ok(dirs)
+}
+
+async fn log_in(admin: Admin, section: ClusterConfig, is_streamed: bool) -> Result<()> {
+    let settings = section.server_settings()?;
+    let (mut backoff, mut has_reloaded) = (Backoff::within(LOGIN_TIMEOUT), false);
+    loop {
+        match test_login(&settings, is_streamed).await {
+            Err(error) if error.kind() == ErrorKind::Denied && backoff.pause().await => {}
+            result => return result,
+        }
+        // The user or an interrupted run may have changed `pg_hba.conf` without a reload.
+        if !std::mem::replace(&mut has_reloaded, true) {
+            admin.reload().await?;
+        }
+    }
+}

@@ -1,0 +1,182 @@
+//! Bounds the agent's replication slot with `max_slot_wal_keep_size`, which applies to all slots of a server.
+
+use super::{admin::Admin, role::Role};
+use holdfast_core::{ErrorKind, Size, format_size};
+use postgres_protocol::escape::escape_literal;
+use std::path::Path;
+use holdfast_engine::{setup::protect::{plan::Plan, record::ChangedSetting, refusal}, error::{AgentError, Result}};
+
+const SETTING: &str = "max_slot_wal_keep_size";
+/// The default limit is a quarter of the free space, which leaves space for growth and for other servers.
+const FREE_SPACE_DIVISOR: u64 = 4;
+/// With a limit of fewer WAL segments, an ordinary checkpoint could invalidate a slot.
+const SEGMENTS_MIN: u64 = 4;
+/// Maximum number of other slots that a message names.
+const LISTED_MAX: usize = 16;
+const IS_IN_AUTO_CONF: &str = "sourcefile LIKE '%/postgresql.auto.conf'";
+
+/// Returns the limit to set, or `None` if the server has a suitable one. Other slots are limited only on request.
+/// `earlier` is the limit that an earlier run recorded. The slots of `obsolete` are about to be dropped.
+pub(super) async fn choose(
+    plan: &mut Plan<'_>,
+    admin: &Admin,
+    data_dir: &Path,
+    slot: &str,
+    obsolete: &[Role],
+    requested: Option<Size>,
+    earlier: Option<&ChangedSetting>,
+) -> Result<Option<ChangedSetting>> {
+    let current = admin.setting(SETTING).await?;
+    let wal = data_dir.join("pg_wal");
+    let space = rustix::fs::statvfs(&wal).map_err(AgentError::io("inspect", &wal))?;
+    let free = space.f_bavail.saturating_mul(space.f_frsize);
+    if current == "-1"
+        && earlier.is_none()
+        && admin
+            .file_setting(SETTING)
+            .await?
+            .is_some_and(|value| value != current)
+    {
+        let text = format!("the configuration sets {SETTING}, but the server has not applied it");
+        return Err(refusal(
+            ErrorKind::Conflict,
+            text,
+            "reload the server, and repeat this command",
+        ));
+    }
+    let current_bytes = admin
+        .value::<i64>(&format!("pg_size_bytes(current_setting('{SETTING}'))"))
+        .await?;
+    let has_slot = admin
+        .is_true(&format!(
+            "EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = '{slot}')"
+        ))
+        .await?;
+    let is_suitable =
+        |bytes: u64| requested.map_or(has_slot || bytes <= free, |size| size.0 >> 20 == bytes >> 20);
+    if u64::try_from(current_bytes).is_ok_and(is_suitable) {
+        plan.note(format!("{SETTING} is already {current}, and is not changed."));
+        return Ok(None);
+    }
+    let has = |condition: &str| {
+        format!("EXISTS (SELECT FROM pg_settings WHERE name = '{SETTING}' AND {condition})")
+    };
+    if admin.is_true(&has("source = 'command line'")).await?
+        || admin.setting("allow_alter_system").await? == "off"
+    {
+        let text = format!("{SETTING} is {current}, and ALTER SYSTEM cannot change it on this server");
+        return Err(refusal(
+            ErrorKind::Conflict,
+            text,
+            "set a limit that fits the disk, and repeat this command",
+        ));
+    }
+    let mib = (requested.map_or(free / FREE_SPACE_DIVISOR, |size| size.0) >> 20).min(i32::MAX as u64);
+    let min = admin
+        .value::<u64>("pg_size_bytes(current_setting('wal_segment_size'))")
+        .await?
+        .saturating_mul(SEGMENTS_MIN);
+    if !(min..=free).contains(&(mib << 20)) {
+        let text = format!(
+            "a slot limit of {mib} MiB is not between {} and the free space of {}",
+            format_size(min),
+            format_size(free)
+        );
+        return Err(refusal(
+            ErrorKind::Invalid,
+            text,
+            "free disk space, or specify another --slot-limit",
+        ));
+    }
+    let obsolete: String = obsolete.iter().map(|role| format!(", '{}'", role.name)).collect();
+    let others = |condition: &str| {
+        format!(
+            "SELECT slot_name FROM pg_replication_slots WHERE slot_name NOT IN ('{slot}'{obsolete}) AND {condition} ORDER BY 1 LIMIT {LISTED_MAX}"
+        )
+    };
+    let lagging = admin
+        .list(&others(&format!(
+            "pg_current_wal_lsn() - restart_lsn > {}",
+            (mib << 20) / 2
+        )))
+        .await?;
+    if !lagging.is_empty() {
+        let text = format!(
+            "a limit of {mib} MiB could invalidate these slots, which already retain over half of that: {}",
+            lagging.join(", ")
+        );
+        return Err(refusal(
+            ErrorKind::Conflict,
+            text,
+            "let them catch up, or specify a larger --slot-limit",
+        ));
+    }
+    let affected = admin.list(&others("NOT temporary")).await?;
+    if !affected.is_empty() {
+        let text = format!(
+            "{SETTING} must be set so that the agent's slot cannot fill the disk, but it also limits these slots: {}. A standby or subscriber that falls further behind must be rebuilt",
+            affected.join(", ")
+        );
+        if requested.is_none() {
+            return Err(refusal(
+                ErrorKind::Conflict,
+                text,
+                format!("to accept this, add a limit such as --slot-limit {mib}MiB"),
+            ));
+        }
+        plan.note(format!("{text}."));
+    }
+    Ok(Some(ChangedSetting {
+        value: format!("{mib}MB"),
+        previous: match earlier {
+            Some(earlier) => earlier.previous.clone(),
+            None => admin.is_true(&has(IS_IN_AUTO_CONF)).await?.then_some(current),
+        },
+    }))
+}
+
+pub(super) fn set(plan: &mut Plan<'_>, admin: &Admin, limit: &ChangedSetting) {
+    let (admin, sql) = (admin.clone(), statement(Some(&limit.value)));
+    let is_applied = format!(
+        "pg_size_bytes(current_setting('{SETTING}')) = pg_size_bytes({})",
+        escape_literal(&limit.value)
+    );
+    plan.step(
+        format!("Limit the WAL that any replication slot retains, and reload PostgreSQL:\n{sql}"),
+        async move {
+            admin.execute(&sql).await?;
+            admin.reload().await?;
+            let problem = format!("the server has not applied {SETTING}; see its log");
+            admin.wait_for(&is_applied, &problem).await
+        },
+    );
+}
+
+/// Adds the step that removes the limit, unless it has been changed since.
+pub(super) async fn undo(plan: &mut Plan<'_>, admin: &Admin, limit: &ChangedSetting) -> Result<()> {
+    let sql = format!(
+        "SELECT setting FROM pg_file_settings WHERE name = '{SETTING}' AND {IS_IN_AUTO_CONF} ORDER BY seqno"
+    );
+    let current = admin.list(&sql).await?.pop();
+    // An interrupted run may have restored the value without reloading.
+    if current.as_ref() != Some(&limit.value) && current != limit.previous {
+        plan.note(format!("{SETTING} has been changed since, and is kept."));
+        return Ok(());
+    }
+    let (admin, sql) = (admin.clone(), statement(limit.previous.as_deref()));
+    plan.step(
+        format!("Remove the limit for replication slots, and reload PostgreSQL:\n{sql}"),
+        async move {
+            admin.execute(&sql).await?;
+            admin.reload().await
+        },
+    );
+    Ok(())
+}
+
+fn statement(value: Option<&str>) -> String {
+    match value {
+        Some(value) => format!("ALTER SYSTEM SET {SETTING} = {};", escape_literal(value)),
+        None => format!("ALTER SYSTEM RESET {SETTING};"),
+    }
+}

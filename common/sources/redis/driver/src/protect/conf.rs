@@ -1,0 +1,106 @@
+//! Reads a directive from a Redis configuration file and the files that it includes.
+
+use crate::detect::RedisServer;
+use holdfast_net::durable;
+use std::path::Path;
+use zeroize::Zeroizing;
+use holdfast_engine::{setup::protect::{account::run_as, host::real_path, server_file::FILE_MAX}, detect};
+
+/// Maximum number of files that are read.
+const FILES_MAX: usize = 16;
+
+/// The last value of a directive. Files are read as the server's account, so that a server cannot obtain the password
+/// of another one by naming its file.
+pub(super) fn directive(server: &RedisServer, file: &Path, name: &str) -> Option<Zeroizing<String>> {
+    let mut budget = FILES_MAX;
+    run_as(&server.owner, || Ok(search(file, name, &mut budget))).ok()?
+}
+
+/// Whether another configuration file may include `file`. A wildcard is assumed to match its whole directory.
+pub(super) fn is_included(file: &Path) -> bool {
+    let real = real_path(file);
+    let may_match = |pattern: &str| {
+        let path = Path::new(pattern);
+        if pattern.contains(['*', '?', '[']) {
+            path.parent().map(real_path).as_deref() == real.parent()
+        } else {
+            real_path(path) == real || (path.is_relative() && path.file_name() == real.file_name())
+        }
+    };
+    detect::redis_config_files(file.parent())
+        .filter(|other| real_path(other) != real)
+        .any(|other| {
+            let text = Zeroizing::new(detect::small_text(&other));
+            text.lines()
+                .filter_map(|line| line.trim().split_once([' ', '\t']))
+                .any(|(key, value)| {
+                    key.eq_ignore_ascii_case("include")
+                        && unquoted(value.trim()).is_some_and(|pattern| may_match(&pattern))
+                })
+        })
+}
+
+fn search(file: &Path, name: &str, budget: &mut usize) -> Option<Zeroizing<String>> {
+    *budget = budget
+        .checked_sub(1)
+        .filter(|_| file.is_absolute() && file.is_file())?;
+    let content = Zeroizing::new(durable::read(file, FILE_MAX).ok()?);
+    let mut found = None;
+    for line in String::from_utf8_lossy(&content).lines() {
+        match line.trim().split_once([' ', '\t']) {
+            Some((key, value)) if key.eq_ignore_ascii_case(name) => found = unquoted(value.trim()),
+            Some((key, value)) if key.eq_ignore_ascii_case("include") => {
+                found = unquoted(value.trim())
+                    .and_then(|path| search(Path::new(path.as_str()), name, budget))
+                    .or(found);
+            }
+            _ => {}
+        }
+    }
+    found
+}
+
+/// Decodes an argument, which may be in single quotes, or in double quotes with C-style escapes.
+fn unquoted(text: &str) -> Option<Zeroizing<String>> {
+    if let Some(inner) = text.strip_prefix('\'') {
+        return Some(inner.strip_suffix('\'')?.replace(r"\'", "'").into());
+    }
+    let Some(inner) = text.strip_prefix('"') else {
+        return Some(text.to_owned().into());
+    };
+    let (mut bytes, mut value) = (inner.strip_suffix('"')?.bytes(), Vec::new());
+    while let Some(byte) = bytes.next() {
+        value.push(match byte {
+            b'\\' => match bytes.next()? {
+                b'x' => hex::decode([bytes.next()?, bytes.next()?]).ok()?.pop()?,
+                b'n' => b'\n',
+                b'r' => b'\r',
+                b't' => b'\t',
+                b'a' => 0x07,
+                b'b' => 0x08,
+                other => other,
+            },
+            other => other,
+        });
+    }
+    String::from_utf8(value).ok().map(Zeroizing::new)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::{prelude::*, test_runner::RngSeed};
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn quoted_arguments_are_decoded_and_truncated_ones_are_refused(value in ".{0,20}", cut: usize) {
+            let escaped: String = value.bytes().map(|byte| format!("\\x{byte:02x}")).collect();
+            prop_assert_eq!(&*unquoted(&format!("\"{escaped}\"")).unwrap(), &value);
+            let part = &escaped[..cut % (escaped.len() + 1)];
+            let decoded = unquoted(&format!("\"{part}\""));
+            prop_assert!(decoded.is_none_or(|start| value.starts_with(start.as_str())));
+        }
+    }
+}
