@@ -72,3 +72,11 @@ pub(crate) mod in_sources {
         journald::JournaldConfig,
     };
 }
+
+/// Finds the PostgreSQL, Redis and Git servers and the data file systems of this host.
+pub mod detect {
+    pub use holdfast_driver_git::detect::{GitServer, git};
+    pub use holdfast_driver_postgres::detect::{PostgresServer, postgres};
+    pub use holdfast_driver_redis::detect::{RedisServer, redis};
+    pub use holdfast_engine::detect::{FOUND_MAX, FileSystem, Owner, Scan, file_systems};
+}

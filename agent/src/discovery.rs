@@ -3,14 +3,13 @@
 //! Coverage is decided here, because only the agent knows the server behind a section of `agent.toml`, and the
 //! symbolic links and mounts behind a path.
 
-mod databases;
-mod directories;
-mod endpoint;
-mod volumes;
-
 use holdfast_core::Name;
-use holdfast_engine::{blocking::blocking, config::{Config, drop_in}, setup::coverage::HostSources as Host, detect::{self, Scan}};
-use holdfast_proto::v1::{AgentMessage, AskDiscovery, DiscoveredItem, DiscoveryReport, agent_message::Body};
+use holdfast_engine::{
+    blocking::blocking,
+    config::Config,
+    setup::{coverage::HostSources, discovery::Servers},
+};
+use holdfast_proto::v1::{AgentMessage, AskDiscovery, DiscoveryReport, agent_message::Body};
 use std::{sync::Arc, time::Duration};
 use tokio::sync::{mpsc, watch};
 
@@ -43,54 +42,17 @@ pub(crate) fn start(
 }
 
 fn report(config: Arc<Config>, agent: Name, request: AskDiscovery) -> DiscoveryReport {
-    let host = Host::new(config, agent, request.sources);
-    let mut report = DiscoveryReport {
-        question: request.question,
-        ..Default::default()
-    };
-    let mut postgres = on_host(detect::postgres(), "postgres", &mut report);
-    let restore_dir = drop_in::default_restore_dir(&host.config.state_dir);
-    postgres.retain(|server| !(server.is_private_copy() && server.data_dir.starts_with(&restore_dir)));
-    let redis = on_host(detect::redis(), "redis", &mut report);
-    let git = on_host(detect::git(), "git", &mut report);
-    databases::add_postgres(&host, &postgres, &mut report);
-    databases::add_redis(&host, &redis, &mut report);
-    directories::add(&host, directories::Servers { postgres, redis, git }, &mut report);
-    volumes::add(&host, &mut report);
-    report
-}
-
-/// Reports the gaps of a scan and its servers in containers, and returns the other results. The containers form one
-/// item, because nothing that the host can see identifies a container after it is recreated.
-fn on_host<T>(scan: Scan<T>, kind: &str, report: &mut DiscoveryReport) -> Vec<T> {
-    report.gaps.extend(scan.gaps);
-    if !scan.in_containers.is_empty() {
-        let how = match kind {
-            "postgres" => " with `method: replication` or a mapped `data_directory`",
-            _ => "",
-        };
-        let pids: Vec<String> = scan.in_containers.iter().map(u32::to_string).collect();
-        report.items.push(DiscoveredItem {
-            kind: kind.into(),
-            location: "containers".into(),
-            description: format!("in containers, with PID {}", pids.join(", ")),
-            note: format!(
-                "containers are not inspected; define a source for each server{how}, then ignore this item"
-            ),
-            ..Default::default()
-        });
+    let setups = holdfast_drivers::setups();
+    let host = HostSources::new(config, agent, request.sources, setups);
+    let mut servers = Servers::default();
+    for (_, driver) in setups {
+        driver.find_servers(&host, &mut servers);
     }
-    scan.found
-}
-
-/// Runs work that can hang on a file system or a name server. Reports a gap if it does.
-fn attempt<T: Send + 'static>(
-    subject: impl std::fmt::Display,
-    report: &mut DiscoveryReport,
-    work: impl FnOnce() -> T + Send + 'static,
-) -> Option<T> {
-    let result = detect::with_timeout(&subject.to_string(), work);
-    result
-        .map_err(|reason| report.gaps.push(format!("{subject}: {reason}")))
-        .ok()
+    let mut report = servers.take_report();
+    report.question = request.question;
+    let servers = Arc::new(servers);
+    for (_, driver) in setups {
+        driver.discover(&host, &servers, &mut report);
+    }
+    report
 }

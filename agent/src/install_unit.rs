@@ -3,6 +3,7 @@
 use holdfast_engine::{
     config::STATE_DIR,
     error::{AgentError, Result},
+    running::{SERVICE, UNIT_DIR},
 };
 use holdfast_net::durable;
 use std::{
@@ -11,11 +12,8 @@ use std::{
     process::Command,
 };
 
-/// The directory for the administrator's units. Packaged units are in another one.
-pub(crate) const UNIT_DIR: &str = "/etc/systemd/system";
 /// The directory for the units that the packages and the tarball install.
 const PACKAGED_UNIT_DIR: &str = "/usr/lib/systemd/system";
-pub(crate) const SERVICE: &str = "holdfast-agent.service";
 const UNITS: [(&str, &str); 3] = [
     (
         SERVICE,

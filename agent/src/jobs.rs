@@ -259,7 +259,7 @@ impl Jobs {
         };
         // Invalid limits make the job fail before it does any work, so the default is only a placeholder.
         let limits = host_limits::from_wire(offer.limits.clone()).unwrap_or_default();
-        let context = JobContext::new(
+        let mut context = JobContext::new(
             (job, attempt),
             Arc::clone(&self.state),
             Arc::clone(&self.config.borrow()),
@@ -267,6 +267,7 @@ impl Jobs {
             &limits,
             Arc::clone(&self.scratch_lock),
         );
+        context.setups = holdfast_drivers::setups();
         let running = RunningJob {
             attempt,
             is_background: slots::is_background(&offer),

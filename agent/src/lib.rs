@@ -29,7 +29,7 @@ mod supervisor;
 
 pub use compat::*;
 pub use holdfast_engine::{
-    config, detect, engine,
+    config, engine,
     error::{AgentError, Result},
     follow, job_context, journal, limits, remote, selection, state,
 };

@@ -5,7 +5,6 @@
 mod debounce;
 mod subject;
 mod unchanged;
-mod watcher;
 
 use debounce::Debounce;
 use holdfast_engine::{
@@ -13,13 +12,13 @@ use holdfast_engine::{
     config::Config,
     driver::Watched,
     error::{AgentError, Result},
+    watcher::{Watcher, root_identities},
 };
-use holdfast_proto::v1::{FilesSpec, UnchangedSource, WatchedSource, WatchedSources};
+use holdfast_proto::v1::{UnchangedSource, WatchedSource, WatchedSources};
 use parking_lot::Mutex;
-use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::{sync::watch, task::AbortHandle, time::Instant};
 use unchanged::Unchanged;
-use watcher::{Watcher, root_identities};
 
 /// How often requests are sent.
 pub(crate) const REQUEST_INTERVAL: Duration = Duration::from_secs(1);
@@ -113,17 +112,6 @@ impl Watches {
         let error = status.error.as_ref()?;
         Some(format!("on_change does not work: {error}"))
     }
-}
-
-/// Fails if the roots could not be watched. It blocks.
-pub(crate) fn try_watching(roots: &[String], exclude: &[String], state_dir: &Path) -> Result<()> {
-    let files = FilesSpec {
-        roots: roots.to_vec(),
-        exclude: exclude.to_vec(),
-        ..FilesSpec::default()
-    };
-    let allow: Vec<_> = roots.iter().map(Into::into).collect();
-    Watcher::start(&files, &allow, state_dir).map(drop)
 }
 
 /// Watches one source until the task is aborted.

@@ -3,34 +3,27 @@
 //!
 //! The controllers list that data. The host accepts only what its own history of restores confirms.
 
-use holdfast_driver_postgres::protect::{PostgresArgs, self as postgres};
-use holdfast_driver_redis::protect::{RedisArgs, self as redis};
+use super::args::subcommand;
 use crate::restore::history::{self, Restored};
 use holdfast_core::{ErrorKind, HasKind as _, Name, count_of, escape, shell};
-use holdfast_proto::v1::{RecoveredKey, RecoveredSource};
-use std::{
-    collections::BTreeSet,
-    path::{Component, Path, PathBuf},
+use holdfast_engine::{
+    error::{AgentError, Result},
+    setup::protect::{
+        Options, Service,
+        host::Host,
+        plan::{is_confirmed, print},
+        recovered::{Recovered, Restore},
+        refusal, selector,
+    },
 };
-use holdfast_engine::{setup::protect::{Options, host::{Host, real_path}, paths, plan::{Plan, is_confirmed, print}, record::Record, refusal, registrar::SourceData, selector, source}, config::volumes::{Quiesce, VolumesConfig}, detect, error::{AgentError, Result}};
-use holdfast_driver_volumes::{protect::{VolumesArgs, self as volumes}, source::{client::Engine, selector::is_selected}};
-
-const VOLUMES: &str = holdfast_volumes_spec::KIND;
-
-/// The data of one source, as this host has verified it.
-enum Data {
-    Paths(&'static str, Vec<PathBuf>),
-    Postgres(PostgresArgs),
-    Redis(RedisArgs),
-    Volumes(VolumesArgs),
-    /// Volumes that the section of the restore already selects.
-    Section,
-}
+use holdfast_proto::v1::{RecoveredKey, RecoveredSource};
+use std::collections::BTreeSet;
 
 /// The set-up of one source.
 struct SetUp<'i> {
     item: &'i RecoveredSource,
-    data: Data,
+    /// Its data, as this host has verified it.
+    service: Box<dyn Service>,
     options: Options,
 }
 
@@ -45,18 +38,20 @@ pub(super) async fn run(options: Options, plan: Option<&Name>) -> Result<()> {
     }
     // This instance takes no lock, because each set-up opens its own, with the configuration that the last one left.
     let dry_run = true;
-    let host = Host::open(Options {
-        dry_run,
-        ..options.clone()
-    })
+    let host = Host::open(
+        Options {
+            dry_run,
+            ..options.clone()
+        },
+        holdfast_drivers::setups(),
+    )
     .await?;
     let mut items = host.registrar.list_recovered(plan).await?;
     if items.is_empty() {
         let text = "no recovery plan has restored data on this host, or its run was undone, dismissed or followed by another";
         return Err(refusal(ErrorKind::NotFound, text, "see: holdfastctl plan runs"));
     }
-    // A backup of volumes reports the mounts that no other source covers.
-    items.sort_by_key(|item| item.kind == VOLUMES);
+    items.sort_by_key(|item| subcommand(&item.kind).is_some_and(|subcommand| subcommand.checks_coverage));
     let restores = history::read(&host.config.state_dir)?;
     let (mut set_ups, mut failures) = (Vec::<SetUp<'_>>::new(), Vec::new());
     for item in &items {
@@ -82,7 +77,7 @@ pub(super) async fn run(options: Options, plan: Option<&Name>) -> Result<()> {
         print(&format!("\nProtecting {}", subject(set_up.item)));
         let running = async {
             let host = set_up.open(false).await?;
-            Box::pin(set_up.plan(&host)).await?.run(&host.options).await
+            set_up.service.plan(&host).await?.run(&host.options).await
         };
         failures.extend(running.await.err().map(|error| (set_up.item, error)));
     }
@@ -131,16 +126,20 @@ async fn show<'i>(
     restores: &[Restored],
     earlier: &[SetUp<'_>],
 ) -> Result<SetUp<'i>> {
-    let data = verify(host, item, restores).await?;
+    let service = verify(host, item, restores).await?;
     let policy = || item.policy.parse().ok();
     let options = Options {
-        name: Some(name(host, item, &data, earlier)?),
+        name: Some(name(host, item, &*service, earlier)?),
         policy: host.options.policy.clone().or_else(policy),
         ..host.options.clone()
     };
-    let set_up = SetUp { item, data, options };
+    let set_up = SetUp {
+        item,
+        service,
+        options,
+    };
     let host = set_up.open(true).await?;
-    let mut plan = Box::pin(set_up.plan(&host)).await?;
+    let mut plan = set_up.service.plan(&host).await?;
     plan.note(format!(
         "The source takes its other settings from {}.",
         escape(&key(item).original)
@@ -152,167 +151,43 @@ async fn show<'i>(
 
 impl SetUp<'_> {
     async fn open(&self, dry_run: bool) -> Result<Host> {
-        let mut host = Host::open(Options {
-            dry_run,
-            ..self.options.clone()
-        })
+        let mut host = Host::open(
+            Options {
+                dry_run,
+                ..self.options.clone()
+            },
+            holdfast_drivers::setups(),
+        )
         .await?;
         host.registrar.recovered.clone_from(&self.item.key);
         Ok(host)
     }
-
-    async fn plan<'a>(&'a self, host: &'a Host) -> Result<Plan<'a>> {
-        let on_change = self.item.on_change;
-        match &self.data {
-            Data::Paths(kind, roots) => paths::plan(host, kind, roots, &self.item.exclude, on_change).await,
-            Data::Postgres(args) => postgres::plan(host, args).await,
-            Data::Redis(args) => redis::plan(host, args).await,
-            Data::Volumes(args) => volumes::plan(host, args).await,
-            Data::Section => {
-                let record = Record::new(VOLUMES, section(self.item)?)?;
-                let (name, source) = (&record.name, host.registrar.source(&record.name));
-                let mut plan = Plan::new(format!("Protect the volumes of [volumes.{name}] as {source}:"));
-                source::register(host, &mut plan, &record, SourceData::Volumes { on_change }).await?;
-                Ok(plan)
-            }
-        }
-    }
 }
 
 /// Finds the data of an item on this host.
-async fn verify(host: &Host, item: &RecoveredSource, restores: &[Restored]) -> Result<Data> {
-    let RecoveredKey { plan, original, .. } = key(item);
-    let target = Path::new(&item.target);
-    let manually = |text: &str| {
-        let next = format!(
-            "configure it in agent.toml, reload the agent, and run: holdfastctl plan protect {}",
-            shell::word(&escape(&plan))
-        );
-        refusal(ErrorKind::Unsupported, text, next)
-    };
-    let is_known = matches!(
-        item.kind.as_str(),
-        paths::FILES | paths::GIT | "postgres" | "redis"
-    );
-    if item.kind != VOLUMES && !(is_known && target.is_absolute()) {
-        return Err(manually("`protect` has no set-up for this kind of restore"));
-    }
+async fn verify(host: &Host, item: &RecoveredSource, restores: &[Restored]) -> Result<Box<dyn Service>> {
+    let key = key(item);
     let mut restores = restores.iter();
-    let restored = restores.rfind(|restored| restored.source == original && restored.target == item.target);
-    // A restore whose server did not start has failed, but may have been completed by hand.
-    if item.kind == "postgres" && (restored.is_some() || postgres::is_restored_from(target, &original)) {
-        return Ok(Data::Postgres(PostgresArgs {
-            data_dir: Some(target.into()),
-            ..PostgresArgs::default()
-        }));
-    }
-    let restored = restored.ok_or_else(|| {
-        let next = format!(
-            "set it up with `holdfast-agent protect {}`, and run: holdfastctl plan protect {}",
-            escape(&item.kind),
-            shell::word(&escape(&plan))
-        );
-        refusal(
-            ErrorKind::Unsupported,
-            "this host has no record of that restore",
-            next,
-        )
-    })?;
-    match item.kind.as_str() {
-        "redis" => {
-            let mut servers = detect::redis_including_restored().found.into_iter();
-            let server =
-                servers.find(|server| server.dir.as_deref().map(real_path) == Some(real_path(target)));
-            let server = server.ok_or_else(|| {
-                let text = format!("no Redis server is running in {}", target.display());
-                refusal(
-                    ErrorKind::NotFound,
-                    text,
-                    "start the server, and repeat this command",
-                )
-            })?;
-            Ok(Data::Redis(RedisArgs {
-                port: server.port,
-                socket: server.socket,
-                ..RedisArgs::default()
-            }))
-        }
-        VOLUMES => {
-            let config = host.config.volumes.get(&section(item)?);
-            let config = config.ok_or_else(|| manually("the section of the restore was removed"))?;
-            if !(config.names.is_empty() && config.labels.is_empty() && config.projects.is_empty()) {
-                return Ok(Data::Section);
-            }
-            Ok(Data::Volumes(
-                volumes_args(config, restored, item.on_change).await?,
-            ))
-        }
-        kind => {
-            let roots: Vec<PathBuf> = item.roots.iter().map(PathBuf::from).collect();
-            match roots.iter().find(|root| !is_restored(root, restored)) {
-                None if !roots.is_empty() => Ok(Data::Paths(
-                    if kind == paths::GIT {
-                        paths::GIT
-                    } else {
-                        paths::FILES
-                    },
-                    roots,
-                )),
-                root => Err(manually(&format!(
-                    "{:?} is not a path that this host has restored, or is a symbolic link",
-                    root.map_or(target, PathBuf::as_path)
-                ))),
-            }
-        }
-    }
-}
-
-/// Selects the restored volumes as the original did. `config` is the section of the restore.
-async fn volumes_args(config: &VolumesConfig, restored: &Restored, on_change: bool) -> Result<VolumesArgs> {
-    let recorded = restored.selection.clone().unwrap_or_default();
-    let mut selection = VolumesConfig {
-        names: recorded.names,
-        labels: recorded.labels,
-        projects: recorded.projects,
-        ..VolumesConfig::default()
+    let restored =
+        restores.rfind(|restored| restored.source == key.original && restored.target == item.target);
+    let restore = restored.map(|restored| Restore {
+        items: restored.items.clone(),
+        selection: serde_json::to_value(&restored.selection).unwrap_or_default(),
+    });
+    let data = Recovered {
+        host,
+        item,
+        key,
+        restore,
     };
-    // An older snapshot records no selection, and a volume that existed before the restore may lack the labels.
-    let (all, _) = Engine::connect(&config.socket).await?.volumes().await?;
-    let is_covered = |name: &String| {
-        all.iter()
-            .any(|volume| volume.name == *name && is_selected(&selection, volume))
-    };
-    if !restored.items.iter().all(is_covered) {
-        (selection.names, selection.labels, selection.projects) =
-            (restored.items.clone(), Vec::new(), Vec::new());
-    }
-    let mut modes = [Quiesce::Pause, Quiesce::Stop].into_iter();
-    Ok(VolumesArgs {
-        names: selection.names,
-        labels: selection.labels,
-        projects: selection.projects,
-        except: [recorded.except, config.except.clone()].concat(),
-        quiesce: (config.quiesce).or(modes.find(|how| recorded.quiesce.as_deref() == Some(how.as_str()))),
-        on_change,
-        socket: Some(config.socket.clone()),
-    })
-}
-
-/// Whether the restore has written `root`. A restored link could lead anywhere, so only the target may have links.
-fn is_restored(root: &Path, restored: &Restored) -> bool {
-    let target = Path::new(&restored.target);
-    root.components().all(|part| part != Component::ParentDir)
-        && restored.items.iter().any(|path| root.starts_with(path))
-        && root.strip_prefix(target).is_ok_and(|rest| {
-            let expected = real_path(target).join(rest);
-            real_path(&expected) == expected
-        })
+    let driver = holdfast_drivers::setup(&item.kind).ok_or_else(|| data.unsupported())?;
+    driver.recovered(&data).await
 }
 
 /// The first free name that the controllers offer. Data that is already set up keeps its name instead.
-fn name(host: &Host, item: &RecoveredSource, data: &Data, earlier: &[SetUp<'_>]) -> Result<Name> {
-    if matches!(data, Data::Section) {
-        return section(item);
+fn name(host: &Host, item: &RecoveredSource, service: &dyn Service, earlier: &[SetUp<'_>]) -> Result<Name> {
+    if let Some(name) = service.name() {
+        return Ok(name);
     }
     let is_taken = |name: &Name| {
         earlier
@@ -323,12 +198,6 @@ fn name(host: &Host, item: &RecoveredSource, data: &Data, earlier: &[SetUp<'_>])
     names
         .find(|name| selector::is_free(host, name) && !is_taken(name))
         .ok_or_else(|| AgentError::Invalid("no name is free for its source".into()))
-}
-
-fn section(item: &RecoveredSource) -> Result<Name> {
-    item.target
-        .parse()
-        .map_err(|error: holdfast_core::NameError| AgentError::Invalid(error.to_string()))
 }
 
 fn key(item: &RecoveredSource) -> RecoveredKey {
@@ -378,27 +247,4 @@ fn outcome(problems: Vec<String>) -> Result<()> {
         text,
         "follow the advice above, and repeat this command",
     ))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_restored_paths_are_accepted() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = |name: &str| dir.path().join(name);
-        std::fs::create_dir_all(path("app/uploads")).unwrap();
-        std::os::unix::fs::symlink(dir.path(), path("app/link")).unwrap();
-        let restored = Restored {
-            source: "old/files".into(),
-            target: dir.path().to_string_lossy().into(),
-            items: vec![path("app").to_string_lossy().into()],
-            selection: None,
-        };
-        assert!(is_restored(&path("app"), &restored) && is_restored(&path("app/uploads"), &restored));
-        for other in ["", "other", "app/..", "app/link"] {
-            assert!(!is_restored(&path(other), &restored), "{other}");
-        }
-    }
 }

@@ -1,4 +1,4 @@
-//! Finds the PostgreSQL, Redis and Git servers and the data file systems of this host.
+//! Finds the server processes and the data file systems of this host.
 //!
 //! A scan reads `/proc` and files, and never connects to a server. It does not depend on the parts of `/proc/PID` that
 //! need `CAP_SYS_PTRACE`, which the agent's unit lacks, but uses them where it can. Any local user can start a process
@@ -7,30 +7,32 @@
 mod bounded;
 mod databases;
 mod file_systems;
-mod git;
 mod mounts;
-mod postgres;
-mod process;
-mod redis;
-mod sockets;
+pub mod process;
+pub mod sockets;
 
 pub use bounded::{bytes as first_bytes, text as small_text, with_timeout};
 pub use databases::{Database, find_database};
 pub use file_systems::has_other_files;
 pub use file_systems::{FileSystem, file_systems};
-pub use git::{GitServer, git};
-#[cfg(test)]
 pub use mounts::Mount;
 pub use mounts::{Mounts, mounts_of};
-pub use postgres::{PostgresServer, postgres};
 pub use process::Owner;
-pub use redis::{RedisServer, redis};
-pub use redis::{config_files as redis_config_files, including_restored as redis_including_restored};
 
 /// Maximum number of results of one scan.
 pub const FOUND_MAX: usize = 128;
 /// Maximum number of gaps that one scan describes.
 const GAPS_MAX: usize = 8;
+
+/// A server that a scan finds.
+pub trait Server: Clone {
+    /// The source kind that backs it up.
+    const KIND: &'static str;
+    /// The settings that its source needs if it runs in a container, as a phrase that starts with "with".
+    const CONTAINER_SETTINGS: Option<&'static str> = None;
+    /// The advice of `protect` if the host has no such server.
+    const IF_ABSENT: &'static str = "start the server, and repeat this command";
+}
 
 /// The result of a scan for one kind of server or for file systems.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,7 +61,7 @@ impl<T: Send + 'static> Scan<T> {
     }
 
     /// Adds the results of `inspect`, or a gap if it fails or hangs.
-    fn inspect<I: IntoIterator<Item = T> + Send + 'static>(
+    pub fn inspect<I: IntoIterator<Item = T> + Send + 'static>(
         &mut self,
         subject: &str,
         inspect: impl FnOnce() -> Result<I, &'static str> + Send + 'static,
@@ -75,7 +77,7 @@ impl<T: Send + 'static> Scan<T> {
     }
 
     /// Inspects the main process of each server that runs one of `programs` on the host.
-    fn of_servers<I: IntoIterator<Item = T> + Send + 'static>(
+    pub fn of_servers<I: IntoIterator<Item = T> + Send + 'static>(
         programs: &[&str],
         inspect: fn(&process::Process) -> Result<I, &'static str>,
     ) -> Self {

@@ -8,6 +8,7 @@ use crate::{
     engine::Stats,
     error::{AgentError, Result},
     limits::JobLimits,
+    setup::Setups,
     state::State,
 };
 use holdfast_core::{HasKind as _, HostLimits, JobId, limits};
@@ -84,6 +85,8 @@ pub struct JobContext {
     pub bytes_total: Arc<AtomicU64>,
     /// The lock that a job holds while it uses the scratch directory.
     pub scratch_turn: Arc<tokio::sync::Mutex<()>>,
+    /// The drivers that determine which data the other sources of this host cover. Without them, none is covered.
+    pub setups: Setups,
     pub trace: JobTrace,
     phase: Mutex<Phase>,
     /// The progress that another process has reported, if that process runs the job.
@@ -112,6 +115,7 @@ impl JobContext {
             stats: Arc::default(),
             bytes_total: Arc::default(),
             scratch_turn,
+            setups: &[],
             trace: JobTrace::default(),
             phase: Mutex::new(Phase::Walk),
             delegated_progress: Mutex::default(),

@@ -16,6 +16,10 @@ use std::{
     time::Duration,
 };
 
+/// The directory for the administrator's units. Packaged units are in another one.
+pub const UNIT_DIR: &str = "/etc/systemd/system";
+/// The agent's systemd unit.
+pub const SERVICE: &str = "holdfast-agent.service";
 const FILE: &str = "running.json";
 const FILE_MAX: usize = 16 << 10;
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(30);

@@ -1,6 +1,9 @@
 //! Watches the directories of a source with inotify. It does not follow directories that are created later.
 
-use crate::{error::{AgentError, Result}, selection::Selection};
+use crate::{
+    error::{AgentError, Result},
+    selection::Selection,
+};
 use holdfast_proto::v1::FilesSpec;
 use holdfast_restore_core::{ExcludeRules, sqlite};
 use rustix::{
@@ -62,7 +65,8 @@ impl Scope {
     }
 }
 
-pub(super) struct Watcher {
+/// Watches the roots of a source for changes.
+pub struct Watcher {
     inotify: OwnedFd,
     /// The scopes of each watched directory, by watch descriptor.
     scopes: HashMap<i32, Vec<Scope>>,
@@ -73,7 +77,7 @@ pub(super) struct Watcher {
 ///
 /// These values change without an inotify event if a directory or link above a root is replaced, or a file system is
 /// mounted.
-pub(super) fn root_identities(roots: &[String]) -> Vec<Option<(u64, u64)>> {
+pub fn root_identities(roots: &[String]) -> Vec<Option<(u64, u64)>> {
     let paths = roots.iter().flat_map(|root| Path::new(root).ancestors().take(2));
     let identity = |path: &Path| {
         path.metadata()
@@ -81,6 +85,17 @@ pub(super) fn root_identities(roots: &[String]) -> Vec<Option<(u64, u64)>> {
             .map(|metadata| (metadata.dev(), metadata.ino()))
     };
     paths.map(identity).collect()
+}
+
+/// Fails if the roots could not be watched. It blocks.
+pub fn try_watching(roots: &[String], exclude: &[String], state_dir: &Path) -> Result<()> {
+    let files = FilesSpec {
+        roots: roots.to_vec(),
+        exclude: exclude.to_vec(),
+        ..FilesSpec::default()
+    };
+    let allow: Vec<_> = roots.iter().map(Into::into).collect();
+    Watcher::start(&files, &allow, state_dir).map(drop)
 }
 
 impl Watcher {

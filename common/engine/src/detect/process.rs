@@ -27,8 +27,9 @@ pub struct Owner {
     pub name: Option<String>,
 }
 
+/// The main process of a server.
 #[derive(Debug)]
-pub(super) struct Process {
+pub struct Process {
     pub pid: u32,
     /// The PID in the process's own namespace, which it writes to PID files.
     pub inner_pid: u32,
@@ -97,12 +98,12 @@ fn belongs_to_drill(pid: u32) -> bool {
 }
 
 /// Whether a directory belongs to a test restore or drill.
-pub(super) fn is_scratch(dir: &Path) -> bool {
+pub fn is_scratch(dir: &Path) -> bool {
     dir.ancestors().any(|dir| dir.join(SCRATCH_MARKER).exists())
 }
 
 /// The value of an option that is written as `NAME VALUE` or `NAME=VALUE`.
-pub(super) fn option<'a>(arguments: &'a [String], names: &[&str]) -> Option<&'a str> {
+pub fn option<'a>(arguments: &'a [String], names: &[&str]) -> Option<&'a str> {
     arguments
         .iter()
         .enumerate()

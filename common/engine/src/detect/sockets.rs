@@ -16,7 +16,7 @@ const UNIX_LISTENING: &str = "00010000";
 
 /// The TCP listeners that a process may own, narrowed to its descriptors if those are visible and to its user
 /// otherwise. Empty for a process in another network namespace, whose ports are not the host's.
-pub(super) fn tcp_listeners(process: &Process) -> Vec<SocketAddr> {
+pub fn tcp_listeners(process: &Process) -> Vec<SocketAddr> {
     if !process.shares_network() {
         return Vec::new();
     }
@@ -34,7 +34,7 @@ pub(super) fn tcp_listeners(process: &Process) -> Vec<SocketAddr> {
 }
 
 /// The inode and path of each Unix listener in a process's network namespace. A path may be relative.
-pub(super) fn unix_listeners(process: &Process) -> Vec<(u64, PathBuf)> {
+pub fn unix_listeners(process: &Process) -> Vec<(u64, PathBuf)> {
     lines(&process.entry("net/unix"))
         .filter_map(|line| parse_unix(&line))
         .collect()

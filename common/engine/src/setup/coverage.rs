@@ -1,23 +1,19 @@
 //! The sources of this host, and the paths that their backups read. Discovery and volume backups judge by them whether
 //! data is covered.
 
+use super::Setups;
 use crate::{
-    config::{Config, postgres::cluster_of},
+    config::Config,
     detect::{self, Mounts},
     error::Result,
-    selection::{EntryAction, Rules, Selection, open_allowed},
 };
 use holdfast_core::{ErrorKind, Name, SourceRef};
-use holdfast_fs::place_of;
-use holdfast_git_spec as git;
 use holdfast_net::{client::Connection, retry::across_failover};
 use holdfast_proto::v1::{
-    FilesSpec, ListOwnSourcesRequest, ServedSource, registration_service_client::RegistrationServiceClient,
+    ListOwnSourcesRequest, ServedSource, registration_service_client::RegistrationServiceClient,
 };
 use serde::de::DeserializeOwned;
 use std::{
-    ffi::OsStr,
-    os::unix::ffi::OsStrExt as _,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -27,10 +23,12 @@ pub struct HostSources {
     pub config: Arc<Config>,
     pub agent: Name,
     pub sources: Vec<(SourceRef, ServedSource)>,
+    setups: Setups,
 }
 
 impl HostSources {
-    pub fn new(config: Arc<Config>, agent: Name, sources: Vec<ServedSource>) -> Self {
+    /// Omits the sources with an invalid name.
+    pub fn new(config: Arc<Config>, agent: Name, sources: Vec<ServedSource>, setups: Setups) -> Self {
         let named = sources
             .into_iter()
             .filter_map(|source| Some((source.source.parse().ok()?, source)));
@@ -38,6 +36,7 @@ impl HostSources {
             config,
             agent,
             sources: named.collect(),
+            setups,
         }
     }
 
@@ -46,6 +45,7 @@ impl HostSources {
         client: &RegistrationServiceClient<Connection>,
         config: Arc<Config>,
         agent: Name,
+        setups: Setups,
     ) -> Result<Self> {
         let list = || async { client.clone().list_own_sources(ListOwnSourcesRequest {}).await };
         let sources = match across_failover(list).await {
@@ -53,7 +53,7 @@ impl HostSources {
             Err(fault) if matches!(fault.kind, ErrorKind::Unsupported | ErrorKind::Denied) => Vec::new(),
             Err(fault) => return Err(fault.into()),
         };
-        Ok(Self::new(config, agent, sources))
+        Ok(Self::new(config, agent, sources, setups))
     }
 
     /// The agent's own sources of a kind other than files and PostgreSQL, with their settings.
@@ -66,88 +66,76 @@ impl HostSources {
         parsed.collect()
     }
 
-    /// The PostgreSQL and Redis sources that have a `data_directory`, each with that directory.
-    pub fn data_directories(&self) -> Vec<(&SourceRef, &PathBuf)> {
-        let postgres = self.sources.iter().filter_map(|(name, source)| {
-            let section = cluster_of(
-                &self.config,
-                &self.agent,
-                name,
-                &source.postgres.as_ref()?.cluster,
-            )
-            .ok()?;
-            Some((name, section.data_directory.as_ref()?))
-        });
-        let redis = self.sources_of::<holdfast_redis::Settings>(holdfast_redis::KIND);
-        let redis = redis.into_iter().filter_map(|(name, settings)| {
-            let section = self
-                .config
-                .redis
-                .get(settings.instance.as_ref().unwrap_or(&name.source))?;
-            Some((name, section.data_directory.as_ref()?))
-        });
-        postgres.chain(redis).collect()
+    /// The data that the sources back up, in the order of their kinds.
+    pub fn covered(&self) -> impl Iterator<Item = (&SourceRef, Covered)> {
+        self.setups.iter().flat_map(|(_, driver)| driver.covered(self))
     }
 
-    /// The roots of the file and Git sources. Adds a gap for each source that cannot be opened in time. It blocks.
+    /// The sources that have a `data_directory`, each with that directory.
+    pub fn data_directories(&self) -> Vec<(&SourceRef, PathBuf)> {
+        let dirs = self.covered().filter_map(|(name, covered)| match covered {
+            Covered::DataDirectory(dir) => Some((name, dir)),
+            _ => None,
+        });
+        dirs.collect()
+    }
+
+    /// The roots of the sources. Adds a gap for each source that cannot be opened in time. It blocks.
     pub fn roots(&self, gaps: &mut Vec<String>) -> Vec<Root> {
         let mut roots = Vec::new();
-        let mut add = |name: &SourceRef, found: std::result::Result<Vec<Root>, &str>| match found {
-            Ok(found) => roots.extend(found),
-            Err(reason) => gaps.push(format!("{name}: {reason}")),
-        };
-        for (name, source) in &self.sources {
-            let Some(spec) = source.files.clone() else {
-                continue;
-            };
-            let (source, config) = (name.to_string(), Arc::clone(&self.config));
-            let open = move || file_roots(&source, &spec, &config.allow);
-            add(name, detect::with_timeout(&name.to_string(), open));
-        }
-        for (name, settings) in self.sources_of::<git::Settings>(git::KIND) {
-            let (source, config) = (name.to_string(), Arc::clone(&self.config));
-            let open = move || git_roots(&source, &settings, &config.allow);
-            add(name, detect::with_timeout(&name.to_string(), open));
+        for (name, covered) in self.covered() {
+            let Covered::Roots(open) = covered else { continue };
+            match detect::with_timeout(&name.to_string(), open) {
+                Ok(found) => roots.extend(found),
+                Err(reason) => gaps.push(format!("{name}: {reason}")),
+            }
         }
         roots
     }
 }
 
-/// A root of a file or Git source that the agent may read.
-pub struct Root {
-    pub source: String,
-    /// The path with symbolic links resolved.
-    pub path: PathBuf,
-    filter: Filter,
+/// Data that a source backs up.
+pub enum Covered {
+    /// The data directory of a server.
+    DataDirectory(PathBuf),
+    /// Directory trees. The function opens them as a backup does, so a source that the agent would refuse has none.
+    Roots(Box<dyn FnOnce() -> Vec<Root> + Send>),
+    /// A server that the driver of another kind discovers.
+    Server {
+        /// That kind.
+        kind: &'static str,
+        /// The host name or socket directory, and the port.
+        address: (String, u16),
+        /// A note if the source backs up only a part of the server.
+        omission: Option<String>,
+    },
 }
 
-enum Filter {
-    Files {
-        rules: Box<Rules>,
-        cross_mounts: bool,
-    },
-    /// The excluded paths, relative to the root.
-    Git(Vec<PathBuf>),
+/// Whether a backup enters a path, which is relative to its root.
+pub type Filter = Box<dyn Fn(&Path, &Mounts) -> bool + Send + Sync>;
+
+/// A root of a source that the agent may read.
+pub struct Root {
+    /// The name of the source.
+    pub source: String,
+    /// The kind of the source.
+    pub kind: &'static str,
+    /// The path with symbolic links resolved.
+    pub path: PathBuf,
+    /// The paths that a backup enters.
+    pub filter: Filter,
+    /// Whether a backup stores all files at or below a path that it reaches.
+    pub stores: fn(&Path) -> bool,
 }
 
 impl Root {
-    pub fn is_git(&self) -> bool {
-        matches!(self.filter, Filter::Git(_))
-    }
-
     /// Whether a backup of this root reaches `path`.
     pub fn includes(&self, path: &Path, mounts: &Mounts) -> bool {
         let Ok(relative) = path.strip_prefix(&self.path) else {
             return false;
         };
         let mut steps = relative.ancestors().filter(|step| !step.as_os_str().is_empty());
-        steps.all(|step| match &self.filter {
-            Filter::Git(excluded) => !excluded.iter().any(|path| path == step),
-            Filter::Files { rules, cross_mounts } => {
-                rules.fate_by_name(|| step.to_owned(), true) == Some(EntryAction::Take)
-                    && (*cross_mounts || is_same_volume(mounts, &self.path, &self.path.join(step)))
-            }
-        })
+        steps.all(|step| (self.filter)(step, mounts))
     }
 }
 
@@ -159,45 +147,4 @@ pub fn is_same_volume(mounts: &Mounts, a: &Path, b: &Path) -> bool {
             .map(|mount| &mount.volume)
     };
     volume(a) == volume(b)
-}
-
-/// Whether a path has the name of a bare repository or of a working tree's repository.
-pub fn is_repository(path: &Path) -> bool {
-    path.as_os_str().as_bytes().ends_with(b".git")
-}
-
-/// Opens the roots as a backup does, so a source that the agent would refuse has none.
-fn file_roots(source: &str, spec: &FilesSpec, allow: &[PathBuf]) -> Vec<Root> {
-    let opened = Selection::open(spec, allow, &[]).map(|selection| selection.roots);
-    let roots = opened.unwrap_or_default().into_iter().filter_map(|root| {
-        let mut path = place_of(&root.dir).ok()?;
-        path.extend(root.file.as_deref().map(OsStr::from_bytes));
-        let filter = Filter::Files {
-            rules: Box::new(root.rules),
-            cross_mounts: spec.cross_mounts,
-        };
-        Some(Root {
-            source: source.into(),
-            path,
-            filter,
-        })
-    });
-    roots.collect()
-}
-
-fn git_roots(source: &str, settings: &git::Settings, allow: &[PathBuf]) -> Vec<Root> {
-    let roots = settings.roots.iter().filter_map(|root| {
-        let (_, path) = open_allowed(Path::new(root), allow).ok()?;
-        let excluded = settings
-            .exclude
-            .iter()
-            .filter_map(|path| Path::new(path).strip_prefix(root).ok());
-        let filter = Filter::Git(excluded.map(Path::to_owned).collect());
-        Some(Root {
-            source: source.into(),
-            path,
-            filter,
-        })
-    });
-    roots.collect()
 }

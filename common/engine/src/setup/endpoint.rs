@@ -6,12 +6,12 @@ use std::{
 };
 
 /// Whether two paths lead to the same file. `/var/run`, for example, is usually a link to `/run`.
-pub(super) fn is_same_path(a: &Path, b: &Path) -> bool {
+pub fn is_same_path(a: &Path, b: &Path) -> bool {
     matches!((a.canonicalize(), b.canonicalize()), (Ok(a), Ok(b)) if a == b)
 }
 
 /// The index of the server that accepts connections to a host and port. `servers` has the addresses of each server.
-pub(super) fn tcp_server(host: &str, port: u16, servers: &[&[SocketAddr]]) -> Option<usize> {
+pub fn tcp_server(host: &str, port: u16, servers: &[&[SocketAddr]]) -> Option<usize> {
     // Avoid resolving the names of servers that cannot be local.
     servers
         .iter()

@@ -4,22 +4,26 @@
 
 #![forbid(unsafe_code)]
 
-use holdfast_engine::{driver::AgentDriver, setup::SetupDriver};
+use holdfast_engine::{
+    driver::AgentDriver,
+    setup::{SetupDriver, Setups},
+};
 use holdfast_restore_core::{Snapshot, client::ClientDriver, replay::Position};
 
 macro_rules! drivers {
     ($($driver:ident,)*) => {
         static AGENT: &[(&str, &dyn AgentDriver)] = &[$(($driver::KIND, &$driver::Driver)),*];
-        static SETUP: &[(&str, &dyn SetupDriver)] = &[$(($driver::KIND, &$driver::Driver)),*];
+        static SETUP: Setups = &[$(($driver::KIND, &$driver::Driver)),*];
         static CLIENT: &[(&str, &dyn ClientDriver)] = &[$(($driver::KIND, &$driver::Driver)),*];
     };
 }
 
+// The help of `protect` and the reports of discovery follow this order.
 drivers! {
-    holdfast_driver_files,
     holdfast_driver_postgres,
     holdfast_driver_dump,
     holdfast_driver_redis,
+    holdfast_driver_files,
     holdfast_driver_git,
     holdfast_driver_kubernetes,
     holdfast_driver_volumes,
@@ -47,9 +51,16 @@ pub fn client(kind: &str) -> Option<&'static dyn ClientDriver> {
     find(CLIENT, kind)
 }
 
+/// Returns the driver for discovery and `protect`, or `None` if this version does not have the kind.
+#[must_use]
+pub fn setup(kind: &str) -> Option<&'static dyn SetupDriver> {
+    find(SETUP, kind)
+}
+
 /// The drivers for discovery and `protect`, each with the name of its kind.
-pub fn setups() -> impl Iterator<Item = (&'static str, &'static dyn SetupDriver)> {
-    SETUP.iter().copied()
+#[must_use]
+pub fn setups() -> Setups {
+    SETUP
 }
 
 /// Reads a snapshot's position in its source's stream. Only the snapshots of continuous sources have one.

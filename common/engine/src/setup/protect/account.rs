@@ -10,7 +10,7 @@ use std::io;
 
 /// Runs `work` as `owner` if this process is root, and otherwise as the current user. Linux keeps credentials for each
 /// thread, so only a temporary thread changes its user.
-pub(super) fn run_as<T: Send>(owner: &Owner, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+pub fn run_as<T: Send>(owner: &Owner, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     let (uid, gid) = (owner.uid, owner.gid);
     let switched = move || {
         if geteuid().is_root() {

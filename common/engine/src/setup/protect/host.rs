@@ -1,8 +1,22 @@
 //! The agent's configuration as `protect` finds it, and the steps that change it.
 
-use super::{plan::Plan, record::{Record, read_password}, refusal, registrar::Registrar};
+use super::{
+    Options,
+    plan::Plan,
+    record::{Record, read_password},
+    refusal,
+    registrar::Registrar,
+};
+use crate::{
+    config::{
+        Config,
+        drop_in::{self, Update},
+    },
+    error::{AgentError, Result},
+    running::RunningAgent,
+    setup::Setups,
+};
 use holdfast_core::{ErrorKind, HasKind as _, Name};
-use holdfast_driver_postgres::source::slot_name;
 use holdfast_net::durable;
 use std::{
     fs, io,
@@ -11,21 +25,23 @@ use std::{
 };
 use toml::Table;
 use zeroize::Zeroizing;
-use crate::{setup::protect::Options, config::{Config, drop_in::{self, Update}}, error::{AgentError, Result}, running::RunningAgent};
 
-pub(super) struct Host<R = Registrar> {
+/// This host's configuration and records, with a connection to the controllers.
+pub struct Host<R = Registrar> {
     pub options: Options,
     pub config: Config,
     pub records: Vec<Record>,
     pub registrar: R,
+    pub setups: Setups,
     _lock: Option<OwnedFd>,
 }
 
 /// A host without a connection to the controllers, which is all that `--undo` requires.
-pub(super) type LocalHost = Host<()>;
+pub type LocalHost = Host<()>;
 
 impl LocalHost {
-    pub fn read(mut options: Options) -> Result<Self> {
+    /// Reads the configuration and the records, and takes the lock unless this is a dry run.
+    pub fn read(mut options: Options, setups: Setups) -> Result<Self> {
         options.config = absolute(&options.config)?;
         if options.config.try_exists().is_ok_and(|exists| !exists) {
             let text = format!("{} does not exist", options.config.display());
@@ -49,8 +65,8 @@ impl LocalHost {
                 "run this command as the agent's user, normally root",
             ));
         }
-        let lock = (has_state && !options.dry_run)
-            .then(|| crate::state::lock(&state_dir.join("protect.lock")));
+        let lock =
+            (has_state && !options.dry_run).then(|| crate::state::lock(&state_dir.join("protect.lock")));
         let lock = lock.transpose().map_err(|error| match error.kind() {
             kind @ ErrorKind::Conflict => refusal(
                 kind,
@@ -62,6 +78,7 @@ impl LocalHost {
         Ok(Self {
             records: Record::read_all(&options.config)?,
             registrar: (),
+            setups,
             options,
             config,
             _lock: lock,
@@ -71,13 +88,14 @@ impl LocalHost {
 
 impl Host {
     /// Connects to the controllers, and checks that the agent is running.
-    pub async fn open(options: Options) -> Result<Self> {
-        let local = LocalHost::read(options)?;
+    pub async fn open(options: Options, setups: Setups) -> Result<Self> {
+        let local = LocalHost::read(options, setups)?;
         let host = Self {
             registrar: Registrar::connect(&local.config).await?,
             options: local.options,
             config: local.config,
             records: local.records,
+            setups,
             _lock: local._lock,
         };
         host.agent()?;
@@ -123,21 +141,6 @@ impl<R> Host<R> {
     pub fn named_record(&self, kind: &str) -> Option<&Record> {
         let name = self.options.name.as_ref()?;
         (self.records.iter()).find(|record| record.kind == kind && record.name == *name)
-    }
-
-    /// The names of the roles and slots, or of the ACL user, that were created for a record. If the record is too old to
-    /// list them, its section has the name.
-    pub fn logins(&self, record: &Record) -> Vec<String> {
-        if !record.logins.is_empty() {
-            return record.logins.clone();
-        }
-        let source = (self.config.postgres.get(&record.name)).and_then(|section| section.source.as_ref());
-        let redis = (self.config.redis.get(&record.name)).filter(|_| record.redis_files.is_some());
-        let user = redis.and_then(|section| section.user.clone());
-        let role = source
-            .filter(|source| source.source == record.name)
-            .map(slot_name);
-        role.or(user).into_iter().collect()
     }
 
     /// Adds the step that saves the record and the password. It must precede every change.
@@ -251,6 +254,7 @@ impl<R> Host<R> {
         Ok(settings)
     }
 
+    /// Adds the step that reloads the agent.
     pub fn reload<'a>(&'a self, plan: &mut Plan<'a>) {
         plan.step("Reload the agent", async {
             RunningAgent::reload(&Config::load(&self.options.config)?).await
@@ -273,7 +277,7 @@ impl<R> Host<R> {
 }
 
 /// A table with the single section `[KIND.NAME]` of a record.
-pub(super) fn section(record: &Record, settings: &[(&str, &str)]) -> Table {
+pub fn section(record: &Record, settings: &[(&str, &str)]) -> Table {
     let settings: Table = settings
         .iter()
         .map(|(key, value)| ((*key).to_owned(), (*value).into()))
@@ -282,7 +286,8 @@ pub(super) fn section(record: &Record, settings: &[(&str, &str)]) -> Table {
     Table::from_iter([(record.kind.clone(), named.into())])
 }
 
-pub(super) fn remove_file(file: &Path) -> Result<()> {
+/// Removes a file durably, if it exists.
+pub fn remove_file(file: &Path) -> Result<()> {
     match fs::remove_file(file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed
@@ -292,7 +297,7 @@ pub(super) fn remove_file(file: &Path) -> Result<()> {
 }
 
 /// Resolves the links in a path, if it exists.
-pub(super) fn real_path(path: &Path) -> PathBuf {
+pub fn real_path(path: &Path) -> PathBuf {
     path.canonicalize()
         .or_else(|_| std::path::absolute(path))
         .unwrap_or_else(|_| path.into())

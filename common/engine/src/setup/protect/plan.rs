@@ -1,21 +1,23 @@
 //! A list of steps, each with its description and its action. The preview, the dry run and the execution share it.
 
-use super::refusal;
+use super::{Options, refusal};
+use crate::error::{AgentError, Result};
 use futures::future::LocalBoxFuture;
 use holdfast_core::{ErrorKind, HasKind as _, escape_lines, report};
 use std::io::{BufRead as _, IsTerminal as _, Read as _, stdin};
-use crate::{setup::protect::Options, error::{AgentError, Result}};
 
 /// Maximum length of the answer to the confirmation prompt.
 const ANSWER_MAX: u64 = 64;
 
-pub(super) struct Plan<'a> {
+/// The steps and notes of one run.
+pub struct Plan<'a> {
     title: String,
     steps: Vec<(String, LocalBoxFuture<'a, Result<()>>)>,
     notes: Vec<String>,
 }
 
 impl<'a> Plan<'a> {
+    /// Creates a plan without steps.
     pub fn new(title: impl Into<String>) -> Self {
         Self {
             title: title.into(),
@@ -34,6 +36,7 @@ impl<'a> Plan<'a> {
         self.notes.push(text.into());
     }
 
+    /// Shows the plan, and runs it once it is confirmed.
     pub async fn confirm_and_run(self, options: &Options) -> Result<()> {
         self.show();
         if !self.steps.is_empty() && is_confirmed(options)? {
@@ -42,6 +45,7 @@ impl<'a> Plan<'a> {
         Ok(())
     }
 
+    /// Prints the title, the steps and the notes.
     pub fn show(&self) {
         print(&self.title);
         if self.steps.is_empty() {
@@ -75,12 +79,12 @@ impl<'a> Plan<'a> {
 }
 
 /// Prints a line that may contain text from a server or a controller.
-pub(super) fn print(text: &str) {
+pub fn print(text: &str) {
     report(&escape_lines(&format!("{text}\n")));
 }
 
 /// Whether to run the plans that were shown. Fails if the user declines.
-pub(super) fn is_confirmed(options: &Options) -> Result<bool> {
+pub fn is_confirmed(options: &Options) -> Result<bool> {
     if options.dry_run {
         print(if options.undo {
             "\nDry run: nothing was changed. The steps were not tried."

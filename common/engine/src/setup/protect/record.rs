@@ -1,8 +1,11 @@
 //! The record of what `protect` creates for a source. It is written before the first change, and removed after the
 //! last step of `--undo`.
 
-use holdfast_core::Name;
-use crate::{config::drop_in, error::{AgentError, Result}};
+use crate::{
+    config::drop_in,
+    error::{AgentError, Result},
+};
+use holdfast_core::{Name, SourceRef};
 use holdfast_net::durable;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
@@ -11,11 +14,16 @@ use zeroize::Zeroizing;
 const FILE_MAX: usize = 1 << 20;
 /// Maximum size of a password file.
 const PASSWORD_MAX: usize = 4096;
+/// Maximum length of a login name. It is PostgreSQL's limit for role and slot names.
+const NAME_MAX: usize = 63;
+/// Length of the hexadecimal suffix that keeps the login names of different sources distinct.
+const HASH_LEN: usize = 8;
 /// The start of every record's marker.
-pub(super) const MARKER_PREFIX: &str = "Added by holdfast-agent protect (";
+pub const MARKER_PREFIX: &str = "Added by holdfast-agent protect (";
 
+/// What `protect` has created for one source.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Record {
+pub struct Record {
     pub name: Name,
     /// The subcommand, such as `postgres`.
     pub kind: String,
@@ -47,14 +55,16 @@ pub(super) struct Record {
     pub is_inherited: bool,
 }
 
+/// The login with which `protect` changes a server.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct AdminLogin {
+pub struct AdminLogin {
     pub user: Option<String>,
     pub password_file: Option<PathBuf>,
 }
 
+/// The backup from which a cluster was restored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Origin {
+pub struct Origin {
     /// The WAL position at which the backup started.
     pub backup: String,
     /// The role of the backup's source, and its marker if `protect` had created it.
@@ -62,15 +72,17 @@ pub(super) struct Origin {
     pub marker: Option<String>,
 }
 
+/// A server setting that `protect` has changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct ChangedSetting {
+pub struct ChangedSetting {
     pub value: String,
     /// The value to restore. If there is none, the setting is reset.
     pub previous: Option<String>,
 }
 
+/// The files of a server in which `protect` has saved an ACL user.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct RedisFiles {
+pub struct RedisFiles {
     /// The user ID of the server.
     pub owner: u32,
     /// The file that defines the ACL users.
@@ -79,6 +91,7 @@ pub(super) struct RedisFiles {
 }
 
 impl Record {
+    /// Creates a record with a new marker.
     pub fn new(kind: &str, name: Name) -> Result<Self> {
         Ok(Self {
             name,
@@ -132,8 +145,21 @@ impl AdminLogin {
     }
 }
 
+/// The name of the role, user or slot of a source on its server. It is safe to use in SQL.
+pub fn login_name(source: &SourceRef) -> String {
+    let text = format!("holdfast/{source}");
+    let mut name = text.replace(|char: char| !char.is_ascii_alphanumeric(), "_");
+    // Append a hash if the name is too long, or if another source could map to the same name.
+    if name.len() > NAME_MAX || name.replace('_', "/") != text {
+        name.truncate(NAME_MAX - HASH_LEN - 1);
+        name.push('_');
+        name.push_str(&blake3::hash(text.as_bytes()).to_hex()[..HASH_LEN]);
+    }
+    name
+}
+
 /// Reads a password file, without its line ending.
-pub(super) fn read_password(file: &Path) -> Result<Zeroizing<String>> {
+pub fn read_password(file: &Path) -> Result<Zeroizing<String>> {
     Ok(durable::read_text(file, PASSWORD_MAX)?
         .trim_end_matches(['\r', '\n'])
         .to_owned()
@@ -141,7 +167,7 @@ pub(super) fn read_password(file: &Path) -> Result<Zeroizing<String>> {
 }
 
 /// The password that an earlier run has saved in `file`, or else a new one.
-pub(super) fn saved_or_new_password(file: &Path) -> Result<Zeroizing<String>> {
+pub fn saved_or_new_password(file: &Path) -> Result<Zeroizing<String>> {
     if file.exists() {
         read_password(file)
     } else {

@@ -1,8 +1,13 @@
 //! The client with which `protect` registers, checks and withdraws this host's sources. It uses the agent's identity,
 //! and works while the agent is running.
 
+use crate::{
+    config::Config,
+    error::Result,
+    setup::{Setups, coverage::HostSources},
+    state::State,
+};
 use holdfast_core::{ErrorKind, Name, SourceRef};
-use crate::{config::Config, setup::coverage::HostSources, error::Result, state::State};
 use holdfast_net::{
     Fault,
     client::{ClientTls, ConnectOptions, Connection, connect},
@@ -25,41 +30,27 @@ const STATE_TIMEOUT: Duration = Duration::from_secs(60);
 const STATE_PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// What a source backs up. A database's section in the configuration has the name of its source.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum SourceData {
-    Files {
-        roots: Vec<String>,
-        exclude: Vec<String>,
-        on_change: bool,
-    },
-    Git {
-        roots: Vec<String>,
-    },
-    /// `is_streamed` selects asynchronous streaming.
-    Postgres {
-        is_streamed: bool,
-    },
-    Redis {
-        is_continuous: bool,
-    },
-    Volumes {
-        on_change: bool,
-    },
-}
-
-impl SourceData {
+#[derive(Debug, Clone, Default)]
+pub struct SourceData {
+    /// The source kind.
+    pub kind: &'static str,
+    /// The paths, if no section of the configuration locates the data.
+    pub roots: Vec<String>,
+    /// The patterns of the files to skip.
+    pub exclude: Vec<String>,
+    /// Whether the changes of the server are streamed asynchronously.
+    pub is_continuous: bool,
     /// Whether changes are to start backups; `None` for a kind that has no such setting.
-    pub fn on_change(&self) -> Option<bool> {
-        match self {
-            Self::Files { on_change, .. } | Self::Volumes { on_change } => Some(*on_change),
-            Self::Git { .. } | Self::Postgres { .. } | Self::Redis { .. } => None,
-        }
-    }
+    pub on_change: Option<bool>,
+    /// Whether the plan omits the check of the source.
+    pub skips_check: bool,
+    /// The subject of the findings of the check that the plan has already explained.
+    pub expected_finding: Option<&'static str>,
 }
 
 /// Whether changes start backups of a source after its registration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum OnChange {
+pub enum OnChange {
     Off,
     On,
     /// The registration turns it on for an existing source.
@@ -68,7 +59,7 @@ pub(super) enum OnChange {
 
 /// The effect of a registration. An existing source keeps its settings and its policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Registered {
+pub enum Registered {
     Created,
     /// The source had been withdrawn.
     Resumed,
@@ -76,7 +67,7 @@ pub(super) enum Registered {
 }
 
 /// A connection to the controllers on behalf of this host.
-pub(super) struct Registrar {
+pub struct Registrar {
     agent: Name,
     client: RegistrationServiceClient<Connection>,
     /// The recovered data for which sources are registered, if any.
@@ -114,23 +105,16 @@ impl Registrar {
         policy: Option<&Name>,
         dry_run: bool,
     ) -> Result<(Registered, OnChange)> {
-        let (kind, roots, exclude, continuous) = match data.clone() {
-            SourceData::Files { roots, exclude, .. } => ("files", roots, exclude, false),
-            SourceData::Git { roots } => ("git", roots, Vec::new(), false),
-            SourceData::Postgres { is_streamed } => ("postgres", Vec::new(), Vec::new(), is_streamed),
-            SourceData::Redis { is_continuous } => ("redis", Vec::new(), Vec::new(), is_continuous),
-            SourceData::Volumes { .. } => ("volumes", Vec::new(), Vec::new(), false),
-        };
         let request = v1::RegisterSourceRequest {
             recovered: self.recovered.clone(),
             name: name.to_string(),
-            kind: kind.into(),
-            roots,
-            exclude,
-            continuous,
+            kind: data.kind.into(),
+            roots: data.roots.clone(),
+            exclude: data.exclude.clone(),
+            continuous: data.is_continuous,
             policy: policy.map(ToString::to_string).unwrap_or_default(),
             dry_run,
-            on_change: if data.on_change() == Some(true) {
+            on_change: if data.on_change == Some(true) {
                 ON_CHANGE_DELAY
             } else {
                 ""
@@ -153,8 +137,8 @@ impl Registrar {
     }
 
     /// This host's sources, with the settings in `config`.
-    pub async fn host_sources(&self, config: &Config) -> Result<HostSources> {
-        HostSources::request(&self.client, config.clone().into(), self.agent.clone()).await
+    pub async fn host_sources(&self, config: &Config, setups: Setups) -> Result<HostSources> {
+        HostSources::request(&self.client, config.clone().into(), self.agent.clone(), setups).await
     }
 
     /// Withdraws a source, if it exists. The running agent then stops its stream and drops its replication slot.

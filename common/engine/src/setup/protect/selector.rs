@@ -6,21 +6,25 @@ use super::{
     record::Record,
     refusal,
 };
+use crate::{
+    config::drop_in::config_option,
+    detect::{Scan, Server},
+    error::{AgentError, Result},
+};
 use holdfast_core::{ErrorKind, Name, escape, shell};
-use crate::{config::drop_in::config_option, detect::Scan, error::{AgentError, Result}};
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     path::Path,
 };
 
 /// Returns the only server that `matches` accepts. Otherwise, the error lists commands with each server's `selector`.
-pub(super) fn server<T: Clone>(
+pub fn server<T: Server>(
     host: &Host,
-    kind: &str,
     scan: &Scan<T>,
     matches: impl Fn(&T) -> bool,
     selector: impl Fn(&T) -> String,
 ) -> Result<T> {
+    let kind = T::KIND;
     let matching: Vec<&T> = scan.found.iter().filter(|server| matches(server)).collect();
     match matching[..] {
         [server] => Ok(server.clone()),
@@ -31,14 +35,13 @@ pub(super) fn server<T: Clone>(
             }
             if !scan.in_containers.is_empty() {
                 text.push_str("; servers in containers must be set up manually");
-                if kind == "postgres" {
-                    text.push_str(", with `method: replication` or a mapped `data_directory`");
+                if let Some(settings) = T::CONTAINER_SETTINGS {
+                    text.push_str(&format!(", {settings}"));
                 }
             }
-            let next = match (&scan.found[..], kind) {
-                ([], "git") => "specify the directory that contains the repositories".into(),
-                ([], _) => "start the server, and repeat this command".into(),
-                (all, _) => commands(host, kind, all.iter().map(selector)),
+            let next = match &scan.found[..] {
+                [] => T::IF_ABSENT.into(),
+                all => commands(host, kind, all.iter().map(selector)),
             };
             Err(refusal(ErrorKind::NotFound, text, next))
         }
@@ -55,12 +58,7 @@ pub(super) fn server<T: Clone>(
 
 /// Returns the record of an earlier run that `is_same` accepts, or else a new record. Its default name is `kind`,
 /// followed by `suffix` if that is in use.
-pub(super) fn record(
-    host: &Host,
-    kind: &str,
-    suffix: &str,
-    is_same: impl Fn(&Record) -> bool,
-) -> Result<Record> {
+pub fn record(host: &Host, kind: &str, suffix: &str, is_same: impl Fn(&Record) -> bool) -> Result<Record> {
     let options = &host.options;
     let mut record = match host
         .records
@@ -104,10 +102,9 @@ fn free_name(host: &Host, kind: &str, suffix: &str) -> Result<Name> {
         })
 }
 
-pub(super) fn is_free(host: &Host, name: &Name) -> bool {
-    !host.config.postgres.contains_key(name)
-        && !host.config.redis.contains_key(name)
-        && !host.config.volumes.contains_key(name)
+/// Whether a new source may have this name.
+pub fn is_free(host: &Host, name: &Name) -> bool {
+    !(host.setups.iter()).any(|(_, driver)| driver.has_section(&host.config, name))
         && ["record", "toml", "password"]
             .iter()
             .all(|extension| !host.file(name, extension).exists())
@@ -115,14 +112,14 @@ pub(super) fn is_free(host: &Host, name: &Name) -> bool {
 
 /// Makes a new record continue the source `name`, which an earlier installation of this agent has set up for the same
 /// data. Does nothing if that name is taken, or if `--name` specifies one.
-pub(super) fn inherit(host: &Host, record: &mut Record, name: Name) {
+pub fn inherit(host: &Host, record: &mut Record, name: Name) {
     if host.is_new(record) && host.options.name.is_none() && is_free(host, &name) {
         (record.name, record.is_inherited) = (name, true);
     }
 }
 
 /// Returns the record that `--undo` refers to, if there is one.
-pub(super) fn record_to_undo<'h>(
+pub fn record_to_undo<'h>(
     host: &'h LocalHost,
     kind: &str,
     matches: impl Fn(&Record) -> bool,
@@ -143,12 +140,13 @@ pub(super) fn record_to_undo<'h>(
     Ok(matching.first().copied())
 }
 
-pub(super) fn nothing_to_undo<'a>() -> Plan<'a> {
+/// The plan of `--undo` if no record matches.
+pub fn nothing_to_undo<'a>() -> Plan<'a> {
     Plan::new("Nothing to undo: `protect` has set up no matching source on this host.")
 }
 
 /// The error for a server that was set up without `protect`.
-pub(super) fn already_configured(kind: &str, section: &Name) -> AgentError {
+pub fn already_configured(kind: &str, section: &Name) -> AgentError {
     let text = format!("this server is already configured in [{kind}.{section}]");
     refusal(
         ErrorKind::Conflict,
@@ -165,12 +163,13 @@ fn commands<R>(host: &Host<R>, kind: &str, selectors: impl Iterator<Item = Strin
     format!("select one:\n{}", lines.join("\n"))
 }
 
-pub(super) fn shell_word(path: &Path) -> String {
+/// Quotes a path for a command that is shown to the user.
+pub fn shell_word(path: &Path) -> String {
     shell::word(&escape(&path.to_string_lossy()))
 }
 
 /// The address at which a local client reaches a server that listens on `addresses`. Loopback is preferred.
-pub(super) fn local_address(addresses: impl Iterator<Item = SocketAddr>) -> Option<SocketAddr> {
+pub fn local_address(addresses: impl Iterator<Item = SocketAddr>) -> Option<SocketAddr> {
     let reachable = addresses.map(|address| match address.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => (Ipv4Addr::LOCALHOST, address.port()).into(),
         IpAddr::V6(ip) if ip.is_unspecified() => (Ipv6Addr::LOCALHOST, address.port()).into(),

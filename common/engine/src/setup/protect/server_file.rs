@@ -15,12 +15,13 @@ use std::{
 use zeroize::Zeroizing;
 
 /// Maximum size of a configuration file.
-pub(super) const FILE_MAX: usize = 16 << 20;
+pub const FILE_MAX: usize = 16 << 20;
 /// The kernel's limit for the list of extended attributes, and for each value.
 const ATTRIBUTE_MAX: usize = 64 << 10;
 
+/// A configuration file of a server.
 #[derive(Clone)]
-pub(super) struct ServerFile {
+pub struct ServerFile {
     pub path: PathBuf,
     /// The user ID of the server.
     pub owner: u32,
@@ -119,7 +120,7 @@ impl Opened {
 }
 
 /// Returns `content` without the lines that `is_removed` accepts. All other bytes are preserved.
-pub(super) fn without_lines(content: &[u8], mut is_removed: impl FnMut(&str) -> bool) -> Vec<u8> {
+pub fn without_lines(content: &[u8], mut is_removed: impl FnMut(&str) -> bool) -> Vec<u8> {
     let lines = content.split_inclusive(|byte| *byte == b'\n');
     lines
         .filter(|line| !is_removed(String::from_utf8_lossy(line).trim()))
@@ -128,14 +129,15 @@ pub(super) fn without_lines(content: &[u8], mut is_removed: impl FnMut(&str) -> 
         .collect()
 }
 
-pub(super) fn has_line(content: &[u8], is_wanted: impl Fn(&str) -> bool) -> bool {
+/// Whether `is_wanted` accepts a trimmed line of `content`.
+pub fn has_line(content: &[u8], is_wanted: impl Fn(&str) -> bool) -> bool {
     String::from_utf8_lossy(content)
         .lines()
         .any(|line| is_wanted(line.trim()))
 }
 
 /// Returns `content` with `lines` at its end.
-pub(super) fn with_lines(content: &[u8], lines: &str) -> Vec<u8> {
+pub fn with_lines(content: &[u8], lines: &str) -> Vec<u8> {
     let separator = if content.is_empty() || content.ends_with(b"\n") {
         ""
     } else {

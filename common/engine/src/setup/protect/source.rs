@@ -7,8 +7,8 @@ use super::{
     refusal,
     registrar::{ON_CHANGE_DELAY, OnChange, Registered, SourceData},
 };
-use holdfast_core::{ErrorKind, Name};
 use crate::error::Result;
+use holdfast_core::{ErrorKind, Name};
 use holdfast_proto::{job_state, v1::GetOwnSourceResponse};
 use std::cell::Cell;
 
@@ -18,7 +18,7 @@ const MANUAL: &str = "manual";
 const NO_POLICY: &str = "none";
 
 /// Adds the last steps of a set-up. Fails if the controllers would refuse the source.
-pub(super) async fn register<'a>(
+pub async fn register<'a>(
     host: &'a Host,
     plan: &mut Plan<'a>,
     record: &Record,
@@ -47,7 +47,7 @@ pub(super) async fn register<'a>(
         };
         plan.note(format!("{source} already exists, and keeps its backups{kept}."));
     }
-    match (data.on_change(), on_change) {
+    match (data.on_change, on_change) {
         (Some(true), OnChange::Off) => {
             let text = format!("this host cannot turn on `on_change` for {source}");
             let next = format!(
@@ -61,8 +61,7 @@ pub(super) async fn register<'a>(
         (Some(true), _) => plan.note("Each change starts a backup, at most once a minute. These snapshots never displace the scheduled ones."),
         _ => {}
     }
-    let has_check = !matches!(data, SourceData::Files { .. });
-    let is_standby = data == SourceData::Postgres { is_streamed: false };
+    let (has_check, expected) = (!data.skips_check, data.expected_finding);
     let text = match effect {
         Registered::Created => Some(format!(
             "Register {source} with the policy {}",
@@ -83,12 +82,11 @@ pub(super) async fn register<'a>(
     if has_check {
         let name = record.name.clone();
         plan.step(format!("Check {source}"), async move {
-            // The plan has already stated that a standby's WAL is not archived.
             for finding in registrar
                 .check(&name)
                 .await?
                 .iter()
-                .filter(|finding| !(is_standby && finding.what == "socket"))
+                .filter(|finding| expected != Some(finding.what.as_str()))
                 .filter(|finding| finding.what != "note")
             {
                 print(&format!(

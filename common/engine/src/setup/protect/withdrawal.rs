@@ -9,13 +9,16 @@ use super::{
     record::Record,
     registrar::Registrar,
 };
+use crate::{
+    config::drop_in,
+    error::{AgentError, Result},
+};
 use holdfast_core::{ErrorKind, HasKind as _, Name};
-use crate::{config::drop_in, error::{AgentError, Result}};
 use holdfast_net::durable;
 use std::path::PathBuf;
 
 /// Starts the plan of `--undo`. After these steps, the agent no longer uses the source's server.
-pub(super) async fn plan<'a>(host: &'a LocalHost, record: &'a Record) -> Result<Plan<'a>> {
+pub async fn plan<'a>(host: &'a LocalHost, record: &'a Record) -> Result<Plan<'a>> {
     let name = &record.name;
     let mut plan = match withdraw(host, name, record.agent.as_ref()).await {
         Ok(plan) => plan,
@@ -36,7 +39,7 @@ pub(super) async fn plan<'a>(host: &'a LocalHost, record: &'a Record) -> Result<
 }
 
 /// The plan that completes a pending withdrawal, if `--name` refers to one.
-pub(super) async fn pending(host: &LocalHost) -> Result<Option<Plan<'_>>> {
+pub async fn pending(host: &LocalHost) -> Result<Option<Plan<'_>>> {
     match &host.options.name {
         Some(name) if marker(host, name).exists() && !host.file(name, "record").exists() => {
             withdraw(host, name, None).await.map(Some)

@@ -1,6 +1,37 @@
 //! Discovery and `protect`.
 
-use crate::Driver;
-use holdfast_engine::setup::SetupDriver;
+use crate::{Driver, KIND};
+use holdfast_core::SourceRef;
+use holdfast_dump::{Content, Server, Settings};
+use holdfast_engine::setup::{
+    SetupDriver,
+    coverage::{Covered, HostSources},
+};
 
-impl SetupDriver for Driver {}
+impl SetupDriver for Driver {
+    fn covered<'h>(&self, host: &'h HostSources) -> Vec<(&'h SourceRef, Covered)> {
+        let servers = host
+            .sources_of::<Settings>(KIND)
+            .into_iter()
+            .filter_map(|(name, settings)| {
+                let section = host
+                    .config
+                    .postgres_dump
+                    .get(settings.instance.as_ref().unwrap_or(&name.source))?;
+                let filters = [
+                    settings.databases,
+                    settings.exclude_databases,
+                    settings.tables,
+                    settings.exclude_tables,
+                ];
+                let is_complete = settings.content == Content::All && filters.iter().all(Vec::is_empty);
+                let server = Covered::Server {
+                    kind: holdfast_postgres_spec::KIND,
+                    address: Server::new(section).ok()?.host_and_port(),
+                    omission: (!is_complete).then(|| format!("{name} dumps only selected data")),
+                };
+                Some((name, server))
+            });
+        servers.collect()
+    }
+}

@@ -13,6 +13,8 @@
 
 mod agent;
 mod client;
+mod discovery;
+mod protect;
 mod setup;
 pub mod source;
 

@@ -1,7 +1,12 @@
 //! Finds the repository directories of Git servers, from running servers and from the standard locations.
 
-use holdfast_engine::detect::{Scan, bounded, process::{Process, is_scratch, option}};
+use crate::KIND;
 use holdfast_core::{Accounts, limits::ACCOUNTS_LEN_MAX};
+use holdfast_engine::detect::{
+    Scan, Server, first_bytes,
+    process::{Process, is_scratch, option},
+    small_text,
+};
 use std::path::{Path, PathBuf};
 use zeroize::Zeroizing;
 
@@ -26,11 +31,16 @@ pub struct GitServer {
     pub root: PathBuf,
 }
 
+impl Server for GitServer {
+    const KIND: &'static str = KIND;
+    const IF_ABSENT: &'static str = "specify the directory that contains the repositories";
+}
+
 /// Finds the repository directories, ordered by path. A directory below another one is omitted.
 #[must_use]
 pub fn git() -> Scan<GitServer> {
     let mut scan = Scan::of_servers(&["gitea", "forgejo", "gitaly", "git-daemon"], inspect);
-    let users = bounded::bytes(Accounts::USERS, ACCOUNTS_LEN_MAX as u64);
+    let users = first_bytes(Accounts::USERS, ACCOUNTS_LEN_MAX as u64);
     for (_, fields) in Accounts::entries(&users).filter(|(_, fields)| GITOLITE_USERS.contains(&fields[0])) {
         let Some(home) = fields.get(5).map(|home| String::from_utf8_lossy(home)) else {
             continue;
@@ -78,7 +88,7 @@ fn inspect(process: &Process) -> Result<Vec<GitServer>, &'static str> {
             _ => ("git daemon", paths().map(PathBuf::from).collect()),
         },
         "gitaly" => {
-            let config = Zeroizing::new(paths().next_back().map(bounded::text).unwrap_or_default());
+            let config = Zeroizing::new(paths().next_back().map(small_text).unwrap_or_default());
             (
                 "GitLab",
                 values(&config, "storage", "path").map(PathBuf::from).collect(),
@@ -117,7 +127,7 @@ fn forge_roots(process: &Process, arguments: &[String]) -> Vec<PathBuf> {
         .into_iter()
         .flatten()
         .find(|file| file.is_absolute() && file.is_file());
-    let config = Zeroizing::new(file.map(bounded::text).unwrap_or_default());
+    let config = Zeroizing::new(file.map(small_text).unwrap_or_default());
     let value = |section, key| values(&config, section, key).last();
     let work_dir = value("", "WORK_PATH").map_or(work_dir, PathBuf::from);
     if let Some(root) = value("repository", "ROOT") {

@@ -13,6 +13,8 @@
 
 mod agent;
 mod client;
+pub mod detect;
+mod protect;
 pub mod restore;
 mod setup;
 pub mod source;

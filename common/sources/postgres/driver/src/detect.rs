@@ -1,6 +1,11 @@
 //! Finds running PostgreSQL servers. A data directory counts only if its `postmaster.pid` names the process.
 
-use holdfast_engine::detect::{Scan, bounded, process::{Owner, Process, is_scratch, option}, sockets};
+use crate::KIND;
+use holdfast_engine::detect::{
+    Scan, Server,
+    process::{Owner, Process, is_scratch, option},
+    small_text, sockets,
+};
 use std::{
     net::SocketAddr,
     path::{Path, PathBuf},
@@ -30,6 +35,12 @@ pub struct PostgresServer {
     pub is_standby: bool,
     /// The name in Debian's `pg_lsclusters`, such as `main`.
     pub cluster_name: Option<String>,
+}
+
+impl Server for PostgresServer {
+    const KIND: &'static str = KIND;
+    const CONTAINER_SETTINGS: Option<&'static str> =
+        Some("with `method: replication` or a mapped `data_directory`");
 }
 
 impl PostgresServer {
@@ -87,7 +98,7 @@ fn inspect(process: &Process) -> Result<Option<PostgresServer>, &'static str> {
         "localhost" => addresses.sort_by_key(|address| !address.ip().is_loopback()),
         host => addresses.sort_by_key(|address| host.parse() != Ok(address.ip())),
     }
-    let version = bounded::text(data_dir.join("PG_VERSION"));
+    let version = small_text(data_dir.join("PG_VERSION"));
     Ok(Some(PostgresServer {
         pid: process.pid,
         owner: process.owner.clone(),

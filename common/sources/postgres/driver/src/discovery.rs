@@ -1,25 +1,35 @@
-//! Matches PostgreSQL and Redis servers with the sources whose sections of `agent.toml` lead to them.
+//! Matches PostgreSQL servers with the sources whose sections of `agent.toml` lead to them.
 
+use crate::{KIND, detect::PostgresServer};
 use holdfast_core::SourceRef;
-use crate::detect::PostgresServer;
-use holdfast_driver_redis::detect::RedisServer;
+use holdfast_engine::{
+    config::postgres::{ClusterConfig, cluster_of, uses_replication},
+    detect,
+    selection::check_allowed,
+    setup::{
+        coverage::{Covered, HostSources as Host},
+        discovery::{attempt, file_source_note, resolved},
+        endpoint::{is_same_path, tcp_server},
+    },
+};
 use holdfast_proto::v1::{DiscoveredItem, DiscoveryReport};
-use holdfast_redis::Address;
-use std::{os::unix::net::UnixStream, path::Path, sync::Arc};
+use std::{
+    os::unix::ffi::OsStrExt as _,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 use tokio_postgres::config::Host as PostgresHost;
-use holdfast_engine::{setup::{coverage::HostSources as Host, discovery::attempt, endpoint::{is_same_path, tcp_server}}, config::postgres::{ClusterConfig, cluster_of, uses_replication}, detect, selection::check_allowed};
 
 const POSTGRES_PORT: u16 = 5432;
+/// Maximum number of tablespaces of one server that are recognised.
+const TABLESPACES_MAX: usize = 256;
 
 /// Adds an item for each PostgreSQL server.
-pub(super) fn add_postgres(host: &Host, servers: &[PostgresServer], report: &mut DiscoveryReport) {
+pub(crate) fn add(host: &Host, servers: &[PostgresServer], report: &mut DiscoveryReport) {
     if servers.is_empty() {
         return;
     }
-    let mut items: Vec<_> = servers
-        .iter()
-        .map(|server| postgres_item(host, server, servers))
-        .collect();
+    let mut items: Vec<_> = servers.iter().map(|server| item(host, server, servers)).collect();
     // Returns the server's index, and whether the agent may read its data directory.
     let mut locate = |source: &SourceRef, (name, port): (String, u16)| {
         let (servers, config) = (servers.to_vec(), Arc::clone(&host.config));
@@ -31,25 +41,18 @@ pub(super) fn add_postgres(host: &Host, servers: &[PostgresServer], report: &mut
             ))
         })?
     };
-    for (name, settings) in host.sources_of::<holdfast_dump::Settings>(holdfast_dump::KIND) {
-        let section = host
-            .config
-            .postgres_dump
-            .get(settings.instance.as_ref().unwrap_or(&name.source));
-        let server = section.and_then(|section| holdfast_dump::Server::new(section).ok());
-        let Some((index, _)) = server.and_then(|server| locate(name, server.host_and_port())) else {
-            continue;
-        };
-        let filters = [
-            settings.databases,
-            settings.exclude_databases,
-            settings.tables,
-            settings.exclude_tables,
-        ];
-        if settings.content == holdfast_dump::Content::All && filters.iter().all(Vec::is_empty) {
-            items[index].sources.push(name.to_string());
-        } else {
-            items[index].note = format!("{name} dumps only selected data");
+    for (name, covered) in host.covered() {
+        if let Covered::Server {
+            kind: KIND,
+            address,
+            omission,
+        } = covered
+            && let Some((index, _)) = locate(name, address)
+        {
+            match omission {
+                None => items[index].sources.push(name.to_string()),
+                Some(note) => items[index].note = note,
+            }
         }
     }
     for (name, source) in &host.sources {
@@ -71,7 +74,7 @@ pub(super) fn add_postgres(host: &Host, servers: &[PostgresServer], report: &mut
     report.items.extend(items);
 }
 
-fn postgres_item(host: &Host, server: &PostgresServer, all: &[PostgresServer]) -> DiscoveredItem {
+fn item(host: &Host, server: &PostgresServer, all: &[PostgresServer]) -> DiscoveredItem {
     let cluster = server
         .cluster_name
         .as_ref()
@@ -87,7 +90,7 @@ fn postgres_item(host: &Host, server: &PostgresServer, all: &[PostgresServer]) -
     };
     let is_port_unique = all.iter().filter(|other| other.port == server.port).count() == 1;
     DiscoveredItem {
-        kind: "postgres".into(),
+        kind: KIND.into(),
         location: server.data_dir.display().to_string(),
         port: if is_port_unique { server.port.into() } else { 0 },
         description: format!(
@@ -133,114 +136,24 @@ fn postgres_server(host: &str, port: u16, servers: &[PostgresServer]) -> Option<
     })
 }
 
-/// Adds an item for each Redis server.
-pub(super) fn add_redis(host: &Host, servers: &[RedisServer], report: &mut DiscoveryReport) {
-    if servers.is_empty() {
-        return;
-    }
-    let mut items: Vec<_> = servers
-        .iter()
-        .map(|server| redis_item(host, server, servers))
-        .collect();
-    for (name, settings) in host.sources_of::<holdfast_redis::Settings>(holdfast_redis::KIND) {
-        let section = host
-            .config
-            .redis
-            .get(settings.instance.as_ref().unwrap_or(&name.source));
-        let addresses = section.and_then(|section| section.addresses().ok());
-        for (position, address) in addresses.into_iter().flatten().enumerate() {
-            let candidates = servers.to_vec();
-            // A fallback is read only if it is a node of the same cluster.
-            if let Some(Some(index)) = attempt(name, report, move || redis_server(&address, &candidates))
-                && (position == 0 || servers[index].is_cluster)
-            {
-                items[index].sources.push(name.to_string());
-            }
-        }
-    }
-    report.items.extend(items);
-}
-
-fn redis_item(host: &Host, server: &RedisServer, all: &[RedisServer]) -> DiscoveredItem {
-    let port = server
-        .port
-        .filter(|_| all.iter().filter(|other| other.port == server.port).count() == 1);
-    let address = server.addresses.first().map(ToString::to_string);
-    let socket = server.socket.as_ref().map(|path| path.display().to_string());
-    let product = if server.is_valkey { "Valkey" } else { "Redis" };
-    let (role, note) = if server.is_cluster {
-        (
-            " cluster node",
-            "one source backs up the whole cluster; if there is one, ignore this item".into(),
-        )
-    } else {
-        (
-            "",
-            server
-                .dir
-                .as_ref()
-                .map(|dir| file_source_note(host, dir))
-                .unwrap_or_default(),
-        )
-    };
-    DiscoveredItem {
-        kind: "redis".into(),
-        description: format!(
-            "{product}{role} on {}",
-            address.as_deref().unwrap_or("a Unix socket")
-        ),
-        location: port
-            .map(|port| port.to_string())
-            .or(socket)
-            .or(address)
-            .unwrap_or_default(),
-        port: port.map_or(0, u32::from),
-        note,
-        sources: Vec::new(),
-    }
-}
-
-fn redis_server(address: &Address, servers: &[RedisServer]) -> Option<usize> {
-    let path = match address {
-        Address::Unix(path) => path,
-        Address::Tcp(host, port) => {
-            let addresses: Vec<_> = servers.iter().map(|server| &server.addresses[..]).collect();
-            return tcp_server(host, *port, &addresses);
-        }
-    };
-    let has_socket = |server: &RedisServer| server.socket.as_ref().is_some_and(|own| is_same_path(own, path));
-    servers.iter().position(has_socket).or_else(|| {
-        // The sandbox hides the socket of a server whose configuration was not found. The source uses this socket
-        // anyway, so open it to ask the kernel for the listener. Nothing is sent.
-        servers.iter().find(|server| server.socket.is_none())?;
-        let pid = peer_pid(path)?;
-        servers.iter().position(|server| server.pid == pid)
-    })
-}
-
-/// Tokio's credentials allow for the PID 0 of a peer in another namespace, unlike those of rustix.
-fn peer_pid(socket: &Path) -> Option<u32> {
-    let stream = UnixStream::connect(socket).ok()?;
-    stream.set_nonblocking(true).ok()?;
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_io()
-        .build()
-        .ok()?;
-    let _context = runtime.enter();
-    let peer = tokio::net::UnixStream::from_std(stream).ok()?.peer_cred().ok()?;
-    peer.pid()?.try_into().ok()
-}
-
-/// Explains why a file source above a server's directory does not cover it; empty if there is no such source.
-pub(super) fn file_source_note(host: &Host, dir: &Path) -> String {
-    let above = host.sources.iter().find(|(_, source)| {
-        source
-            .files
-            .iter()
-            .flat_map(|files| &files.roots)
-            .any(|root| dir.starts_with(root))
-    });
-    above.map_or_else(String::new, |(name, _)| {
-        format!("the file source {name} cannot take a consistent backup of a running server")
-    })
+/// The data directory, the WAL directory and the tablespaces of a server.
+pub(crate) fn directories(data_dir: PathBuf) -> Vec<PathBuf> {
+    let links = data_dir
+        .join("pg_tblspc")
+        .read_dir()
+        .into_iter()
+        .flatten()
+        .flatten();
+    // A tablespace's location can hold other files beside the server's subdirectory.
+    let entries = links
+        .take(TABLESPACES_MAX)
+        .filter_map(|link| link.path().read_dir().ok());
+    let tablespaces = entries
+        .flat_map(|entries| entries.flatten().take(TABLESPACES_MAX))
+        .filter(|entry| entry.file_name().as_bytes().starts_with(b"PG_"));
+    resolved(
+        tablespaces
+            .map(|entry| entry.path())
+            .chain([data_dir.join("pg_wal"), data_dir]),
+    )
 }

@@ -14,7 +14,10 @@
 mod agent;
 mod client;
 mod compat;
+pub mod detect;
+mod discovery;
 pub mod events;
+mod protect;
 pub mod restore;
 mod setup;
 pub mod source;

@@ -6,24 +6,83 @@ mod location;
 mod obsolete;
 mod role;
 mod slot_limit;
-pub(super) mod undo;
+mod undo;
 
+use crate::{
+    KIND,
+    detect::{self, PostgresServer},
+    restore::programs,
+    source::{slot_name, test_login},
+};
 use admin::Admin;
-use holdfast_core::{ErrorKind, HasKind as _};
+use async_trait::async_trait;
+use clap::Args;
+use holdfast_core::{ErrorKind, HasKind as _, Size};
+use holdfast_engine::{
+    config::{
+        drop_in::{path_list, path_text},
+        postgres::ClusterConfig,
+    },
+    detect::Scan,
+    error::{AgentError, Result},
+    setup::protect::{
+        Service,
+        host::{Host, LocalHost, real_path, section},
+        plan::Plan,
+        record::{Record, saved_or_new_password},
+        refusal,
+        registrar::SourceData,
+        selector, source,
+    },
+};
 use holdfast_net::retry::Backoff;
 use holdfast_postgres::{RESTORED_SETTING, RETURN_TO_PRODUCTION};
 use holdfast_process::RunAs;
 use obsolete::RestoredFrom;
 use role::{Role, Roles};
 use std::{os::unix::fs::MetadataExt as _, path::PathBuf, time::Duration};
-use crate::{protect::PostgresArgs, restore::programs, source::{slot_name, test_login}, detect::PostgresServer};
-use holdfast_engine::{setup::protect::{host::{Host, real_path, section}, plan::Plan, record::{Record, saved_or_new_password}, refusal, registrar::SourceData, selector, source}, config::{drop_in::{path_list, path_text}, postgres::ClusterConfig}, detect::{self, Scan}, error::{AgentError, Result}};
 
-const KIND: &str = "postgres";
 /// How long a login is retried while the server reloads `pg_hba.conf`.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) async fn plan<'a>(host: &'a Host, args: &PostgresArgs) -> Result<Plan<'a>> {
+/// Protect a running PostgreSQL server.
+///
+/// Creates a role and streams WAL for point-in-time recovery. The server is not restarted.
+#[derive(Debug, Default, Args)]
+#[command(after_help = "Examples:
+  holdfast-agent protect postgres
+  holdfast-agent protect postgres --port 5433 --name reports --dry-run
+  holdfast-agent protect postgres --undo")]
+pub(crate) struct PostgresArgs {
+    /// Select the server with this port.
+    #[arg(long)]
+    pub port: Option<u16>,
+    /// Select the server with this data directory.
+    #[arg(long, value_name = "DIR")]
+    pub data_dir: Option<PathBuf>,
+    /// Value for max_slot_wal_keep_size if it is unlimited, such as 50GiB. Defaults to a quarter of the free space.
+    #[arg(long, value_name = "SIZE")]
+    pub slot_limit: Option<Size>,
+    /// Superuser that makes the changes. Defaults to the name of the server's account.
+    #[arg(long, value_name = "ROLE")]
+    pub user: Option<String>,
+    /// File with the superuser's password, if the server requires one.
+    #[arg(long, value_name = "FILE")]
+    pub password_file: Option<PathBuf>,
+}
+
+#[async_trait(?Send)]
+impl Service for PostgresArgs {
+    async fn plan<'a>(&self, host: &'a Host) -> Result<Plan<'a>> {
+        plan(host, self).await
+    }
+
+    async fn undo<'a>(&self, host: &'a LocalHost) -> Result<Plan<'a>> {
+        undo::plan(host, self).await
+    }
+}
+
+async fn plan<'a>(host: &'a Host, args: &PostgresArgs) -> Result<Plan<'a>> {
     let scan = detect::postgres();
     let server = select(host, args, &scan)?;
     let mut record = find_record(host, args, &scan.found, &server)?;
@@ -48,7 +107,7 @@ pub(super) async fn plan<'a>(host: &'a Host, args: &PostgresArgs) -> Result<Plan
             "run this command with --undo, and then with a new --name",
         ));
     }
-    let recorded = host.logins(&record);
+    let recorded = logins(host, &record);
     let restored_from = RestoredFrom::read(&server.data_dir);
     let roles = Roles::query(&admin, &[]).await?;
     // The restored cluster shows which of its sources a rebuilt host continues.
@@ -124,7 +183,7 @@ pub(super) async fn plan<'a>(host: &'a Host, args: &PostgresArgs) -> Result<Plan
     host.save(&mut plan, &record, Some(password.clone()))?;
     // A copy on this host may share its pg_hba.conf with the original, which still needs its lines.
     let others = (host.records.iter()).filter(|other| other.name != record.name);
-    let needed: Vec<_> = others.flat_map(|other| host.logins(other)).collect();
+    let needed: Vec<_> = others.flat_map(|other| logins(host, other)).collect();
     let names = (obsolete.iter().map(|role| role.name.clone())).filter(|name| !needed.contains(name));
     hba::remove(&mut plan, &admin, &server, names.collect(), None).await?;
     obsolete::remove(&mut plan, &admin, &roles, &obsolete);
@@ -185,12 +244,30 @@ pub(super) async fn plan<'a>(host: &'a Host, args: &PostgresArgs) -> Result<Plan
         host,
         &mut plan,
         &record,
-        SourceData::Postgres {
-            is_streamed: record.is_streamed,
+        SourceData {
+            kind: KIND,
+            is_continuous: record.is_streamed,
+            // The plan has already stated that a standby's WAL is not archived.
+            expected_finding: (!record.is_streamed).then_some("socket"),
+            ..SourceData::default()
         },
     )
     .await?;
     Ok(plan)
+}
+
+/// The names of the roles and slots that were created for a record. If the record is too old to list them, its section
+/// has the name.
+fn logins<R>(host: &Host<R>, record: &Record) -> Vec<String> {
+    if !record.logins.is_empty() {
+        return record.logins.clone();
+    }
+    let source = (host.config.postgres.get(&record.name)).and_then(|section| section.source.as_ref());
+    Vec::from_iter(
+        source
+            .filter(|source| source.source == record.name)
+            .map(slot_name),
+    )
 }
 
 fn select(host: &Host, args: &PostgresArgs, scan: &Scan<PostgresServer>) -> Result<PostgresServer> {
@@ -206,7 +283,7 @@ fn select(host: &Host, args: &PostgresArgs, scan: &Scan<PostgresServer>) -> Resu
                     .map_or(!server.is_private_copy(), |dir| real_path(dir) == server.data_dir)
         }
     };
-    selector::server(host, KIND, scan, matches, |server| {
+    selector::server(host, scan, matches, |server| {
         format!(
             "--port {} --data-dir {}",
             server.port,
@@ -216,7 +293,7 @@ fn select(host: &Host, args: &PostgresArgs, scan: &Scan<PostgresServer>) -> Resu
 }
 
 /// Whether the cluster in a directory was started from a backup of `source`.
-pub(super) fn is_restored_from(data_dir: &std::path::Path, source: &str) -> bool {
+pub(crate) fn is_restored_from(data_dir: &std::path::Path, source: &str) -> bool {
     RestoredFrom::read(data_dir).is_some_and(|backup| backup.source.to_string() == source)
 }
 

@@ -1,6 +1,74 @@
 //! Discovery and `protect`.
 
-use crate::Driver;
-use holdfast_engine::setup::SetupDriver;
+use crate::{
+    Driver, detect, discovery,
+    protect::{PostgresArgs, is_restored_from},
+};
+use async_trait::async_trait;
+use holdfast_core::{Name, SourceRef};
+use holdfast_engine::{
+    config::{Config, drop_in, postgres::cluster_of},
+    error::Result,
+    setup::{
+        SetupDriver,
+        coverage::{Covered, HostSources},
+        discovery::Servers,
+        protect::{Service, Subcommand, recovered::Recovered},
+    },
+};
+use std::path::PathBuf;
 
-impl SetupDriver for Driver {}
+#[async_trait(?Send)]
+impl SetupDriver for Driver {
+    fn covered<'h>(&self, host: &'h HostSources) -> Vec<(&'h SourceRef, Covered)> {
+        let dirs = host.sources.iter().filter_map(|(name, source)| {
+            let section = cluster_of(
+                &host.config,
+                &host.agent,
+                name,
+                &source.postgres.as_ref()?.cluster,
+            )
+            .ok()?;
+            Some((name, Covered::DataDirectory(section.data_directory.clone()?)))
+        });
+        dirs.collect()
+    }
+
+    fn find_servers(&self, host: &HostSources, servers: &mut Servers) {
+        let mut found = servers.on_host(detect::postgres());
+        let restore_dir = drop_in::default_restore_dir(&host.config.state_dir);
+        found.retain(|server| !(server.is_private_copy() && server.data_dir.starts_with(&restore_dir)));
+        discovery::add(host, &found, &mut servers.report);
+        for server in found {
+            servers.data_dirs.push((server.data_dir, discovery::directories));
+        }
+    }
+
+    fn live_directories(&self) -> Vec<PathBuf> {
+        detect::postgres()
+            .found
+            .into_iter()
+            .map(|server| server.data_dir)
+            .collect()
+    }
+
+    fn subcommand(&self) -> Option<Subcommand> {
+        Some(Subcommand::of::<PostgresArgs>())
+    }
+
+    fn has_section(&self, config: &Config, name: &Name) -> bool {
+        config.postgres.contains_key(name)
+    }
+
+    async fn recovered(&self, data: &Recovered<'_>) -> Result<Box<dyn Service>> {
+        let target = data.directory()?;
+        // A restore whose server did not start has failed, but may have been completed by hand.
+        if data.restore.is_none() && !is_restored_from(target, &data.key.original) {
+            data.confirmed()?;
+        }
+        Ok(Box::new(PostgresArgs {
+            data_dir: Some(target.into()),
+            ..PostgresArgs::default()
+        }))
+    }
+}

@@ -3,7 +3,12 @@
 //! A server replaces its command line with a title such as `redis-server 127.0.0.1:6379 [cluster]`, so its
 //! configuration file is usually found by searching the standard directories.
 
-use holdfast_engine::detect::{Scan, bounded, process::{Owner, Process, is_scratch, option}, sockets};
+use crate::KIND;
+use holdfast_engine::detect::{
+    Scan, Server,
+    process::{Owner, Process, is_scratch, option},
+    small_text, sockets,
+};
 use std::{
     collections::BTreeMap,
     fs,
@@ -53,6 +58,10 @@ pub struct RedisServer {
     pub dir: Option<PathBuf>,
 }
 
+impl Server for RedisServer {
+    const KIND: &'static str = KIND;
+}
+
 impl RedisServer {
     /// Whether it listens only on the socket that a restore creates in the data directory.
     pub fn has_only_restore_socket(&self) -> bool {
@@ -70,7 +79,7 @@ pub fn redis() -> Scan<RedisServer> {
 }
 
 /// As [`redis`], but also finds the servers that restores have started with only a socket.
-pub fn including_restored() -> Scan<RedisServer> {
+pub(crate) fn including_restored() -> Scan<RedisServer> {
     scan(inspect)
 }
 
@@ -191,7 +200,7 @@ fn find_config(process: &Process, arguments: &[String], title: Title<'_>) -> Opt
 }
 
 /// The configuration files in the standard locations and in `other_dir`.
-pub fn config_files(other_dir: Option<&Path>) -> impl Iterator<Item = PathBuf> {
+pub(crate) fn config_files(other_dir: Option<&Path>) -> impl Iterator<Item = PathBuf> {
     let dirs = CONFIG_DIRS.map(Path::new).into_iter().chain(other_dir);
     dirs.filter_map(|dir| fs::read_dir(dir).ok())
         .flat_map(|dir| dir.flatten().take(CONFIG_ENTRIES_MAX))
@@ -210,7 +219,7 @@ impl Settings {
             return;
         }
         *budget -= 1;
-        let text = Zeroizing::new(bounded::text(file));
+        let text = Zeroizing::new(small_text(file));
         for (name, value) in text
             .lines()
             .filter_map(|line| line.trim().split_once([' ', '\t']))

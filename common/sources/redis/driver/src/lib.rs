@@ -13,7 +13,10 @@
 
 mod agent;
 mod client;
+pub mod detect;
+mod discovery;
 pub mod events;
+mod protect;
 pub mod restore;
 mod setup;
 pub mod source;

@@ -5,22 +5,71 @@ mod backlog;
 mod conf;
 mod location;
 mod socket_group;
-pub(super) mod undo;
+mod undo;
 mod user;
 
+use crate::detect::{self, RedisServer};
 use admin::{Admin, tcp_address, url};
+use async_trait::async_trait;
+use clap::Args;
 use holdfast_core::ErrorKind;
-use holdfast_driver_postgres::source::slot_name;
+use holdfast_engine::{
+    config::drop_in::path_text,
+    detect::Scan,
+    error::{AgentError, Result},
+    setup::protect::{
+        Service,
+        host::{Host, LocalHost, real_path, section},
+        plan::Plan,
+        record::{Record, RedisFiles, login_name, read_password, saved_or_new_password},
+        refusal,
+        registrar::SourceData,
+        selector,
+        server_file::{ServerFile, has_line},
+        source,
+    },
+};
 use holdfast_redis::{Address, Info, KIND};
 use std::path::{Path, PathBuf};
 use user::Hash;
-use crate::{protect::RedisArgs, detect::RedisServer};
-use holdfast_engine::{setup::protect::{host::{Host, real_path, section}, plan::Plan, record::{Record, RedisFiles, read_password, saved_or_new_password}, refusal, registrar::SourceData, selector, server_file::{ServerFile, has_line}, source}, config::drop_in::path_text, detect::{self, Scan}, error::{AgentError, Result}};
 
 const MANUAL_SETUP: &str = "set it up manually, as described in docs/sources/redis.md";
 
-pub(super) async fn plan<'a>(host: &'a Host, args: &RedisArgs) -> Result<Plan<'a>> {
-    let scan = detect::redis_including_restored();
+/// Protect a running Redis or Valkey server.
+///
+/// Creates an ACL user and stores the replication stream for point-in-time recovery. The server is not restarted.
+#[derive(Debug, Default, Args)]
+#[command(after_help = "Examples:
+  holdfast-agent protect redis
+  holdfast-agent protect redis --port 6380 --password-file /root/redis.password")]
+pub(crate) struct RedisArgs {
+    /// Select the server with this port.
+    #[arg(long)]
+    pub port: Option<u16>,
+    /// Select the server with this Unix socket.
+    #[arg(long, value_name = "PATH")]
+    pub socket: Option<PathBuf>,
+    /// ACL user that makes the changes, instead of the default user.
+    #[arg(long, value_name = "NAME", requires = "password_file")]
+    pub user: Option<String>,
+    /// File with the server's password. Defaults to requirepass in the server's configuration.
+    #[arg(long, value_name = "FILE")]
+    pub password_file: Option<PathBuf>,
+}
+
+#[async_trait(?Send)]
+impl Service for RedisArgs {
+    async fn plan<'a>(&self, host: &'a Host) -> Result<Plan<'a>> {
+        plan(host, self).await
+    }
+
+    async fn undo<'a>(&self, host: &'a LocalHost) -> Result<Plan<'a>> {
+        undo::plan(host, self).await
+    }
+}
+
+async fn plan<'a>(host: &'a Host, args: &RedisArgs) -> Result<Plan<'a>> {
+    let scan = detect::including_restored();
     let server = select(host, args, &scan)?;
     let (mut record, admin) = find_record(host, args, &scan.found, &server)?;
     let info = admin.connect()?.info()?;
@@ -85,8 +134,10 @@ pub(super) async fn plan<'a>(host: &'a Host, args: &RedisArgs) -> Result<Plan<'a
         host,
         &mut plan,
         &record,
-        SourceData::Redis {
+        SourceData {
+            kind: KIND,
             is_continuous: record.is_streamed,
+            ..SourceData::default()
         },
     )
     .await?;
@@ -128,7 +179,7 @@ fn find_record(
         .find_map(|(user, _)| {
             let name = user.strip_prefix(&prefix).and_then(|name| name.parse().ok());
             (name.into_iter().chain([record.name.clone()]))
-                .find(|name| slot_name(&host.registrar.source(name)) == user)
+                .find(|name| login_name(&host.registrar.source(name)) == user)
         });
     if let Some(name) = inherited {
         selector::inherit(host, &mut record, name);
@@ -144,6 +195,15 @@ fn has_user<R>(host: &Host<R>, record: &Record, server: &RedisServer, users: Opt
                 .lines()
                 .any(|line| hash.is_in(line))
     })
+}
+
+/// The name of the ACL user that was created for a record. If the record is too old to list it, its section has the name.
+fn logins<R>(host: &Host<R>, record: &Record) -> Vec<String> {
+    if !record.logins.is_empty() {
+        return record.logins.clone();
+    }
+    let section = (host.config.redis.get(&record.name)).filter(|_| record.redis_files.is_some());
+    Vec::from_iter(section.and_then(|section| section.user.clone()))
 }
 
 /// The password hash of the ACL user that an earlier run has created for a record.
@@ -210,10 +270,10 @@ fn set_up_server<'a>(
     let login = if let Some(RedisFiles { users, .. }) = files {
         let password = saved_or_new_password(&host.file(&record.name, "password"))?;
         let (name, hash) = (
-            slot_name(&host.registrar.source(&record.name)),
+            login_name(&host.registrar.source(&record.name)),
             Hash::of(&password),
         );
-        let is_recorded = host.logins(record).contains(&name);
+        let is_recorded = logins(host, record).contains(&name);
         record.logins = vec![name.clone()];
         host.save(plan, record, Some(password))?;
         plan.note(format!(
@@ -249,7 +309,7 @@ fn select(host: &Host, args: &RedisArgs, scan: &Scan<RedisServer>) -> Result<Red
             location::matches(args, server) && (args.socket.is_some() || !server.has_only_restore_socket())
         }
     };
-    selector::server(host, KIND, scan, matches, |server| match server.port {
+    selector::server(host, scan, matches, |server| match server.port {
         Some(port) => format!("--port {port}"),
         None => format!(
             "--socket {}",

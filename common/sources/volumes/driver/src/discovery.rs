@@ -1,12 +1,21 @@
 //! Matches the volumes of the container engines in `agent.toml` with their sources. No other engine is contacted.
 
+use crate::source::{
+    client::{Container, Engine, USUAL_SOCKETS, Volume},
+    directory, mounts,
+    selector::is_selected,
+    usage,
+};
 use holdfast_core::escape;
-use crate::source::{client::{Container, Engine, USUAL_SOCKETS, Volume}, directory, mounts, selector::is_selected, usage};
+use holdfast_engine::{
+    detect::{Database, FOUND_MAX, find_database},
+    error::{AgentError, Result},
+    setup::{coverage::HostSources as Host, discovery::attempt, endpoint::is_same_path},
+};
 use holdfast_proto::v1::{DiscoveredItem, DiscoveryReport};
 use holdfast_volumes_spec::{KIND, Settings};
 use std::path::{Path, PathBuf};
 use tokio::runtime::Handle;
-use holdfast_engine::{setup::{coverage::HostSources as Host, discovery::attempt, endpoint::is_same_path}, detect::{Database, FOUND_MAX, find_database}, error::{AgentError, Result}};
 
 /// Maximum number of containers that the description of a volume names.
 const NAMED_USERS_MAX: usize = 3;
@@ -19,7 +28,7 @@ struct Found {
 }
 
 /// Adds an item for each volume, and for each engine that has no section.
-pub(super) fn add(host: &Host, report: &mut DiscoveryReport) {
+pub(crate) fn add(host: &Host, report: &mut DiscoveryReport) {
     let mut sockets: Vec<&Path> = Vec::new();
     for section in host.config.volumes.values() {
         if !sockets.iter().any(|known| is_same_socket(known, &section.socket)) {
@@ -196,7 +205,7 @@ fn item(host: &Host, socket: &Path, found: &Found) -> DiscoveredItem {
     item
 }
 
-/// The PostgreSQL and Redis sources whose `data_directory` is `dir`.
+/// The sources whose `data_directory` is `dir`.
 fn mapped_sources(host: &Host, dir: &Path) -> Vec<String> {
     let mapped = host
         .data_directories()

@@ -13,6 +13,8 @@
 
 mod agent;
 mod client;
+mod discovery;
+mod protect;
 pub mod restore;
 mod restore_job;
 mod setup;

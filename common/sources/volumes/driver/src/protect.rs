@@ -1,14 +1,38 @@
 //! Plans `protect volumes`.
 
+pub(crate) mod recovered;
+
+use crate::source::{
+    client::{Engine, USUAL_SOCKETS},
+    survey::Survey,
+};
+use async_trait::async_trait;
+use clap::Args;
 use holdfast_core::{ErrorKind, escape};
+use holdfast_engine::{
+    config::{
+        drop_in::path_text,
+        volumes::{Quiesce, VolumesConfig},
+    },
+    detect::mounts_of,
+    error::{AgentError, Result},
+    running::SERVICE,
+    setup::protect::{
+        Service,
+        host::{Host, LocalHost, real_path},
+        plan::Plan,
+        refusal,
+        registrar::SourceData,
+        selector, source, withdrawal,
+    },
+    watcher::try_watching,
+};
 use holdfast_volumes_spec::KIND;
 use std::{
     collections::BTreeSet,
     path::{Path, PathBuf},
 };
 use toml::Table;
-use crate::{protect::VolumesArgs, source::{client::{Engine, USUAL_SOCKETS}, survey::Survey}};
-use holdfast_engine::{setup::protect::{host::{Host, LocalHost, real_path}, plan::Plan, refusal, registrar::SourceData, selector, source, withdrawal}, running::SERVICE, watcher::try_watching, config::{drop_in::path_text, volumes::{Quiesce, VolumesConfig}}, detect::mounts_of, error::{AgentError, Result}};
 
 /// The unit's own list, without the sockets of Docker and Podman.
 const UNIT_OVERRIDE: &str = "    [Service]
@@ -17,7 +41,47 @@ const UNIT_OVERRIDE: &str = "    [Service]
 /// Maximum number of volumes that an error lists.
 const LISTED_VOLUMES_MAX: usize = 50;
 
-pub(super) async fn plan<'a>(host: &'a Host, args: &VolumesArgs) -> Result<Plan<'a>> {
+/// Protect Docker or Podman volumes.
+#[derive(Debug, Default, Args)]
+#[command(after_help = "Examples:
+  holdfast-agent protect volumes shop_uploads --on-change
+  holdfast-agent protect volumes --project shop --except shop_db --quiesce pause")]
+pub(crate) struct VolumesArgs {
+    /// Volumes to back up.
+    #[arg(value_name = "VOLUME")]
+    pub names: Vec<String>,
+    /// Back up the volumes with this label. May be repeated.
+    #[arg(long = "label", value_name = "KEY[=VALUE]")]
+    pub labels: Vec<String>,
+    /// Back up the volumes of this Compose project. May be repeated.
+    #[arg(long = "project", value_name = "NAME")]
+    pub projects: Vec<String>,
+    /// Skip this volume, or accept that the mount /HOST/PATH or CONTAINER:/PATH has no backup. May be repeated.
+    #[arg(long, value_name = "VOLUME")]
+    pub except: Vec<String>,
+    /// Pause or stop the containers that can write to the volumes during each backup.
+    #[arg(long, value_name = "HOW")]
+    pub quiesce: Option<Quiesce>,
+    /// Also back up within about a minute of each change.
+    #[arg(long)]
+    pub on_change: bool,
+    /// The engine's socket. Defaults to that of the existing sources, or else to that of Docker or Podman.
+    #[arg(long, value_name = "PATH")]
+    pub socket: Option<PathBuf>,
+}
+
+#[async_trait(?Send)]
+impl Service for VolumesArgs {
+    async fn plan<'a>(&self, host: &'a Host) -> Result<Plan<'a>> {
+        plan(host, self).await
+    }
+
+    async fn undo<'a>(&self, host: &'a LocalHost) -> Result<Plan<'a>> {
+        undo(host, self).await
+    }
+}
+
+async fn plan<'a>(host: &'a Host, args: &VolumesArgs) -> Result<Plan<'a>> {
     let socket = socket(host, args)?;
     let engine = Engine::connect(&socket).await?;
     let selectors = selectors(args);
@@ -85,7 +149,7 @@ pub(super) async fn plan<'a>(host: &'a Host, args: &VolumesArgs) -> Result<Plan<
     config.check().map_err(AgentError::Invalid)?;
     let mut survey = Survey::take(&engine, &config, &host.config.state_dir).await?;
     survey
-        .check_mounts(&config, host.registrar.host_sources(&host.config))
+        .check_mounts(&config, host.registrar.host_sources(&host.config, host.setups))
         .await?;
     survey.report_abandoned(&config, &host.config.state_dir);
     if args.on_change {
@@ -136,12 +200,11 @@ pub(super) async fn plan<'a>(host: &'a Host, args: &VolumesArgs) -> Result<Plan<
         &record,
         Table::from_iter([(KIND.to_owned(), named.into())]),
     )?;
-    let on_change = args.on_change;
-    source::register(host, &mut plan, &record, SourceData::Volumes { on_change }).await?;
+    source::register(host, &mut plan, &record, source_data(args.on_change)).await?;
     Ok(plan)
 }
 
-pub(super) async fn undo<'a>(host: &'a LocalHost, args: &VolumesArgs) -> Result<Plan<'a>> {
+async fn undo<'a>(host: &'a LocalHost, args: &VolumesArgs) -> Result<Plan<'a>> {
     let (socket, selectors) = (args.socket.as_deref().map(real_path), selectors(args));
     let record = selector::record_to_undo(host, KIND, |record| {
         record
@@ -158,6 +221,14 @@ pub(super) async fn undo<'a>(host: &'a LocalHost, args: &VolumesArgs) -> Result<
     let mut plan = withdrawal::plan(host, record).await?;
     host.remove(&mut plan, &record.name, &["record"]);
     Ok(plan)
+}
+
+fn source_data(on_change: bool) -> SourceData {
+    SourceData {
+        kind: KIND,
+        on_change: Some(on_change),
+        ..SourceData::default()
+    }
 }
 
 /// The selection in the form in which a record keeps it, after the socket.

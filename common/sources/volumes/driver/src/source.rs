@@ -18,7 +18,20 @@ use async_trait::async_trait;
 use client::{Engine, Volume, failure};
 use holdfast_core::{ErrorKind, Name, SourceRef, limits::LISTED_PROBLEMS_MAX};
 use holdfast_driver_files::source as files;
-use holdfast_engine::{blocking::blocking, config::{Config, default_scratch, volumes::VolumesConfig}, setup::coverage::HostSources, engine::{Outcome, StreamProducer}, error::{AgentError, Result}, job_context::JobContext, selection::Selection, sources::{hooks, interface::{Capture, SourceKind}, writer::{Pass, SnapshotWriter}}};
+use holdfast_engine::{
+    blocking::blocking,
+    config::{Config, default_scratch, volumes::VolumesConfig},
+    engine::{Outcome, StreamProducer},
+    error::{AgentError, Result},
+    job_context::JobContext,
+    selection::Selection,
+    setup::coverage::HostSources,
+    sources::{
+        hooks,
+        interface::{Capture, SourceKind},
+        writer::{Pass, SnapshotWriter},
+    },
+};
 use holdfast_proto::v1::{CheckFinding, FilesSpec, registration_service_client::RegistrationServiceClient};
 use holdfast_restore_core::shown;
 use holdfast_volumes_spec::Settings;
@@ -200,7 +213,7 @@ impl Backup {
         let sources = async {
             let client = RegistrationServiceClient::new(context.connect_data().await?.swap_remove(0));
             let agent = context.state.membership.name.clone();
-            HostSources::request(&client, Arc::clone(&context.config), agent).await
+            HostSources::request(&client, Arc::clone(&context.config), agent, context.setups).await
         };
         survey.check_mounts(&self.config, sources).await?;
         let spec = FilesSpec {

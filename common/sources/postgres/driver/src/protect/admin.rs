@@ -1,6 +1,21 @@
 //! The superuser session through which `protect` inspects and changes a PostgreSQL server.
 
+use super::PostgresArgs;
+use crate::{
+    detect::PostgresServer,
+    source::{rows::IS_COUNTED, server_error},
+};
 use holdfast_core::{ErrorKind, HasKind as _};
+use holdfast_engine::{
+    error::{AgentError, Result},
+    setup::protect::{
+        account::run_as,
+        host::real_path,
+        record::{AdminLogin, MARKER_PREFIX, Record, read_password},
+        refusal,
+        selector::local_address,
+    },
+};
 use holdfast_net::{Fault, retry::Backoff};
 use holdfast_postgres::StandbyNames;
 use postgres_protocol::escape::escape_literal;
@@ -12,8 +27,6 @@ use std::{
     time::Duration,
 };
 use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage};
-use holdfast_engine::{setup::protect::{account::run_as, host::real_path, record::{AdminLogin, MARKER_PREFIX, Record, read_password}, refusal, selector::local_address}, error::{AgentError, Result}};
-use crate::{protect::PostgresArgs, source::{rows::IS_COUNTED, server_error}, detect::PostgresServer};
 
 /// Timeout for the login, a statement, and a change to take effect.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(30);

@@ -1,12 +1,23 @@
 //! Chooses how the agent connects to PostgreSQL, and adds lines to `pg_hba.conf` if no existing line admits its role.
 
 use super::admin::{Admin, socket};
+use crate::{detect::PostgresServer, source::rows::DATABASES_MAX};
 use holdfast_core::{ErrorKind, HasKind as _};
+use holdfast_engine::{
+    config::drop_in::path_text,
+    error::Result,
+    running::RunningAgent,
+    setup::protect::{
+        plan::Plan,
+        record::MARKER_PREFIX,
+        refusal,
+        selector::local_address,
+        server_file::{FILE_MAX, ServerFile, has_line, without_lines},
+    },
+};
 use holdfast_net::durable;
 use postgres_protocol::escape::escape_literal;
 use std::net::IpAddr;
-use holdfast_engine::{setup::protect::{plan::Plan, record::MARKER_PREFIX, refusal, selector::local_address, server_file::{FILE_MAX, ServerFile, has_line, without_lines}}, config::drop_in::path_text, error::Result, running::RunningAgent};
-use crate::{source::rows::DATABASES_MAX, detect::PostgresServer};
 
 /// Returns the `host` of the agent's connection string, and adds the step that admits `role` if that is necessary.
 pub(super) async fn admit(

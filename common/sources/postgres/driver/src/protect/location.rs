@@ -1,12 +1,19 @@
 //! Decides which running server holds the cluster of a record. A system identifier is not enough, because standbys and
 //! restored copies share it.
 
-use super::KIND;
+use super::{KIND, logins};
+use crate::{detect::PostgresServer, source::DEFAULT_PORT};
 use holdfast_core::Name;
+use holdfast_engine::{
+    config::postgres::is_remote,
+    detect,
+    setup::protect::{
+        host::{Host, real_path},
+        record::Record,
+    },
+};
 use holdfast_postgres::RESTORED_SETTING;
 use std::path::Path;
-use holdfast_engine::{setup::protect::{host::{Host, real_path}, record::Record}, config::postgres::is_remote, detect};
-use crate::{source::DEFAULT_PORT, detect::PostgresServer};
 
 /// Returns the server that runs a record's cluster, in the recorded directory or in another one. `requested` is a server
 /// that the user has declared to be that of the record.
@@ -26,7 +33,7 @@ pub(super) fn server_of<'s, R>(
     let unclaimed = same_cluster.filter(|server| {
         !(host.records.iter()).any(|other| is_at(other, server) && holds(other, &server.data_dir))
     });
-    let (slots, is_vacated) = (host.logins(record), has_left(record));
+    let (slots, is_vacated) = (logins(host, record), has_left(record));
     let find =
         |is_evidence: &dyn Fn(&PostgresServer) -> bool| unclaimed.clone().find(|server| is_evidence(server));
     find(&|server| requested.is_some_and(|requested| requested.data_dir == server.data_dir))

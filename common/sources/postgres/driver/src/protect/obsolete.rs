@@ -5,10 +5,17 @@ use super::{
     admin::Admin,
     role::{Role, Roles, drop_slot},
 };
-use holdfast_core::SourceRef;
 use crate::source::slot_name;
+use holdfast_core::SourceRef;
+use holdfast_engine::{
+    detect,
+    error::Result,
+    setup::protect::{
+        plan::Plan,
+        record::{Origin, Record},
+    },
+};
 use std::path::Path;
-use holdfast_engine::{setup::protect::{plan::Plan, record::{Origin, Record}}, detect, error::Result};
 
 /// The backup from which a cluster was restored.
 pub(super) struct RestoredFrom {

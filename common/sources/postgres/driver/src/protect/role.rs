@@ -2,14 +2,21 @@
 //! creates a role, proves its origin. A role and its slot have the same name.
 
 use super::admin::Admin;
-use holdfast_core::ErrorKind;
 use crate::source::{backup_functions, rows::DATABASES_MAX};
+use holdfast_core::ErrorKind;
+use holdfast_engine::{
+    error::Result,
+    setup::protect::{
+        plan::Plan,
+        record::{MARKER_PREFIX, Record},
+        refusal,
+    },
+};
 use holdfast_postgres::PgVersion;
 use postgres_protocol::{
     escape::{escape_identifier, escape_literal},
     password::scram_sha_256,
 };
-use holdfast_engine::{setup::protect::{plan::Plan, record::{MARKER_PREFIX, Record}, refusal}, error::Result};
 
 /// Whether a standby, or a slot that is not an agent's, shows that other servers may depend on this one.
 const HAS_STANDBYS: &str = "pg_is_in_recovery() \

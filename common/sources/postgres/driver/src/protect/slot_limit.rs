@@ -2,9 +2,12 @@
 
 use super::{admin::Admin, role::Role};
 use holdfast_core::{ErrorKind, Size, format_size};
+use holdfast_engine::{
+    error::{AgentError, Result},
+    setup::protect::{plan::Plan, record::ChangedSetting, refusal},
+};
 use postgres_protocol::escape::escape_literal;
 use std::path::Path;
-use holdfast_engine::{setup::protect::{plan::Plan, record::ChangedSetting, refusal}, error::{AgentError, Result}};
 
 const SETTING: &str = "max_slot_wal_keep_size";
 /// The default limit is a quarter of the free space, which leaves space for growth and for other servers.

@@ -1,18 +1,29 @@
 //! Plans `protect postgres --undo`.
 
 use super::{
-    KIND,
+    KIND, PostgresArgs,
     admin::Admin,
-    hba, location,
+    hba, location, logins,
     role::{Role, Roles, drop_slot},
     slot_limit,
 };
+use crate::detect::PostgresServer;
 use holdfast_core::ErrorKind;
-use crate::{protect::PostgresArgs, detect::PostgresServer};
-use holdfast_engine::{setup::protect::{host::{LocalHost, real_path}, plan::Plan, record::Record, refusal, selector, withdrawal}, detect, error::Result};
+use holdfast_engine::{
+    error::Result,
+    setup::protect::{
+        host::{LocalHost, real_path},
+        plan::Plan,
+        record::Record,
+        refusal, selector, withdrawal,
+    },
+};
 
-pub(crate) async fn plan<'a>(host: &'a LocalHost, args: &PostgresArgs) -> Result<Plan<'a>> {
-    let (running, given_dir) = (detect::postgres().found, args.data_dir.as_deref().map(real_path));
+pub(super) async fn plan<'a>(host: &'a LocalHost, args: &PostgresArgs) -> Result<Plan<'a>> {
+    let (running, given_dir) = (
+        crate::detect::postgres().found,
+        args.data_dir.as_deref().map(real_path),
+    );
     // After pg_upgrade, the recorded directory holds another cluster, which contains the role.
     let server_of = |record: &Record| {
         location::server_of(host, record, &running, None)
@@ -42,7 +53,7 @@ pub(crate) async fn plan<'a>(host: &'a LocalHost, args: &PostgresArgs) -> Result
         return Ok(selector::nothing_to_undo());
     };
     let mut plan = withdrawal::plan(host, record).await?;
-    let names = host.logins(record);
+    let names = logins(host, record);
     if let Some(server) = server_of(record) {
         let admin = Admin::connect(server, args, Some(record)).await?;
         clean_up(&mut plan, &admin, server, record, &names).await?;

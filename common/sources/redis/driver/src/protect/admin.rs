@@ -1,12 +1,20 @@
 //! The privileged connection through which `protect` inspects and changes a Redis server.
 
-use super::conf;
+use super::{RedisArgs, conf};
+use crate::detect::RedisServer;
 use holdfast_core::ErrorKind;
+use holdfast_engine::{
+    config::drop_in::path_text,
+    error::{AgentError, Result},
+    setup::protect::{
+        record::{AdminLogin, Record, read_password},
+        refusal,
+        selector::local_address,
+    },
+};
 use holdfast_redis::{Address, Client, Connection, InstanceConfig, cmd};
 use std::sync::Arc;
 use zeroize::Zeroizing;
-use crate::{protect::RedisArgs, detect::RedisServer};
-use holdfast_engine::{setup::protect::{record::{AdminLogin, Record, read_password}, refusal, selector::local_address}, config::drop_in::path_text, error::{AgentError, Result}};
 
 /// An address and credentials. Each step connects again, because a server may close an idle connection.
 #[derive(Clone)]

@@ -1,10 +1,13 @@
 //! Reads a directive from a Redis configuration file and the files that it includes.
 
 use crate::detect::RedisServer;
+use holdfast_engine::{
+    detect,
+    setup::protect::{account::run_as, host::real_path, server_file::FILE_MAX},
+};
 use holdfast_net::durable;
 use std::path::Path;
 use zeroize::Zeroizing;
-use holdfast_engine::{setup::protect::{account::run_as, host::real_path, server_file::FILE_MAX}, detect};
 
 /// Maximum number of files that are read.
 const FILES_MAX: usize = 16;
@@ -27,7 +30,7 @@ pub(super) fn is_included(file: &Path) -> bool {
             real_path(path) == real || (path.is_relative() && path.file_name() == real.file_name())
         }
     };
-    detect::redis_config_files(file.parent())
+    crate::detect::config_files(file.parent())
         .filter(|other| real_path(other) != real)
         .any(|other| {
             let text = Zeroizing::new(detect::small_text(&other));

@@ -1,10 +1,16 @@
 //! Decides which running server a record refers to, also after its address has changed.
 
-use super::{KIND, conf};
+use super::{KIND, RedisArgs, conf};
+use crate::detect::RedisServer;
+use holdfast_engine::{
+    detect,
+    setup::protect::{
+        host::{Host, real_path},
+        record::Record,
+    },
+};
 use holdfast_redis::manifest::USERS_FILE;
 use std::path::Path;
-use crate::{protect::RedisArgs, detect::RedisServer};
-use holdfast_engine::{setup::protect::{host::{Host, real_path}, record::Record}, detect};
 
 /// Whether the options select a server, or select none.
 pub(super) fn matches(args: &RedisArgs, server: &RedisServer) -> bool {

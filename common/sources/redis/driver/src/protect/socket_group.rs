@@ -1,6 +1,12 @@
 //! Gives the agent access to the socket of a Redis server that has no TCP port.
 
 use holdfast_core::ErrorKind;
+use holdfast_engine::{
+    config::drop_in::create_dir,
+    error::{AgentError, Result},
+    running::{RunningAgent, SERVICE, UNIT_DIR},
+    setup::protect::{host::remove_file, plan::Plan, record::Record, refusal},
+};
 use holdfast_net::durable;
 use rustix::fs::{Mode, OFlags};
 use std::{
@@ -13,7 +19,6 @@ use std::{
     path::{Path, PathBuf},
     process::Command,
 };
-use holdfast_engine::{running::{SERVICE, UNIT_DIR, RunningAgent}, setup::protect::{host::remove_file, plan::Plan, record::Record, refusal}, config::drop_in::create_dir, error::{AgentError, Result}};
 
 /// Adds the step that gives the agent's own group access to the socket of a server that a restore has started. Such a
 /// server has no configuration file, and its socket lasts only as long as the process.

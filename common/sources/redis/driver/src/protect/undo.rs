@@ -1,16 +1,25 @@
 //! Plans `protect redis --undo`.
 
 use super::{
-    KIND,
+    KIND, RedisArgs,
     admin::Admin,
-    backlog, editable_files, has_user, location, socket_group,
+    backlog, editable_files, has_user, location, logins, socket_group,
     user::{self, Hash},
 };
-use crate::protect::RedisArgs;
-use holdfast_engine::{setup::protect::{host::{LocalHost, real_path}, plan::Plan, record::{Record, RedisFiles, saved_or_new_password}, selector, server_file::ServerFile, withdrawal}, detect, error::Result};
+use holdfast_engine::{
+    error::Result,
+    setup::protect::{
+        host::{LocalHost, real_path},
+        plan::Plan,
+        record::{Record, RedisFiles, saved_or_new_password},
+        selector,
+        server_file::ServerFile,
+        withdrawal,
+    },
+};
 
-pub(crate) async fn plan<'a>(host: &'a LocalHost, args: &RedisArgs) -> Result<Plan<'a>> {
-    let running = detect::redis_including_restored().found;
+pub(super) async fn plan<'a>(host: &'a LocalHost, args: &RedisArgs) -> Result<Plan<'a>> {
+    let running = crate::detect::including_restored().found;
     let is_selecting = args.port.is_some() || args.socket.is_some();
     let selected = (running.iter()).find(|server| is_selecting && location::matches(args, server));
     let selected_users = selected.and_then(|server| Admin::find(server, args, None).ok()?.users().ok()?);
@@ -51,7 +60,7 @@ pub(crate) async fn plan<'a>(host: &'a LocalHost, args: &RedisArgs) -> Result<Pl
         if admin.is_none() {
             plan.note(format!(
                 "The server was not found running, so only its files are changed. If it runs at another address, select it with --port or --socket, or run on it: ACL DELUSER {}",
-                host.logins(record).join(" ")
+                logins(host, record).join(" ")
             ));
         }
         let hash = Hash::of(&saved_or_new_password(&host.file(&record.name, "password"))?);

@@ -7,8 +7,15 @@
 use super::admin::Admin;
 use aws_lc_rs::digest::{SHA256, digest};
 use holdfast_core::ErrorKind;
+use holdfast_engine::{
+    error::Result,
+    setup::protect::{
+        plan::Plan,
+        refusal,
+        server_file::{ServerFile, has_line, with_lines, without_lines},
+    },
+};
 use std::collections::BTreeSet;
-use holdfast_engine::{setup::protect::{plan::Plan, refusal, server_file::{ServerFile, has_line, with_lines, without_lines}}, error::Result};
 
 const RULES: &str = "-@all +info +psync +replconf +acl|list +config|get";
 const NAME_PREFIX: &str = "holdfast_";

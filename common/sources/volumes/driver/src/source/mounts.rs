@@ -5,7 +5,11 @@ use super::{
     selector::{is_in_project, is_selected},
 };
 use holdfast_core::{escape, shell};
-use holdfast_engine::{config::volumes::VolumesConfig, setup::coverage::{HostSources, Root, is_repository}, detect::{self, Database, Mounts, find_database, has_other_files}};
+use holdfast_engine::{
+    config::volumes::VolumesConfig,
+    detect::{self, Database, Mounts, find_database, has_other_files},
+    setup::coverage::{HostSources, Root},
+};
 use holdfast_volumes_spec::{KIND, Settings};
 use std::{
     collections::BTreeSet,
@@ -141,7 +145,7 @@ pub fn covers(host: &HostSources, socket: &Path, others: Vec<OtherMount>) -> Vec
     let known = Arc::new(Known {
         sections: sections.collect(),
         data_dirs: data_dirs
-            .map(|(name, dir)| (name.to_string(), resolved(dir)))
+            .map(|(name, dir)| (name.to_string(), resolved(&dir)))
             .collect(),
         roots: host.roots(&mut Vec::new()),
         mounts: detect::mounts_of("self"),
@@ -194,11 +198,7 @@ impl Known {
             let database = data_dirs
                 .find(|(_, dir)| path.starts_with(dir))
                 .map(|(source, _)| source);
-            // A Git source omits everything but repositories.
-            let mut roots = self
-                .roots
-                .iter()
-                .filter(|root| !root.is_git() || is_repository(path));
+            let mut roots = self.roots.iter().filter(|root| (root.stores)(path));
             let root = roots.find(|root| root.includes(path, &self.mounts));
             let source = database.or(root.map(|root| &root.source));
             cover.sources.extend(source.cloned());

@@ -9,7 +9,13 @@ use super::{
     usage,
 };
 use holdfast_core::{ErrorKind, count_of};
-use holdfast_engine::{blocking::blocking, config::volumes::VolumesConfig, setup::coverage::HostSources, detect::{Database, find_database}, error::Result};
+use holdfast_engine::{
+    blocking::blocking,
+    config::volumes::VolumesConfig,
+    detect::{Database, find_database},
+    error::Result,
+    setup::coverage::HostSources,
+};
 use std::{
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},

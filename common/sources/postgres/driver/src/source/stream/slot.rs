@@ -13,6 +13,7 @@ use holdfast_engine::{
     blocking::blocking,
     config::{ServerFiles, ServerSettings},
     error::{AgentError, Result},
+    setup::protect::record::login_name,
 };
 use holdfast_postgres::{Lsn, RESTORED_SETTING, SegmentSize, StandbyNames};
 use std::{
@@ -23,10 +24,6 @@ use std::{
 };
 use tokio_postgres::Row;
 
-/// PostgreSQL's limit for slot and application names.
-const NAME_MAX: usize = 63;
-/// Length of the hexadecimal suffix that keeps the slot names of different sources distinct.
-const HASH_LEN: usize = 8;
 /// Timeout for a query, including the login.
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for a query when a replication connection is available as a fallback.
@@ -43,15 +40,7 @@ const ACTION: &str = "query the PostgreSQL server's replication state";
 /// The name of the source's slot, and the `application_name` of its connection. It is the same on every agent that
 /// serves the source, and safe to use in SQL.
 pub fn slot_name(source: &SourceRef) -> String {
-    let text = format!("holdfast/{source}");
-    let mut name = text.replace(|char: char| !char.is_ascii_alphanumeric(), "_");
-    // Append a hash if the name is too long, or if another source could map to the same name.
-    if name.len() > NAME_MAX || name.replace('_', "/") != text {
-        name.truncate(NAME_MAX - HASH_LEN - 1);
-        name.push('_');
-        name.push_str(&blake3::hash(text.as_bytes()).to_hex()[..HASH_LEN]);
-    }
-    name
+    login_name(source)
 }
 
 /// The state of the slot.
@@ -372,7 +361,7 @@ mod tests {
         let names: BTreeSet<String> = sources.map(name).into();
         assert_eq!(names.len(), sources.len());
         for name in names {
-            assert!(name.len() <= NAME_MAX, "{name}");
+            assert!(name.len() <= 63, "{name}");
             assert!(
                 name.bytes()
                     .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
