@@ -54,9 +54,10 @@ pub struct BackupOutcome {
 /// # Errors
 /// If `agent.toml` does not allow the backup, the controllers refuse it, the lease is lost or the job is cancelled.
 pub async fn run(context: &JobContext, source: &SourceRef, work: Work) -> Result<BackupOutcome> {
+    let driver = sources::driver(work.kind())?;
     let labels = SnapshotLabels {
         kind: work.recorded_kind(),
-        selection_hash: measures::selection(&work, sources::driver(work.kind())?),
+        selection_hash: measures::selection(&work, |settings| driver.selecting_settings(settings)),
     };
     let implementation = open_source(context, source, work)?;
     let outage = Outage::default();

@@ -1,18 +1,19 @@
 //! Reports a backup's measurements to the controllers, for anomaly detection.
 
 use super::Work;
-use crate::driver::AgentDriver;
 use holdfast_policy::{Measures, Tally};
 use holdfast_proto::v1;
 
 /// A hash of the settings that select a source's data; never 0. Backups with different hashes are not compared.
-pub fn selection(work: &Work, driver: &dyn AgentDriver) -> u64 {
+///
+/// `selecting_settings` is the method of the kind's driver.
+pub fn selection(work: &Work, selecting_settings: impl Fn(&str) -> Option<String>) -> u64 {
     let settings = match work {
         Work::Files(files) => serde_json::json!([files.roots, files.exclude, files.cross_mounts]),
         Work::Postgres(postgres) if postgres.method.is_empty() => serde_json::json!([postgres.cluster]),
         Work::Postgres(postgres) => serde_json::json!([postgres.cluster, postgres.method]),
         Work::Other(spec) => {
-            let settings = driver.selecting_settings(&spec.settings);
+            let settings = selecting_settings(&spec.settings);
             serde_json::json!([spec.kind, settings.as_ref().unwrap_or(&spec.settings)])
         }
     };
