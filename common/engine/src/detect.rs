@@ -13,10 +13,8 @@ pub mod sockets;
 
 pub use bounded::{bytes as first_bytes, text as small_text, with_timeout};
 pub use databases::{Database, find_database};
-pub use file_systems::has_other_files;
-pub use file_systems::{FileSystem, file_systems};
-pub use mounts::Mount;
-pub use mounts::{Mounts, mounts_of};
+pub use file_systems::{FileSystem, file_systems, has_other_files};
+pub use mounts::{Mount, Mounts, mounts_of};
 pub use process::Owner;
 
 /// Maximum number of results of one scan.

@@ -21,8 +21,8 @@ const FILE_MAX: u64 = 1 << 20;
 /// The threads that exceeded [`TIMEOUT`], by subject. A blocked system call cannot be cancelled.
 static STUCK: Mutex<Vec<(String, JoinHandle<()>)>> = Mutex::new(Vec::new());
 
-/// Runs `work` on its own thread, and abandons it after [`TIMEOUT`]. Fails at once while an earlier call for the same
-/// subject is still blocked.
+/// Runs `work` on its own thread, and abandons it after three seconds. Fails at once while an earlier call for the
+/// same subject is still blocked.
 pub fn with_timeout<T: Send + 'static>(
     subject: &str,
     work: impl FnOnce() -> T + Send + 'static,

@@ -12,8 +12,8 @@ use crate::{
 };
 use std::path::PathBuf;
 
-/// Plans the set-up of `paths`, which are normalized. `given` is their spelling on the command line. `describe` receives
-/// them as text, checks them, adds its notes and returns the source.
+/// Plans the set-up of `paths`, which are normalized. `given` is their spelling on the command line. `describe`
+/// receives them as text, checks them, adds its notes and returns the source.
 pub async fn plan<'a>(
     host: &'a Host,
     kind: &str,

@@ -197,7 +197,8 @@ fn has_user<R>(host: &Host<R>, record: &Record, server: &RedisServer, users: Opt
     })
 }
 
-/// The name of the ACL user that was created for a record. If the record is too old to list it, its section has the name.
+/// The name of the ACL user that was created for a record. If the record is too old to list it, its section has
+/// the name.
 fn logins<R>(host: &Host<R>, record: &Record) -> Vec<String> {
     if !record.logins.is_empty() {
         return record.logins.clone();
