@@ -19,7 +19,6 @@ pub mod restore;
 mod restore_job;
 mod setup;
 pub mod source;
-pub mod suspended;
 
 pub use holdfast_volumes_spec::KIND;
 

@@ -7,12 +7,12 @@ pub mod mounts;
 pub mod pending;
 pub mod selector;
 pub mod survey;
+pub mod suspended;
 mod suspension;
 pub mod usage;
 
-use crate::{
-    restore::{MANIFEST_LEN_MAX, MANIFEST_PATH, Manifest, RecordedSelection, RecordedVolume, tree_path},
-    suspended,
+use crate::restore::{
+    MANIFEST_LEN_MAX, MANIFEST_PATH, Manifest, RecordedSelection, RecordedVolume, tree_path,
 };
 use async_trait::async_trait;
 use client::{Engine, Volume, failure};

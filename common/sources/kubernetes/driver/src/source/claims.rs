@@ -3,8 +3,8 @@
 use super::directory::{Directory, check_readable, locate};
 use holdfast_core::{ErrorKind, HasKind as _, UnixMillis, count_of, escape};
 use holdfast_driver_files::source as files;
-use holdfast_driver_volumes::{
-    source::pending::{Entry, Pending},
+use holdfast_driver_volumes::source::{
+    pending::{Entry, Pending},
     suspended,
 };
 use holdfast_engine::{

@@ -1,6 +1,6 @@
 //! Reads data while its applications are suspended, and resumes them in every case.
 
-use crate::source::{client::failure, pending::Pending};
+use super::{client::failure, pending::Pending};
 use holdfast_core::{ErrorKind, HasKind as _};
 use holdfast_engine::{
     cancel::CANCEL_POLL_INTERVAL,
