@@ -2,15 +2,6 @@
 //! into encrypted packs and uploads them to the controllers.
 
 #![forbid(unsafe_code)]
-#![cfg_attr(
-    test,
-    allow(
-        clippy::unwrap_used,
-        clippy::expect_used,
-        clippy::panic,
-        reason = "tests fail by panicking"
-    )
-)]
 
 pub mod actions;
 pub mod check;

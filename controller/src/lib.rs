@@ -1,15 +1,6 @@
 //! The controller: catalog, sessions, jobs and services of a Holdfast cluster.
 
 #![forbid(unsafe_code)]
-#![cfg_attr(
-    test,
-    allow(
-        clippy::unwrap_used,
-        clippy::expect_used,
-        clippy::panic,
-        reason = "tests fail by panicking"
-    )
-)]
 
 mod anomalies;
 pub mod api;

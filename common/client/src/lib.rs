@@ -3,15 +3,6 @@
 //! The command line and the console share this library. It prints nothing: warnings are passed to [`Notices`].
 
 #![forbid(unsafe_code)]
-#![cfg_attr(
-    test,
-    allow(
-        clippy::unwrap_used,
-        clippy::expect_used,
-        clippy::panic,
-        reason = "tests fail by panicking"
-    )
-)]
 
 pub mod address;
 pub mod cluster;

@@ -1,15 +1,6 @@
 //! The lowest layer: IDs, names, error kinds, limits and clocks that all other crates share.
 
 #![forbid(unsafe_code)]
-#![cfg_attr(
-    test,
-    allow(
-        clippy::unwrap_used,
-        clippy::expect_used,
-        clippy::panic,
-        reason = "tests fail by panicking"
-    )
-)]
 
 mod accounts;
 mod clock;

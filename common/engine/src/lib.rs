@@ -2,15 +2,6 @@
 //! journal writer, and the traits that each kind implements.
 
 #![forbid(unsafe_code)]
-#![cfg_attr(
-    test,
-    allow(
-        clippy::unwrap_used,
-        clippy::expect_used,
-        clippy::panic,
-        reason = "tests fail by panicking"
-    )
-)]
 
 pub mod blocking;
 pub mod cancel;

@@ -1,15 +1,6 @@
 //! Symlink-safe access to a host's files through open directory handles, and directory syncs.
 
 #![forbid(unsafe_code)]
-#![cfg_attr(
-    test,
-    allow(
-        clippy::unwrap_used,
-        clippy::expect_used,
-        clippy::panic,
-        reason = "tests fail by panicking"
-    )
-)]
 
 mod below;
 mod durable;

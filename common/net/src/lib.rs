@@ -2,15 +2,6 @@
 //! authenticated servers and clients, traces, logs, metrics and orderly shutdown.
 
 #![forbid(unsafe_code)]
-#![cfg_attr(
-    test,
-    allow(
-        clippy::unwrap_used,
-        clippy::expect_used,
-        clippy::panic,
-        reason = "tests fail by panicking"
-    )
-)]
 
 pub mod address;
 pub mod client;

@@ -1,15 +1,6 @@
 //! Delivers notifications by email, chat, HTTP webhook, monitoring ping or an external program.
 
 #![forbid(unsafe_code)]
-#![cfg_attr(
-    test,
-    allow(
-        clippy::unwrap_used,
-        clippy::expect_used,
-        clippy::panic,
-        reason = "tests fail by panicking"
-    )
-)]
 
 mod chat;
 mod config;

@@ -3,15 +3,6 @@
 //! All decisions are pure functions. The crate reads no clock or catalog, and never waits.
 
 #![forbid(unsafe_code)]
-#![cfg_attr(
-    test,
-    allow(
-        clippy::unwrap_used,
-        clippy::expect_used,
-        clippy::panic,
-        reason = "tests fail by panicking"
-    )
-)]
 
 mod adaptive;
 mod anomaly;

@@ -1,15 +1,6 @@
 //! Recovery plans and the state machine of their runs. Nothing here reads a clock or does I/O.
 
 #![forbid(unsafe_code)]
-#![cfg_attr(
-    test,
-    allow(
-        clippy::unwrap_used,
-        clippy::expect_used,
-        clippy::panic,
-        reason = "tests fail by panicking"
-    )
-)]
 
 mod agents;
 mod decision;

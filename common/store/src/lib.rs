@@ -1,15 +1,6 @@
 //! Storage for packs and root objects: the `Store` trait, its implementations, and the contract tests that they share.
 
 #![forbid(unsafe_code)]
-#![cfg_attr(
-    test,
-    allow(
-        clippy::unwrap_used,
-        clippy::expect_used,
-        clippy::panic,
-        reason = "tests fail by panicking"
-    )
-)]
 
 #[cfg(feature = "buckets")]
 mod bucket;

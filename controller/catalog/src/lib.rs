@@ -6,15 +6,6 @@
 //! The catalog has no record per file or chunk.
 
 #![forbid(unsafe_code)]
-#![cfg_attr(
-    test,
-    allow(
-        clippy::unwrap_used,
-        clippy::expect_used,
-        clippy::panic,
-        reason = "tests fail by panicking"
-    )
-)]
 
 pub mod access;
 mod actor;

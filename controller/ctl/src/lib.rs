@@ -4,15 +4,6 @@
 //! parsers of user input are public for the fuzz targets (`integration/fuzz`).
 
 #![forbid(unsafe_code)]
-#![cfg_attr(
-    test,
-    allow(
-        clippy::unwrap_used,
-        clippy::expect_used,
-        clippy::panic,
-        reason = "tests fail by panicking"
-    )
-)]
 
 mod cli;
 mod commands;

@@ -5,15 +5,6 @@
 //! it is corrupt. Data that cannot be verified causes an error, never wrong bytes.
 
 #![forbid(unsafe_code)]
-#![cfg_attr(
-    test,
-    allow(
-        clippy::unwrap_used,
-        clippy::expect_used,
-        clippy::panic,
-        reason = "tests fail by panicking"
-    )
-)]
 
 pub mod allowed;
 pub mod bounds;

@@ -1,15 +1,6 @@
 //! Backup and restore of Kubernetes API objects, as untyped JSON, and of the contents of claims. All calls block.
 
 #![forbid(unsafe_code)]
-#![cfg_attr(
-    test,
-    allow(
-        clippy::unwrap_used,
-        clippy::expect_used,
-        clippy::panic,
-        reason = "tests fail by panicking"
-    )
-)]
 
 pub mod backup;
 pub mod claims;

@@ -3,15 +3,6 @@
 //! This crate performs no I/O and reads no clock. The agent supplies listings and file content through [`Files`].
 
 #![forbid(unsafe_code)]
-#![cfg_attr(
-    test,
-    allow(
-        clippy::unwrap_used,
-        clippy::expect_used,
-        clippy::panic,
-        reason = "tests fail by panicking"
-    )
-)]
 
 mod entry;
 mod event;

@@ -9,15 +9,6 @@
 //! servers with 8 KiB pages are supported.
 
 #![forbid(unsafe_code)]
-#![cfg_attr(
-    test,
-    allow(
-        clippy::unwrap_used,
-        clippy::expect_used,
-        clippy::panic,
-        reason = "tests fail by panicking"
-    )
-)]
 
 mod archive;
 mod compat;

@@ -4,15 +4,6 @@
 //! crate owns the socket. All I/O is blocking, has a timeout and can be cancelled.
 
 #![forbid(unsafe_code)]
-#![cfg_attr(
-    test,
-    allow(
-        clippy::unwrap_used,
-        clippy::expect_used,
-        clippy::panic,
-        reason = "tests fail by panicking"
-    )
-)]
 
 pub mod aof;
 pub mod cluster;

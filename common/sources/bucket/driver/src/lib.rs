@@ -1,15 +1,6 @@
 //! Backs up and restores sources of the kind `bucket`.
 
 #![forbid(unsafe_code)]
-#![cfg_attr(
-    test,
-    allow(
-        clippy::unwrap_used,
-        clippy::expect_used,
-        clippy::panic,
-        reason = "tests fail by panicking"
-    )
-)]
 
 mod agent;
 mod client;
