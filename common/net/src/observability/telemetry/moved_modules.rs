@@ -1,7 +1,7 @@
-//! Translates log filters that name a top-level module by its path in version 0.1.0, so that they keep working.
+//! Translates log filters that name a module by its path in an earlier version, so that they keep working.
 
-/// On each line, a path in version 0.1.0 and the current one.
-const MOVED: &str = "\
+/// On each line, a path in version 0.1.0 and the one in version 0.2.0.
+const MOVED_IN_0_2: &str = "\
 holdfast_agent::backup holdfast_agent::jobs::backup
 holdfast_agent::files holdfast_agent::selection
 holdfast_agent::git holdfast_agent::selection::git
@@ -38,15 +38,49 @@ holdfast_restore::postgres holdfast_restore::kinds::postgres
 holdfast_restore::redis holdfast_restore::kinds::redis
 holdfast_restore::source holdfast_restore::read::source";
 
-/// Repeats each directive that names a moved module with the current path of that module.
+/// On each line, a path in version 0.2.0 and the current one. Modules that log nothing are omitted.
+const MOVED_IN_0_3: &str = "\
+holdfast_agent holdfast_engine
+holdfast_agent::sources::files holdfast_driver_files::source
+holdfast_agent::sources::git holdfast_driver_git::source
+holdfast_agent::sources::postgres holdfast_driver_postgres::source
+holdfast_agent::sources::redis holdfast_driver_redis::source
+holdfast_agent::sources::volumes holdfast_driver_volumes::source
+holdfast_restore:: holdfast_restore_core::
+holdfast_restore::kinds::bucket holdfast_driver_bucket::restore
+holdfast_restore::kinds::command holdfast_restore_core::command
+holdfast_restore::kinds::git holdfast_driver_git::restore
+holdfast_restore::kinds::postgres holdfast_driver_postgres::restore
+holdfast_restore::kinds::redis holdfast_driver_redis::restore
+holdfast_restore::undo::postgres holdfast_driver_dump::undo";
+
+/// Repeats each directive that covers a moved module with the current path of that module.
 pub(super) fn extend_filter(filter: &str) -> String {
+    translate(&translate(filter, MOVED_IN_0_2), MOVED_IN_0_3)
+}
+
+/// Prepends the translated directives to `filter`. The last directive for a target takes effect, so the order is:
+/// translations of short paths, translations of long paths, and the original directives.
+fn translate(filter: &str, moves: &str) -> String {
+    let mut originals: Vec<(&str, &str)> = filter
+        .split(',')
+        .map(|directive| directive.split_at(directive.find(['[', '=']).unwrap_or(directive.len())))
+        .collect();
+    originals.sort_by_key(|(target, _)| target.len());
     let mut directives = Vec::new();
-    for directive in filter.split(',') {
-        directives.push(directive.to_owned());
-        for (old, new) in MOVED.lines().filter_map(|line| line.split_once(' ')) {
-            directives.extend(directive.strip_prefix(old).map(|rest| format!("{new}{rest}")));
+    for (target, setting) in originals {
+        for (old, new) in moves.lines().filter_map(|line| line.split_once(' ')) {
+            let is_parent = old
+                .strip_prefix(target)
+                .is_some_and(|rest| rest.starts_with("::"));
+            if let Some(rest) = target.strip_prefix(old) {
+                directives.push(format!("{new}{rest}{setting}"));
+            } else if is_parent && !new.starts_with(target) {
+                directives.push(format!("{new}{setting}"));
+            }
         }
     }
+    directives.push(filter.to_owned());
     directives.join(",")
 }
 
@@ -54,15 +88,53 @@ pub(super) fn extend_filter(filter: &str) -> String {
 mod tests {
     use super::*;
 
+    /// The level that the extended filter sets for `module`: that of the last directive with the longest matching path.
+    fn level(filter: &str, module: &str) -> Option<String> {
+        extend_filter(filter)
+            .split(',')
+            .filter_map(|directive| directive.split_once('='))
+            .filter(|(target, _)| module.starts_with(target))
+            .max_by_key(|(target, _)| target.len())
+            .map(|(_, level)| level.to_owned())
+    }
+
     #[test]
     fn only_directives_for_moved_modules_are_repeated() {
-        assert_eq!(
-            extend_filter("info,holdfast_agent=debug"),
-            "info,holdfast_agent=debug"
-        );
+        for filter in ["", "info,holdfast_controller=debug", "holdfast=debug"] {
+            assert_eq!(extend_filter(filter), filter);
+        }
         assert_eq!(
             extend_filter("holdfast_controller::gc::mark=debug,warn"),
-            "holdfast_controller::gc::mark=debug,holdfast_controller::storage::gc::mark=debug,warn"
+            "holdfast_controller::storage::gc::mark=debug,holdfast_controller::gc::mark=debug,warn"
         );
+    }
+
+    #[test]
+    fn earlier_paths_cover_the_modules_that_moved_to_other_crates() {
+        let wal = "holdfast_driver_postgres::source::wal::archive";
+        for (target, module) in [
+            ("holdfast_agent", "holdfast_engine::journal"),
+            ("holdfast_agent", wal),
+            ("holdfast_agent::sources", wal),
+            ("holdfast_agent::wal", wal),
+            ("holdfast_agent::git", "holdfast_engine::selection::git"),
+            ("holdfast_restore", "holdfast_driver_redis::restore::server"),
+            ("holdfast_restore::place", "holdfast_restore_core::files"),
+        ] {
+            let level = level(&format!("info,{target}=debug"), module);
+            assert_eq!(level.as_deref(), Some("debug"), "{target}");
+        }
+        assert_eq!(level("holdfast_agent::journal=debug", wal), None);
+    }
+
+    #[test]
+    fn specific_and_current_paths_take_precedence() {
+        for (target, module) in [
+            ("holdfast_agent::sources::git", "holdfast_driver_git::source"),
+            ("holdfast_engine", "holdfast_engine::journal"),
+        ] {
+            let level = level(&format!("{target}=off,holdfast_agent=debug"), module);
+            assert_eq!(level.as_deref(), Some("off"), "{target}");
+        }
     }
 }
