@@ -1,5 +1,7 @@
 //! The list of source kinds.
 
+#![forbid(unsafe_code)]
+
 use holdfast_kind::{Descriptor, document::SourceSettings, protect::Protect, snapshots::Snapshots};
 use serde::{Deserialize, Deserializer, Serialize};
 

@@ -1,5 +1,7 @@
 //! The settings and the descriptor of the source kind `bucket`.
 
+#![forbid(unsafe_code)]
+
 mod restore;
 mod section;
 mod settings;

@@ -1,5 +1,7 @@
 //! The settings and the descriptor of the source kind `postgres_dump`.
 
+#![forbid(unsafe_code)]
+
 mod protect;
 mod restore;
 mod settings;

@@ -1,5 +1,7 @@
 //! The settings and the descriptor of the source kind `kubernetes`.
 
+#![forbid(unsafe_code)]
+
 mod restore;
 mod settings;
 mod snapshots;

@@ -1,5 +1,7 @@
 //! The settings and the descriptor of the source kind `logs`.
 
+#![forbid(unsafe_code)]
+
 mod restore;
 mod settings;
 mod snapshots;
