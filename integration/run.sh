@@ -86,8 +86,9 @@ export DEBIAN_FRONTEND=noninteractive CARGO_TERM_COLOR=${CARGO_TERM_COLOR:-never
 # An absolute path, because some steps change the working directory.
 CARGO_TARGET_DIR=$(realpath -m "${CARGO_TARGET_DIR:-$root/target}")
 export CARGO_TARGET_DIR
-# Incremental compilation and debug information make a full build slower and much larger. --edit leaves the former to the
-# profile, because CARGO_INCREMENTAL=1 would also apply to the optimised crates, which can then fail to link.
+# Incremental compilation and debug information make a full build slower and much larger. --edit enables the former for
+# one crate, which CARGO_INCREMENTAL would override, and shares the other crates with the other modes.
+export CARGO_PROFILE_DEV_INCREMENTAL=false
 if [ "$mode" != edit ]; then export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}; fi
 export CARGO_PROFILE_DEV_DEBUG=${CARGO_PROFILE_DEV_DEBUG:-false}
 # A fixed seed makes one run predict the next. --long and --edit draw new seeds.

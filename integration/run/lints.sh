@@ -13,6 +13,8 @@ run_lints() {
         integration/run/cpu-time.sh
     step "lints" cargo clippy --workspace --all-targets --locked -- -D warnings
     step "documentation" env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
+    step "features of the tests" check_test_features
+    step "programs without tests" check_programs_have_no_tests
     check_workflows
     check_fuzz_locks
     check_licences
@@ -21,6 +23,25 @@ run_lints() {
     else
         not_tested "Python lints" "the linters could not be installed with micromamba"
     fi
+}
+
+# list_features OPTION…: prints each crate that the tests of the selected packages need, with its features.
+list_features() {
+    cargo tree --locked --color never --prefix none --format '{p} {f}' "$@" | sed '/^$/d; s/ (\*)$//' | sort -u
+}
+
+check_test_features() {
+    local workspace package
+    workspace=$(list_features --workspace) && package=$(list_features --package "$FEATURES_PACKAGE") || return
+    diff <(echo "$workspace") <(echo "$package") ||
+        fail "add the crates or features that are marked '<' to integration/features/Cargo.toml"
+}
+
+# These targets have `test = false`, so a test in them or in a module of theirs would never run.
+check_programs_have_no_tests() {
+    local status=0
+    grep -nE '#\[.*\btest\b|^(pub.* )?mod ' {agent,controller,controller/ctl}/src/main.rs integration/src/bin/*.rs || status=$?
+    [ "$status" = 1 ] || fail "move tests and modules from a program's main file to the library of its package"
 }
 
 check_workflows() {

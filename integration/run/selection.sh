@@ -2,7 +2,11 @@
 # Defines the quick tier and the requirements of tests. Sourced by integration/run.sh.
 
 # The tests of these crates need no server, no root and no other program.
-readonly PURE_CRATES=(holdfast-controller-catalog holdfast-core holdfast-logs holdfast-policy holdfast-proto holdfast-recovery holdfast-repo)
+mapfile -t SPEC_CRATES < <(grep -h -m1 '^name = ' common/sources/*/spec/Cargo.toml | cut -d '"' -f2)
+readonly PURE_CRATES=(
+    holdfast-controller-catalog holdfast-core holdfast-kind holdfast-logs holdfast-policy holdfast-proto holdfast-recovery
+    holdfast-repo holdfast-specs "${SPEC_CRATES[@]}"
+)
 
 # The end-to-end tests of the quick tier, by their full names. They may need only PostgreSQL and Redis, and no root.
 readonly QUICK_SCENARIOS=(
@@ -51,11 +55,16 @@ readonly MINIO_TESTS=(
     replicas::locks::lock_for_ replicas::locks::locks_that_ sources::bucket:: sources::contract::bucket:: units::first_day_
 )
 
+# Prints the nextest filter that selects the tests of holdfast-integration in the quick tier.
+quick_integration_filter() {
+    printf '(binary_id(=holdfast-integration::end_to_end) & test(=%s)) | ' "${QUICK_SCENARIOS[@]}"
+    printf 'binary_id(=holdfast-integration::tidy)'
+}
+
 # Prints the nextest filter that selects the quick tier.
 quick_filter() {
     printf 'package(=%s) | ' "${PURE_CRATES[@]}"
-    printf 'test(=%s) | ' "${QUICK_SCENARIOS[@]}"
-    printf 'binary_id(=holdfast-integration::tidy)'
+    quick_integration_filter
 }
 
 # Calls `skip` for each requirement that this machine does not meet.

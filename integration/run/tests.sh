@@ -5,19 +5,30 @@
 selection=()
 names=()
 
+# Cargo enables the features that the selected packages need. To share their compiled dependencies, all tiers select
+# either the workspace or, besides the packages to test, this package, which enables the same features.
+readonly FEATURES_PACKAGE=holdfast-test-features
+
+# Has two parts, because Cargo applies a selection of targets to every selected package.
 run_quick_tests() {
     need_nextest
     need_postgres
     need_redis
-    build_workspace
-    selection=(--workspace --profile default -E "$(quick_filter)")
+    local targets=(--test end_to_end --test tidy)
+    build_programs "${targets[@]}"
+
+    selection=("${PURE_CRATES[@]/#/--package=}" --package "$FEATURES_PACKAGE" --tests --profile default)
+    list_tests
+    run_listed_tests "tests of the pure crates"
+
+    selection=(--workspace "${targets[@]}" --profile default -E "$(quick_integration_filter)")
     list_tests
     local name
     for name in "${QUICK_SCENARIOS[@]}"; do
         grep -qxF "holdfast-integration::end_to_end $name" "$results/expected" ||
             fail "the quick scenario $name does not exist or is ignored: correct integration/run/selection.sh"
     done
-    run_listed_tests "quick tests"
+    run_listed_tests "quick scenarios"
 }
 
 # Runs the tests of --all, --rest or --long.
@@ -25,16 +36,16 @@ run_tests() {
     need_for_all_tests
     local output=()
     case $mode in
-        all) selection=(--workspace --profile default) ;;
-        rest) selection=(--workspace --profile default -E "not ($(quick_filter))") ;;
+        all) selection=(--workspace --tests --profile default) ;;
+        rest) selection=(--workspace --tests --profile default -E "not ($(quick_filter))") ;;
         long)
             export HOLDFAST_LONG=1
-            selection=(--workspace --profile long)
+            selection=(--workspace --tests --profile long)
             # The log of a long run records its counts, such as seeds and kills per phase.
             output=(--success-output final)
             ;;
     esac
-    build_workspace
+    build_programs --tests
     list_tests
     skip_unsupported_tests
     run_listed_tests "tests" "${output[@]}"
@@ -43,21 +54,25 @@ run_tests() {
 }
 
 run_edited_crate() {
-    selection=(--package "$crate" --profile default)
-    # Some crates are optimised and not incremental, which makes each edit slow.
-    selection+=(--config "profile.dev.package.$crate.opt-level=0" --config "profile.dev.package.$crate.incremental=true")
+    # Only this crate is incremental and, because optimisation makes each edit slow, unoptimised.
+    local overrides=(--config "profile.dev.package.$crate.opt-level=0" --config "profile.dev.package.$crate.incremental=true")
+    selection=(--package "$crate" --package "$FEATURES_PACKAGE" --tests --profile default "${overrides[@]}")
     if [ -n "$filter" ]; then names=("$filter"); fi
     if [[ " ${PURE_CRATES[*]} " == *" $crate "* ]]; then need_nextest; else need_for_all_tests; fi
-    if [ "$crate" = holdfast-integration ]; then step "programs" cargo build --locked; fi
+    if [ "$crate" = holdfast-integration ]; then build_programs --test end_to_end "${overrides[@]}"; fi
     list_tests
+    if [ -z "$filter" ] && [ ! -s "$results/known" ]; then
+        not_tested "$crate" "it compiles, but has no tests of its own"
+        return
+    fi
     skip_unsupported_tests
     run_listed_tests "tests of $crate"
 }
 
-# The tests start the programs. Every tier builds all targets together, because Cargo selects different features for a
-# part of the workspace, and would compile the dependencies again.
-build_workspace() {
-    step "programs and tests" cargo build --workspace --bins --tests --locked
+# build_programs OPTION…: builds the programs that the tests start, and the test targets that the options select. Without
+# a test target, Cargo would omit the features of development dependencies.
+build_programs() {
+    step "programs and tests" cargo build --workspace --bins "$@" --locked
 }
 
 # Writes the tests of the selection to $results/known, and those that are due to run to $results/expected.
