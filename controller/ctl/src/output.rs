@@ -42,6 +42,46 @@ pub(crate) trait Row: Serialize {
     fn cells(&self) -> Vec<String>;
 }
 
+/// Implements [`Row`] from a list of columns, each with its header and its value. A value can have any type that
+/// implements `Display`. The columns after `wide:` are shown only with `-o wide`.
+///
+/// ```text
+/// columns! {
+///     row: FileRow, list = "FileList", name = row.path;
+///     let suffix = if row.is_dir { "/" } else { "" };
+///
+///     "PATH" => format!("{}{suffix}", row.path),
+///     wide:
+///     "OWNER" => row.owner,
+/// }
+/// ```
+macro_rules! columns {
+    (
+        $row:ident: $type:ty, list = $list:literal, name = $name:expr;
+        $(let $variable:pat = $value:expr;)*
+        $($header:literal => $cell:expr,)+
+        $(wide: $($wide_header:literal => $wide_cell:expr,)+)?
+    ) => {
+        impl $crate::output::Row for $type {
+            const LIST: &'static str = $list;
+            const COLUMNS: &'static [&'static str] = &[$($header,)+ $($($wide_header,)+)?];
+            const NARROW: usize = [$($header),+].len();
+
+            fn name(&self) -> String {
+                let $row = self;
+                ToString::to_string(&$name)
+            }
+
+            fn cells(&self) -> Vec<String> {
+                let $row = self;
+                $(let $variable = $value;)*
+                vec![$(ToString::to_string(&$cell),)+ $($(ToString::to_string(&$wide_cell),)+)?]
+            }
+        }
+    };
+}
+pub(crate) use columns;
+
 /// A list in its stable JSON form.
 #[derive(Serialize)]
 pub(crate) struct List<'a, R> {

@@ -3,7 +3,7 @@
 use crate::{
     cluster::{Cluster, Control, retry},
     error::{Result, fault},
-    output::{self, Row},
+    output::{self, columns},
 };
 use holdfast_client::row;
 use holdfast_core::{ErrorKind, JobId, Name, SnapshotId, SourceRef};
@@ -298,92 +298,46 @@ fn or_dash(text: Option<impl Into<String>>) -> String {
     text.map_or_else(|| "-".into(), Into::into)
 }
 
-impl Row for PlanRow {
-    const LIST: &'static str = "RecoveryPlanList";
-    const COLUMNS: &'static [&'static str] = &[
-        "NAME",
-        "RPO",
-        "RTO",
-        "READINESS",
-        "LAST RUN",
-        "PROBLEM",
-        "CHECKED",
-    ];
-    const NARROW: usize = 6;
+columns! {
+    row: PlanRow, list = "RecoveryPlanList", name = row.name;
 
-    fn name(&self) -> String {
-        self.name.clone()
-    }
-
-    fn cells(&self) -> Vec<String> {
-        vec![
-            self.name.clone(),
-            or_dash(self.document["rpo"].as_str()),
-            or_dash(self.document["rto"].as_str()),
-            self.readiness.clone(),
-            or_dash(self.last_run_state.as_deref()),
-            or_dash(self.problems.first()),
-            or_dash(self.checked_at.as_deref()),
-        ]
-    }
+    "NAME" => row.name,
+    "RPO" => or_dash(row.document["rpo"].as_str()),
+    "RTO" => or_dash(row.document["rto"].as_str()),
+    "READINESS" => row.readiness,
+    "LAST RUN" => or_dash(row.last_run_state.as_deref()),
+    "PROBLEM" => or_dash(row.problems.first()),
+    wide:
+    "CHECKED" => or_dash(row.checked_at.as_deref()),
 }
 
-impl Row for RunReport {
-    const LIST: &'static str = "RecoveryRunList";
-    const COLUMNS: &'static [&'static str] = &[
-        "ID",
-        "PLAN",
-        "KIND",
-        "STATE",
-        "STARTED",
-        "RTO",
-        "RPO",
-        "REQUESTED BY",
-        "REASON",
-    ];
-    const NARROW: usize = 7;
+columns! {
+    row: RunReport, list = "RecoveryRunList", name = row.id;
 
-    fn name(&self) -> String {
-        self.id.to_string()
-    }
-
-    fn cells(&self) -> Vec<String> {
-        vec![
-            self.id.to_string(),
-            self.plan.to_string(),
-            self.kind.as_str().into(),
-            self.state.as_str().into(),
-            or_dash(self.started_at.as_deref()),
-            or_dash(self.rto_ms.map(duration)),
-            or_dash(self.rpo_ms.map(duration)),
-            self.requested_by.clone(),
-            self.reason.clone(),
-        ]
-    }
+    "ID" => row.id,
+    "PLAN" => row.plan,
+    "KIND" => row.kind.as_str(),
+    "STATE" => row.state.as_str(),
+    "STARTED" => or_dash(row.started_at.as_deref()),
+    "RTO" => or_dash(row.rto_ms.map(duration)),
+    "RPO" => or_dash(row.rpo_ms.map(duration)),
+    wide:
+    "REQUESTED BY" => row.requested_by,
+    "REASON" => row.reason,
 }
 
-impl Row for StepReport {
-    const LIST: &'static str = "RecoveryStepList";
-    const COLUMNS: &'static [&'static str] = &["STEP", "STATE", "TIME", "DETAILS"];
-    const NARROW: usize = 4;
+columns! {
+    row: StepReport, list = "RecoveryStepList", name = row.name;
+    let details = if row.message.is_empty() {
+        &row.description
+    } else {
+        &row.message
+    };
 
-    fn name(&self) -> String {
-        self.name.clone()
-    }
-
-    fn cells(&self) -> Vec<String> {
-        let details = if self.message.is_empty() {
-            &self.description
-        } else {
-            &self.message
-        };
-        vec![
-            self.name.clone(),
-            self.state.as_str().into(),
-            or_dash(self.duration_ms.map(duration)),
-            details.clone(),
-        ]
-    }
+    "STEP" => row.name,
+    "STATE" => row.state.as_str(),
+    "TIME" => or_dash(row.duration_ms.map(duration)),
+    "DETAILS" => details,
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use crate::{
     address::Address,
     cluster::Cluster,
     error::{Result, lift},
-    output::{self, Format, Row},
+    output::{self, Format, columns},
 };
 use gather::{Collector, bounded};
 use holdfast_repo::{Entry, EntryKind, LeftOut};
@@ -92,38 +92,28 @@ pub(super) fn modified_at(entry: &Entry) -> String {
     time.map_or_else(|_| "-".into(), |time| time.to_string())
 }
 
-impl Row for EntryRow {
-    const LIST: &'static str = "EntryList";
-    const COLUMNS: &'static [&'static str] = &["MODE", "OWNER", "SIZE", "MODIFIED", "PATH"];
-    const NARROW: usize = 5;
+columns! {
+    row: EntryRow, list = "EntryList", name = row.path;
+    let letter = match row.kind {
+        "directory" => 'd',
+        "symlink" => 'l',
+        "fifo" => 'p',
+        "character device" => 'c',
+        "block device" => 'b',
+        _ => '-',
+    };
+    let target = row
+        .target
+        .as_ref()
+        .map(|target| format!(" -> {target}"))
+        .unwrap_or_default();
+    let left_out = row.left_out.map(|reason| format!(" (not backed up: {reason})"));
 
-    fn name(&self) -> String {
-        self.path.clone()
-    }
-
-    fn cells(&self) -> Vec<String> {
-        let letter = match self.kind {
-            "directory" => 'd',
-            "symlink" => 'l',
-            "fifo" => 'p',
-            "character device" => 'c',
-            "block device" => 'b',
-            _ => '-',
-        };
-        let target = self
-            .target
-            .as_ref()
-            .map(|target| format!(" -> {target}"))
-            .unwrap_or_default();
-        let left_out = self.left_out.map(|reason| format!(" (not backed up: {reason})"));
-        vec![
-            format!("{letter}{}", self.mode),
-            format!("{}:{}", self.uid, self.gid),
-            output::bytes(self.size),
-            self.modified_at.clone(),
-            format!("{}{target}{}", self.path, left_out.unwrap_or_default()),
-        ]
-    }
+    "MODE" => format!("{letter}{}", row.mode),
+    "OWNER" => format!("{}:{}", row.uid, row.gid),
+    "SIZE" => output::bytes(row.size),
+    "MODIFIED" => row.modified_at,
+    "PATH" => format!("{}{target}{}", row.path, left_out.unwrap_or_default()),
 }
 
 pub(crate) async fn ls(

@@ -6,7 +6,7 @@ use crate::{
     cli::NotifyCommand,
     cluster::Cluster,
     error::{Result, findings},
-    output::{self, Format, Row},
+    output::{self, Format, columns},
 };
 use holdfast_core::Name;
 use holdfast_proto::v1;
@@ -22,22 +22,15 @@ struct ChannelResult {
     error: Option<String>,
 }
 
-impl Row for ChannelResult {
-    const LIST: &'static str = "TestedChannelList";
-    const COLUMNS: &'static [&'static str] = &["CHANNEL", "RESULT"];
-    const NARROW: usize = 2;
+columns! {
+    row: ChannelResult, list = "TestedChannelList", name = row.channel;
+    let result = row
+        .error
+        .clone()
+        .unwrap_or_else(|| "accepted; check that the message arrived".into());
 
-    fn name(&self) -> String {
-        self.channel.clone()
-    }
-
-    fn cells(&self) -> Vec<String> {
-        let result = self
-            .error
-            .clone()
-            .unwrap_or_else(|| "accepted; check that the message arrived".into());
-        vec![self.channel.clone(), result]
-    }
+    "CHANNEL" => row.channel,
+    "RESULT" => result,
 }
 
 pub(crate) async fn run(cluster: &Cluster, command: NotifyCommand) -> Result<()> {

@@ -9,7 +9,7 @@ use super::restore;
 use crate::{
     cli::RecoverArgs,
     error::{Result, fault, invalid, lift},
-    output::{self, Format, Row, bytes, short_time, time},
+    output::{self, Format, bytes, columns, short_time, time},
 };
 use holdfast_client::restore::{LocalRestore, partial_warning, replay_for};
 use holdfast_core::{ErrorKind, HasKind as _, SnapshotId, SourceRef, StoreId, VaultId, message};
@@ -88,32 +88,21 @@ impl From<RecoveredSnapshot> for RecoveredRow {
     }
 }
 
-impl Row for RecoveredRow {
-    const LIST: &'static str = "RecoverableSnapshotList";
-    const COLUMNS: &'static [&'static str] = &[
-        "ID", "SOURCE", "SEQUENCE", "FINISHED", "SIZE", "FILES", "PATHS", "HOST", "VAULT",
-    ];
-    const NARROW: usize = 7;
+columns! {
+    row: RecoveredRow, list = "RecoverableSnapshotList", name = row.id;
+    let partial = if row.partial { ", partial" } else { "" };
+    let incomplete = if row.incomplete { ", incomplete" } else { "" };
 
-    fn name(&self) -> String {
-        self.id.to_string()
-    }
-
-    fn cells(&self) -> Vec<String> {
-        let partial = if self.partial { ", partial" } else { "" };
-        let incomplete = if self.incomplete { ", incomplete" } else { "" };
-        vec![
-            self.id.to_string(),
-            self.source.to_string(),
-            self.sequence.to_string(),
-            format!("{}{partial}{incomplete}", short_time(self.finished_millis)),
-            bytes(self.bytes),
-            self.files.to_string(),
-            self.paths.join(", "),
-            self.hostname.clone(),
-            self.vault.to_string(),
-        ]
-    }
+    "ID" => row.id,
+    "SOURCE" => row.source,
+    "SEQUENCE" => row.sequence,
+    "FINISHED" => format!("{}{partial}{incomplete}", short_time(row.finished_millis)),
+    "SIZE" => bytes(row.bytes),
+    "FILES" => row.files,
+    "PATHS" => row.paths.join(", "),
+    wide:
+    "HOST" => row.hostname,
+    "VAULT" => row.vault,
 }
 
 pub(crate) async fn run(args: &RecoverArgs) -> Result<()> {

@@ -1,7 +1,7 @@
 //! The JSON and table form of agents.
 
 use super::{or_dash, text};
-use crate::output::{Row, short_time};
+use crate::output::{columns, short_time};
 use holdfast_client::row;
 use holdfast_core::VaultId;
 use holdfast_proto::v1;
@@ -51,32 +51,15 @@ pub(crate) struct AgentKeys {
     pub(crate) has_conflict: bool,
 }
 
-impl Row for AgentRow {
-    const LIST: &'static str = "AgentList";
-    const COLUMNS: &'static [&'static str] = &[
-        "NAME",
-        "CONNECTED",
-        "LAST SEEN",
-        "VAULT",
-        "VERSION",
-        "INCARNATION",
-        "ALLOW",
-    ];
-    const NARROW: usize = 5;
+columns! {
+    row: AgentRow, list = "AgentList", name = row.name;
 
-    fn name(&self) -> String {
-        self.name.clone()
-    }
-
-    fn cells(&self) -> Vec<String> {
-        vec![
-            self.name.clone(),
-            if self.connected { "yes".into() } else { "no".into() },
-            short_time(self.last_seen_millis),
-            self.vault_name.clone(),
-            or_dash(&self.version),
-            self.incarnation.to_string(),
-            self.allow.join(", "),
-        ]
-    }
+    "NAME" => row.name,
+    "CONNECTED" => if row.connected { "yes" } else { "no" },
+    "LAST SEEN" => short_time(row.last_seen_millis),
+    "VAULT" => row.vault_name,
+    "VERSION" => or_dash(&row.version),
+    wide:
+    "INCARNATION" => row.incarnation,
+    "ALLOW" => row.allow.join(", "),
 }

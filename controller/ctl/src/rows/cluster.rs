@@ -1,7 +1,7 @@
 //! The JSON and table form of cluster members, vaults and audit records.
 
 use super::VaultRow;
-use crate::output::{Row, bytes, count_of, short_time};
+use crate::output::{bytes, columns, count_of, short_time};
 use holdfast_client::row;
 use holdfast_policy::format_duration;
 use holdfast_proto::v1;
@@ -75,50 +75,29 @@ impl MemberRow {
     }
 }
 
-impl Row for MemberRow {
-    const LIST: &'static str = "MemberList";
-    const COLUMNS: &'static [&'static str] = &[
-        "NODE", "ADDRESS", "ROLE", "VERSION", "NAME", "SITE", "STATE", "LAG", "TO COPY", "FREE", "LOG SYNC",
-        "CLOCK",
-    ];
-    const NARROW: usize = 10;
+columns! {
+    row: MemberRow, list = "MemberList", name = row.node;
 
-    fn name(&self) -> String {
-        self.node.to_string()
-    }
-
-    fn cells(&self) -> Vec<String> {
-        vec![
-            self.node.to_string(),
-            self.address.clone(),
-            self.role.clone(),
-            self.version.clone(),
-            self.name.clone(),
-            self.site.clone(),
-            self.state.clone(),
-            self.lag_ms
-                .filter(|lag| *lag > 0)
-                .map_or_else(|| self.lag_entries.to_string(), format_duration),
-            bytes(self.missing_bytes),
-            super::or_dash(&self.free_bytes.map(bytes)),
-            format!("{} ms", self.log_sync_ms),
-            super::or_dash(&self.clock_offset_ms.map(|offset| format!("{offset:+} ms"))),
-        ]
-    }
+    "NODE" => row.node,
+    "ADDRESS" => row.address,
+    "ROLE" => row.role,
+    "VERSION" => row.version,
+    "NAME" => row.name,
+    "SITE" => row.site,
+    "STATE" => row.state,
+    "LAG" => row.lag_ms.filter(|lag| *lag > 0).map_or_else(|| row.lag_entries.to_string(), format_duration),
+    "TO COPY" => bytes(row.missing_bytes),
+    "FREE" => super::or_dash(&row.free_bytes.map(bytes)),
+    wide:
+    "LOG SYNC" => format!("{} ms", row.log_sync_ms),
+    "CLOCK" => super::or_dash(&row.clock_offset_ms.map(|offset| format!("{offset:+} ms"))),
 }
 
-impl Row for VaultRow {
-    const LIST: &'static str = "VaultList";
-    const COLUMNS: &'static [&'static str] = &["NAME", "ID"];
-    const NARROW: usize = 2;
+columns! {
+    row: VaultRow, list = "VaultList", name = row.name;
 
-    fn name(&self) -> String {
-        self.name.clone()
-    }
-
-    fn cells(&self) -> Vec<String> {
-        vec![self.name.clone(), self.id.to_string()]
-    }
+    "NAME" => row.name,
+    "ID" => row.id,
 }
 
 row! {
@@ -138,25 +117,15 @@ row! {
     from v1::AuditRecord
 }
 
-impl Row for AuditRow {
-    const LIST: &'static str = "AuditList";
-    const COLUMNS: &'static [&'static str] =
-        &["SEQUENCE", "AT", "ACTOR", "ACTION", "OBJECT", "OUTCOME", "HASH"];
-    const NARROW: usize = 6;
+columns! {
+    row: AuditRow, list = "AuditList", name = row.sequence;
 
-    fn name(&self) -> String {
-        self.sequence.to_string()
-    }
-
-    fn cells(&self) -> Vec<String> {
-        vec![
-            self.sequence.to_string(),
-            short_time(self.at_millis),
-            self.actor.clone(),
-            self.action.clone(),
-            self.object.clone(),
-            self.outcome.clone(),
-            self.hash.clone(),
-        ]
-    }
+    "SEQUENCE" => row.sequence,
+    "AT" => short_time(row.at_millis),
+    "ACTOR" => row.actor,
+    "ACTION" => row.action,
+    "OBJECT" => row.object,
+    "OUTCOME" => row.outcome,
+    wide:
+    "HASH" => row.hash,
 }

@@ -3,7 +3,7 @@
 use super::{or_dash, source, text};
 use crate::{
     error::{Result, lift_display},
-    output::{Row, short_time, time},
+    output::{columns, short_time, time},
 };
 use holdfast_client::row;
 use holdfast_core::{JobId, SnapshotId, SourceRef};
@@ -38,38 +38,19 @@ row! {
     try_from v1::Group { document, members }
 }
 
-impl Row for GroupRow {
-    const LIST: &'static str = "GroupList";
-    const COLUMNS: &'static [&'static str] = &[
-        "NAME",
-        "STATE",
-        "POLICY",
-        "RECOVERY POINT",
-        "NEXT RUN",
-        "MEMBERS",
-        "MAX SPREAD",
-        "PROBLEMS",
-    ];
-    const NARROW: usize = 6;
+columns! {
+    row: GroupRow, list = "GroupList", name = row.name;
+    let members = row.members.iter().map(ToString::to_string).collect::<Vec<_>>();
 
-    fn name(&self) -> String {
-        self.name.clone()
-    }
-
-    fn cells(&self) -> Vec<String> {
-        let members: Vec<String> = self.members.iter().map(ToString::to_string).collect();
-        vec![
-            self.name.clone(),
-            self.state.clone(),
-            or_dash(&self.policy),
-            short_time(self.recovery_millis),
-            self.running
-                .map_or_else(|| short_time(self.next_millis), |_| "running".into()),
-            members.join(", "),
-            format_duration(self.max_spread_ms),
-            or_dash(&text(self.problems.join("; "))),
-        ]
-    }
+    "NAME" => row.name,
+    "STATE" => row.state,
+    "POLICY" => or_dash(&row.policy),
+    "RECOVERY POINT" => short_time(row.recovery_millis),
+    "NEXT RUN" => row.running.map_or_else(|| short_time(row.next_millis), |_| "running".into()),
+    "MEMBERS" => members.join(", "),
+    wide:
+    "MAX SPREAD" => format_duration(row.max_spread_ms),
+    "PROBLEMS" => or_dash(&text(row.problems.join("; "))),
 }
 
 row! {
@@ -134,41 +115,23 @@ impl GroupRunRow {
     }
 }
 
-impl Row for GroupRunRow {
-    const LIST: &'static str = "GroupRunList";
-    const COLUMNS: &'static [&'static str] = &[
-        "GROUP",
-        "RUN",
-        "STATE",
-        "RECOVERY POINT",
-        "SPREAD",
-        "RETAINED BY",
-        "REASON",
-        "SNAPSHOTS",
-    ];
-    const NARROW: usize = 7;
+columns! {
+    row: GroupRunRow, list = "GroupRunList", name = format!("{}/{}", row.group, row.number);
+    let snapshots = row.members.iter();
+    let snapshots =
+        snapshots.filter_map(|member| Some(format!("{}@{}", member.source, member.snapshot?)));
 
-    fn name(&self) -> String {
-        format!("{}/{}", self.group, self.number)
-    }
-
-    fn cells(&self) -> Vec<String> {
-        let snapshots = self.members.iter();
-        let snapshots =
-            snapshots.filter_map(|member| Some(format!("{}@{}", member.source, member.snapshot?)));
-        vec![
-            self.group.clone(),
-            self.number.to_string(),
-            self.state.clone(),
-            short_time(self.started_millis),
-            format_duration(self.spread_ms),
-            if self.expires {
-                "(expires)".into()
-            } else {
-                or_dash(&text(self.retained_by.join(", ")))
-            },
-            or_dash(&self.reason),
-            snapshots.collect::<Vec<_>>().join(" "),
-        ]
-    }
+    "GROUP" => row.group,
+    "RUN" => row.number,
+    "STATE" => row.state,
+    "RECOVERY POINT" => short_time(row.started_millis),
+    "SPREAD" => format_duration(row.spread_ms),
+    "RETAINED BY" => if row.expires {
+        "(expires)".into()
+    } else {
+        or_dash(&text(row.retained_by.join(", ")))
+    },
+    "REASON" => or_dash(&row.reason),
+    wide:
+    "SNAPSHOTS" => snapshots.collect::<Vec<_>>().join(" "),
 }

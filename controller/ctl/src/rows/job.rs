@@ -1,7 +1,7 @@
 //! The JSON and table form of jobs.
 
 use super::{ClusterReportRow, Stats, TestReportRow, limits::LimitsRow, or_dash};
-use crate::output::{Row, short_time};
+use crate::output::{columns, short_time};
 use holdfast_client::row;
 use holdfast_core::{JobId, SnapshotId, SourceRef};
 use holdfast_net::job_records::CheckFinding;
@@ -75,40 +75,19 @@ impl JobRow {
     }
 }
 
-impl Row for JobRow {
-    const LIST: &'static str = "JobList";
-    const COLUMNS: &'static [&'static str] = &[
-        "ID",
-        "KIND",
-        "SOURCE",
-        "STATE",
-        "CREATED",
-        "ERROR",
-        "AGENT",
-        "ATTEMPT",
-        "SNAPSHOT",
-        "REQUESTED BY",
-        "LIMITS",
-    ];
-    const NARROW: usize = 6;
+columns! {
+    row: JobRow, list = "JobList", name = row.id;
 
-    fn name(&self) -> String {
-        self.id.to_string()
-    }
-
-    fn cells(&self) -> Vec<String> {
-        vec![
-            self.id.to_string(),
-            self.kind.clone(),
-            self.source.to_string(),
-            self.state.clone(),
-            short_time(self.created_millis),
-            or_dash(&self.trouble()),
-            self.agent.clone(),
-            self.attempt.to_string(),
-            or_dash(&self.snapshot),
-            self.requested_by.clone(),
-            or_dash(&self.limits),
-        ]
-    }
+    "ID" => row.id,
+    "KIND" => row.kind,
+    "SOURCE" => row.source,
+    "STATE" => row.state,
+    "CREATED" => short_time(row.created_millis),
+    "ERROR" => or_dash(&row.trouble()),
+    wide:
+    "AGENT" => row.agent,
+    "ATTEMPT" => row.attempt,
+    "SNAPSHOT" => or_dash(&row.snapshot),
+    "REQUESTED BY" => row.requested_by,
+    "LIMITS" => or_dash(&row.limits),
 }

@@ -3,7 +3,7 @@
 use super::or_dash;
 use crate::{
     error::lift_display,
-    output::{Row, count_of, short_time, time},
+    output::{columns, count_of, short_time, time},
 };
 use holdfast_client::row;
 use holdfast_core::{SnapshotId, SourceRef};
@@ -42,28 +42,19 @@ impl PolicyRow {
     }
 }
 
-impl Row for PolicyRow {
-    const LIST: &'static str = "PolicyList";
-    const COLUMNS: &'static [&'static str] = &["NAME", "SOURCES", "SCHEDULE", "KEEP", "TIME ZONE", "CHANGED"];
-    const NARROW: usize = 5;
+columns! {
+    row: PolicyRow, list = "PolicyList", name = row.name;
 
-    fn name(&self) -> String {
-        self.name.clone()
-    }
-
-    fn cells(&self) -> Vec<String> {
-        vec![
-            self.name.clone(),
-            self.sources.to_string(),
-            match self.document.get("adaptive") {
-                Some(_) => format!("adaptive: {}", self.setting("adaptive")),
-                None => self.setting("schedule"),
-            },
-            self.setting("keep"),
-            self.time_zone.clone(),
-            self.changed_at.clone().unwrap_or_else(|| "built in".into()),
-        ]
-    }
+    "NAME" => row.name,
+    "SOURCES" => row.sources,
+    "SCHEDULE" => match row.document.get("adaptive") {
+        Some(_) => format!("adaptive: {}", row.setting("adaptive")),
+        None => row.setting("schedule"),
+    },
+    "KEEP" => row.setting("keep"),
+    "TIME ZONE" => row.time_zone,
+    wide:
+    "CHANGED" => row.changed_at.clone().unwrap_or_else(|| "built in".into()),
 }
 
 row! {
@@ -99,37 +90,27 @@ row! {
     try_from v1::ScheduledSource { next, interval_ms }
 }
 
-impl Row for ScheduleRow {
-    const LIST: &'static str = "ScheduleList";
-    const COLUMNS: &'static [&'static str] =
-        &["SOURCE", "POLICY", "LAST COMPLETE", "NEXT", "STATE", "PRIORITY"];
-    const NARROW: usize = 5;
+columns! {
+    row: ScheduleRow, list = "ScheduleList", name = row.source;
+    let state = match (&row.policy, &row.waits_for) {
+        (None, _) => "no policy; not backed up automatically".into(),
+        (_, Some(reason)) => format!("waiting: {reason}"),
+        _ if row.is_retry => format!("failed {}; retry scheduled", count_of(row.failures, "time")),
+        _ if row.next.is_empty() => "no schedule".into(),
+        _ => "scheduled".into(),
+    };
+    let state = match &row.interval_reason {
+        Some(interval) => format!("{state}; {interval}"),
+        None => state,
+    };
 
-    fn name(&self) -> String {
-        self.source.to_string()
-    }
-
-    fn cells(&self) -> Vec<String> {
-        let state = match (&self.policy, &self.waits_for) {
-            (None, _) => "no policy; not backed up automatically".into(),
-            (_, Some(reason)) => format!("waiting: {reason}"),
-            _ if self.is_retry => format!("failed {}; retry scheduled", count_of(self.failures, "time")),
-            _ if self.next.is_empty() => "no schedule".into(),
-            _ => "scheduled".into(),
-        };
-        let state = match &self.interval_reason {
-            Some(interval) => format!("{state}; {interval}"),
-            None => state,
-        };
-        vec![
-            self.source.to_string(),
-            or_dash(&self.policy),
-            short_time(self.last_complete_millis),
-            short_time(self.next_millis),
-            state,
-            or_dash(&self.priority),
-        ]
-    }
+    "SOURCE" => row.source,
+    "POLICY" => or_dash(&row.policy),
+    "LAST COMPLETE" => short_time(row.last_complete_millis),
+    "NEXT" => short_time(row.next_millis),
+    "STATE" => state,
+    wide:
+    "PRIORITY" => or_dash(&row.priority),
 }
 
 row! {
@@ -150,28 +131,18 @@ row! {
     try_from v1::PlannedSnapshot
 }
 
-impl Row for RetentionRow {
-    const LIST: &'static str = "RetentionPlan";
-    const COLUMNS: &'static [&'static str] = &["SNAPSHOT", "FINISHED", "PLAN", "REASON"];
-    const NARROW: usize = 4;
+columns! {
+    row: RetentionRow, list = "RetentionPlan", name = row.snapshot;
+    let (plan, reason) = if row.goes {
+        ("delete", "no retention rule applies".into())
+    } else {
+        ("keep", row.stays.join(", "))
+    };
 
-    fn name(&self) -> String {
-        self.snapshot.to_string()
-    }
-
-    fn cells(&self) -> Vec<String> {
-        let (plan, reason) = if self.goes {
-            ("delete", "no retention rule applies".into())
-        } else {
-            ("keep", self.stays.join(", "))
-        };
-        vec![
-            self.snapshot.to_string(),
-            short_time(self.finished_millis),
-            plan.into(),
-            reason,
-        ]
-    }
+    "SNAPSHOT" => row.snapshot,
+    "FINISHED" => short_time(row.finished_millis),
+    "PLAN" => plan,
+    "REASON" => reason,
 }
 
 row! {
@@ -193,23 +164,11 @@ row! {
     from v1::Task { stepped_at }
 }
 
-impl Row for TaskRow {
-    const LIST: &'static str = "TaskList";
-    const COLUMNS: &'static [&'static str] = &["NAME", "STATE", "LAST RUN", "RESULT"];
-    const NARROW: usize = 4;
+columns! {
+    row: TaskRow, list = "TaskList", name = row.name;
 
-    fn name(&self) -> String {
-        self.name.clone()
-    }
-
-    fn cells(&self) -> Vec<String> {
-        vec![
-            self.name.clone(),
-            self.error
-                .as_ref()
-                .map_or_else(|| "ok".into(), |error| format!("failed: {error}")),
-            short_time(self.done_millis),
-            or_dash(&self.done),
-        ]
-    }
+    "NAME" => row.name,
+    "STATE" => row.error.as_ref().map_or_else(|| "ok".into(), |error| format!("failed: {error}")),
+    "LAST RUN" => short_time(row.done_millis),
+    "RESULT" => or_dash(&row.done),
 }

@@ -1,6 +1,6 @@
 //! The JSON and table form of the controllers' sites.
 
-use crate::output::Row;
+use crate::output::columns;
 use holdfast_proto::v1;
 use serde::Serialize;
 
@@ -78,22 +78,12 @@ fn consequence(on_loss: &str) -> &str {
     }
 }
 
-impl Row for SiteRow {
-    const LIST: &'static str = "SiteList";
-    const COLUMNS: &'static [&'static str] = &["NAME", "MEMBERS", "ROLE", "ON LOSS", "ON LOSS NOW"];
-    const NARROW: usize = 5;
+columns! {
+    row: SiteRow, list = "SiteList", name = row.name;
 
-    fn name(&self) -> String {
-        self.name.clone()
-    }
-
-    fn cells(&self) -> Vec<String> {
-        vec![
-            self.name.clone(),
-            self.members.join(", "),
-            super::or_dash(&Some(self.roles()).filter(|roles| !roles.is_empty())),
-            self.on_loss.clone(),
-            self.on_loss_now.clone(),
-        ]
-    }
+    "NAME" => row.name,
+    "MEMBERS" => row.members.join(", "),
+    "ROLE" => super::or_dash(&Some(row.roles()).filter(|roles| !roles.is_empty())),
+    "ON LOSS" => row.on_loss,
+    "ON LOSS NOW" => row.on_loss_now,
 }

@@ -3,7 +3,7 @@
 use super::{TestSummaryRow, optional_id, or_dash, source, text};
 use crate::{
     error::Result,
-    output::{Row, short_time, time},
+    output::{columns, short_time, time},
 };
 use holdfast_core::{JobId, SnapshotId, SourceRef};
 use holdfast_net::Fault;
@@ -153,45 +153,20 @@ impl TryFrom<v1::Source> for SourceRow {
     }
 }
 
-impl Row for SourceRow {
-    const LIST: &'static str = "SourceList";
-    const COLUMNS: &'static [&'static str] = &[
-        "NAME",
-        "KIND",
-        "SNAPSHOTS",
-        "LATEST",
-        "RUNNING",
-        "POLICY",
-        "LATEST SNAPSHOT",
-        "TESTED",
-        "MEMBERS",
-    ];
-    const NARROW: usize = 6;
+columns! {
+    row: SourceRow, list = "SourceList", name = row.name;
 
-    fn name(&self) -> String {
-        self.name.to_string()
-    }
-
-    fn cells(&self) -> Vec<String> {
-        vec![
-            self.name.to_string(),
-            self.kind.clone(),
-            self.snapshots.to_string(),
-            short_time(self.latest_millis),
-            or_dash(&self.running_job),
-            match self.kept_until.as_ref().and_then(|until| until.split_once('T')) {
-                Some((day, _)) => format!("retired, kept until {day}"),
-                None => or_dash(&self.policy),
-            },
-            or_dash(&self.latest_snapshot),
-            self.last_test
-                .as_ref()
-                .map_or_else(|| "-".into(), TestSummaryRow::short),
-            if self.members.is_empty() {
-                "-".into()
-            } else {
-                self.members.join(",")
-            },
-        ]
-    }
+    "NAME" => row.name,
+    "KIND" => row.kind,
+    "SNAPSHOTS" => row.snapshots,
+    "LATEST" => short_time(row.latest_millis),
+    "RUNNING" => or_dash(&row.running_job),
+    "POLICY" => match row.kept_until.as_ref().and_then(|until| until.split_once('T')) {
+        Some((day, _)) => format!("retired, kept until {day}"),
+        None => or_dash(&row.policy),
+    },
+    wide:
+    "LATEST SNAPSHOT" => or_dash(&row.latest_snapshot),
+    "TESTED" => row.last_test.as_ref().map_or_else(|| "-".into(), TestSummaryRow::short),
+    "MEMBERS" => if row.members.is_empty() { "-".into() } else { row.members.join(",") },
 }

@@ -1,6 +1,6 @@
 //! The JSON and table form of secondary stores, and of compliance with the 3-2-1-1-0 backup rule.
 
-use crate::output::{Row, bytes};
+use crate::output::{bytes, columns};
 use holdfast_client::row;
 use holdfast_policy::format_duration;
 use holdfast_proto::v1;
@@ -62,30 +62,19 @@ impl StoreRow {
     }
 }
 
-impl Row for StoreRow {
-    const LIST: &'static str = "StoreList";
-    const COLUMNS: &'static [&'static str] = &[
-        "NAME", "SITE", "STATE", "LAG", "MISSING", "LOCATION", "ERROR", "FREE", "FULL AT",
-    ];
-    const NARROW: usize = 6;
+columns! {
+    row: StoreRow, list = "StoreList", name = row.name;
 
-    fn name(&self) -> String {
-        self.name.clone()
-    }
-
-    fn cells(&self) -> Vec<String> {
-        vec![
-            self.name.clone(),
-            self.site.clone(),
-            self.state.clone(),
-            self.lag(),
-            bytes(self.missing_bytes),
-            self.location.clone(),
-            self.error.clone().unwrap_or_default(),
-            self.free_bytes.map(bytes).unwrap_or_default(),
-            self.full_at.clone().unwrap_or_default(),
-        ]
-    }
+    "NAME" => row.name,
+    "SITE" => row.site,
+    "STATE" => row.state,
+    "LAG" => row.lag(),
+    "MISSING" => bytes(row.missing_bytes),
+    "LOCATION" => row.location,
+    wide:
+    "ERROR" => row.error.clone().unwrap_or_default(),
+    "FREE" => row.free_bytes.map(bytes).unwrap_or_default(),
+    "FULL AT" => row.full_at.clone().unwrap_or_default(),
 }
 
 /// Which parts of the 3-2-1-1-0 backup rule all sources meet.

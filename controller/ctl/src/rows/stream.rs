@@ -1,6 +1,6 @@
 //! The JSON and table form of continuously streamed sources, and of the periods that their streams cover.
 
-use crate::output::{Row, bytes, short_time, time};
+use crate::output::{bytes, columns, short_time, time};
 use holdfast_client::row;
 use holdfast_policy::format_duration;
 use holdfast_proto::v1;
@@ -84,25 +84,16 @@ impl PeriodRow {
     }
 }
 
-impl Row for PeriodRow {
-    const LIST: &'static str = "JournalPeriodList";
-    const COLUMNS: &'static [&'static str] = &["STATE", "FROM", "TO", "DURATION", "REASON"];
-    const NARROW: usize = 5;
+columns! {
+    row: PeriodRow, list = "JournalPeriodList",
+    name = format!("{}/{}", short_time(row.millis.0), short_time(row.millis.1));
+    let (from, to) = row.millis;
 
-    fn name(&self) -> String {
-        format!("{}/{}", short_time(self.millis.0), short_time(self.millis.1))
-    }
-
-    fn cells(&self) -> Vec<String> {
-        let (from, to) = self.millis;
-        vec![
-            self.state.into(),
-            short_time(from),
-            short_time(to),
-            format_duration(to.saturating_sub(from)),
-            super::or_dash(&self.reason),
-        ]
-    }
+    "STATE" => row.state,
+    "FROM" => short_time(from),
+    "TO" => short_time(to),
+    "DURATION" => format_duration(to.saturating_sub(from)),
+    "REASON" => super::or_dash(&row.reason),
 }
 
 /// The stream section of `describe journal`.

@@ -5,7 +5,7 @@ use crate::{
     cluster::{Cluster, Control, pages, request_id},
     effects,
     error::{Result, not_found, unsupported},
-    output::{self, Format, Row},
+    output::{self, Format, Row, columns},
 };
 use holdfast_client::row;
 use holdfast_core::{escape, escape_lines, message};
@@ -182,32 +182,15 @@ impl ApprovalRow {
     }
 }
 
-impl Row for ApprovalRow {
-    const LIST: &'static str = "ApprovalList";
-    const COLUMNS: &'static [&'static str] = &[
-        "ID",
-        "STATE",
-        "REQUESTED BY",
-        "ACTION",
-        "OBJECT",
-        "EXPIRES",
-        "APPROVED BY",
-    ];
-    const NARROW: usize = 6;
+columns! {
+    row: ApprovalRow, list = "ApprovalList", name = row.id;
 
-    fn name(&self) -> String {
-        self.id.to_string()
-    }
-
-    fn cells(&self) -> Vec<String> {
-        vec![
-            self.name(),
-            self.state.clone(),
-            self.requested_by.clone(),
-            self.action.clone(),
-            self.object.clone(),
-            output::short_time(self.expires_millis),
-            self.approved_by.clone().unwrap_or_else(|| "-".into()),
-        ]
-    }
+    "ID" => row.name(),
+    "STATE" => row.state,
+    "REQUESTED BY" => row.requested_by,
+    "ACTION" => row.action,
+    "OBJECT" => row.object,
+    "EXPIRES" => output::short_time(row.expires_millis),
+    wide:
+    "APPROVED BY" => row.approved_by.clone().unwrap_or_else(|| "-".into()),
 }

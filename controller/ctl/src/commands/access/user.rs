@@ -6,7 +6,7 @@ use crate::{
     cluster::{Cluster, Control, request_id},
     commands::{cluster::address, get},
     error::{Result, conflict, denied, internal, io, lift, lift_display, not_found},
-    output::{self, Format, Row},
+    output::{self, Format, columns},
 };
 use holdfast_client::row;
 use holdfast_core::{Name, message};
@@ -215,38 +215,16 @@ row! {
     from v1::User
 }
 
-impl Row for UserRow {
-    const LIST: &'static str = "UserList";
-    const COLUMNS: &'static [&'static str] = &[
-        "NAME",
-        "ROLE",
-        "VAULTS",
-        "KEYS",
-        "STATE",
-        "EXPIRES",
-        "CREATED BY",
-        "COUNTS AS",
-    ];
-    const NARROW: usize = 7;
+columns! {
+    row: UserRow, list = "UserList", name = row.name;
 
-    fn name(&self) -> String {
-        self.name.clone()
-    }
-
-    fn cells(&self) -> Vec<String> {
-        vec![
-            self.name.clone(),
-            self.role.clone(),
-            if self.vaults.is_empty() {
-                "(all)".into()
-            } else {
-                self.vaults.join(",")
-            },
-            if self.has_keys { "yes" } else { "no" }.into(),
-            self.state.clone(),
-            output::short_time(self.expires_millis),
-            self.created_by.clone(),
-            self.counts_as.clone().unwrap_or_else(|| "-".into()),
-        ]
-    }
+    "NAME" => row.name,
+    "ROLE" => row.role,
+    "VAULTS" => if row.vaults.is_empty() { "(all)".into() } else { row.vaults.join(",") },
+    "KEYS" => if row.has_keys { "yes" } else { "no" },
+    "STATE" => row.state,
+    "EXPIRES" => output::short_time(row.expires_millis),
+    "CREATED BY" => row.created_by,
+    wide:
+    "COUNTS AS" => row.counts_as.clone().unwrap_or_else(|| "-".into()),
 }

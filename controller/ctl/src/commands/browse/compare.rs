@@ -12,7 +12,7 @@ use crate::{
     cluster::Cluster,
     commands::data::Opener,
     error::{Result, fault, findings, lift},
-    output::{self, Format, Row, count_of},
+    output::{self, Format, columns, count_of},
 };
 use holdfast_client::latest::Purpose;
 use holdfast_core::ErrorKind;
@@ -133,29 +133,20 @@ fn changed_attributes(change: Change) -> Vec<&'static str> {
         .collect()
 }
 
-impl Row for DifferenceRow {
-    const LIST: &'static str = "DifferenceList";
-    const COLUMNS: &'static [&'static str] = &["CHANGE", "PATH", "DETAILS", "SIZE", "OLD SIZE"];
-    const NARROW: usize = 3;
+columns! {
+    row: DifferenceRow, list = "DifferenceList", name = row.path;
+    let size = |state: &Option<EntryState>| {
+        state
+            .as_ref()
+            .map_or_else(|| "-".into(), |s| output::bytes(s.size))
+    };
 
-    fn name(&self) -> String {
-        self.path.clone()
-    }
-
-    fn cells(&self) -> Vec<String> {
-        let size = |state: &Option<EntryState>| {
-            state
-                .as_ref()
-                .map_or_else(|| "-".into(), |s| output::bytes(s.size))
-        };
-        vec![
-            self.change.into(),
-            self.path.clone(),
-            self.changed.join(","),
-            size(&self.after),
-            size(&self.before),
-        ]
-    }
+    "CHANGE" => row.change,
+    "PATH" => row.path,
+    "DETAILS" => row.changed.join(","),
+    wide:
+    "SIZE" => size(&row.after),
+    "OLD SIZE" => size(&row.before),
 }
 
 pub(crate) async fn run(

@@ -7,7 +7,7 @@ use crate::{
     cluster::Cluster,
     commands::data::Opener,
     error::{Result, fault, not_found},
-    output::{self, Format, Row, count_of},
+    output::{self, Format, columns, count_of},
     rows::SnapshotRow,
 };
 use holdfast_client::search::search;
@@ -60,39 +60,20 @@ impl VersionRow {
     }
 }
 
-impl Row for VersionRow {
-    const LIST: &'static str = "VersionList";
-    const COLUMNS: &'static [&'static str] = &[
-        "PATH",
-        "SIZE",
-        "MODIFIED",
-        "SNAPSHOTS",
-        "NEWEST SNAPSHOT",
-        "FIRST SAVED",
-        "LAST SAVED",
-    ];
-    const NARROW: usize = 5;
+columns! {
+    row: VersionRow, list = "VersionList",
+    name = row.snapshots.first().map(|id| format!("{}@{id}", row.source)).unwrap_or_default();
 
-    fn name(&self) -> String {
-        self.snapshots
-            .first()
-            .map(|id| format!("{}@{id}", self.source))
-            .unwrap_or_default()
-    }
-
-    fn cells(&self) -> Vec<String> {
-        vec![
-            format!("{}{}", self.path, if self.kind == "directory" { "/" } else { "" }),
-            output::bytes(self.size),
-            self.modified_at
-                .split_once('.')
-                .map_or_else(|| self.modified_at.clone(), |(seconds, _)| format!("{seconds}Z")),
-            self.snapshots.len().to_string(),
-            self.name(),
-            self.first_saved_at.clone().unwrap_or_default(),
-            self.last_saved_at.clone().unwrap_or_default(),
-        ]
-    }
+    "PATH" => format!("{}{}", row.path, if row.kind == "directory" { "/" } else { "" }),
+    "SIZE" => output::bytes(row.size),
+    "MODIFIED" => row.modified_at
+        .split_once('.')
+        .map_or_else(|| row.modified_at.clone(), |(seconds, _)| format!("{seconds}Z")),
+    "SNAPSHOTS" => row.snapshots.len(),
+    "NEWEST SNAPSHOT" => row.name(),
+    wide:
+    "FIRST SAVED" => row.first_saved_at.clone().unwrap_or_default(),
+    "LAST SAVED" => row.last_saved_at.clone().unwrap_or_default(),
 }
 
 /// Fails if a user has the keys of none of the snapshots. The search would otherwise be reported as partial instead of

@@ -6,7 +6,7 @@ use crate::{
     commands::{apply::outcome_of, policy::set_given},
     effects::{CHANNEL_REMOVED, CHANNEL_REPLACED},
     error::{Result, invalid},
-    output::{self, Format, Row},
+    output::{self, Format, columns},
     prompt,
 };
 use holdfast_core::{Name, message};
@@ -25,22 +25,16 @@ struct ChannelRow {
     error: Option<String>,
 }
 
-impl Row for ChannelRow {
-    const LIST: &'static str = "ChannelList";
-    const COLUMNS: &'static [&'static str] = &["NAME", "DEFINED IN", "DESTINATION"];
-    const NARROW: usize = 3;
+columns! {
+    row: ChannelRow, list = "ChannelList", name = row.name;
+    let destination = match &row.error {
+        Some(error) => format!("{} (not used: {error})", row.destination),
+        None => row.destination.clone(),
+    };
 
-    fn name(&self) -> String {
-        self.name.clone()
-    }
-
-    fn cells(&self) -> Vec<String> {
-        let destination = match &self.error {
-            Some(error) => format!("{} (not used: {error})", self.destination),
-            None => self.destination.clone(),
-        };
-        vec![self.name.clone(), self.defined_in.into(), destination]
-    }
+    "NAME" => row.name,
+    "DEFINED IN" => row.defined_in,
+    "DESTINATION" => destination,
 }
 
 pub(super) async fn list(cluster: &Cluster, format: Format) -> Result<()> {

@@ -9,7 +9,7 @@ use crate::{
     context::{self, Context},
     drills,
     error::{Result, fault, lift},
-    output::{self, Format, Row},
+    output::{self, Format, columns},
 };
 use holdfast_core::{ClusterId, ErrorKind, escape, message};
 use holdfast_net::{
@@ -227,43 +227,23 @@ fn text(report: &Report) -> Result<String> {
     Ok(text)
 }
 
-impl Row for Summary {
-    const LIST: &'static str = "DrillList";
-    const COLUMNS: &'static [&'static str] = &["PLAN", "RUN", "STARTED", "RESULT", "RTO", "RPO"];
-    const NARROW: usize = 6;
+columns! {
+    row: Summary, list = "DrillList", name = row.run;
 
-    fn name(&self) -> String {
-        self.run.clone()
-    }
-
-    fn cells(&self) -> Vec<String> {
-        vec![
-            self.plan.clone(),
-            self.run.clone(),
-            self.started_at.clone(),
-            self.verdict.as_str().into(),
-            self.rto.text(),
-            self.rpo.text(),
-        ]
-    }
+    "PLAN" => row.plan,
+    "RUN" => row.run,
+    "STARTED" => row.started_at,
+    "RESULT" => row.verdict.as_str(),
+    "RTO" => row.rto.text(),
+    "RPO" => row.rpo.text(),
 }
 
-impl Row for Step {
-    const LIST: &'static str = "DrillStepList";
-    const COLUMNS: &'static [&'static str] = &["STEP", "AGENT", "STATE", "DURATION", "DETAIL"];
-    const NARROW: usize = 5;
+columns! {
+    row: Step, list = "DrillStepList", name = row.name;
 
-    fn name(&self) -> String {
-        self.name.clone()
-    }
-
-    fn cells(&self) -> Vec<String> {
-        vec![
-            self.name.clone(),
-            self.agent.clone(),
-            self.state.clone(),
-            self.duration_ms.map(duration).unwrap_or_default(),
-            self.detail.clone(),
-        ]
-    }
+    "STEP" => row.name,
+    "AGENT" => row.agent,
+    "STATE" => row.state,
+    "DURATION" => row.duration_ms.map(duration).unwrap_or_default(),
+    "DETAIL" => row.detail,
 }

@@ -3,7 +3,7 @@
 use crate::{
     cli::UndoArgs,
     error::Result,
-    output::{self, Format, Row, count_of},
+    output::{self, Format, columns, count_of},
 };
 use holdfast_core::{SourceRef, escape};
 use holdfast_dump::undo::{Item, Outcome};
@@ -21,34 +21,15 @@ struct UndoReport<'a> {
     conflicts_file: Option<String>,
 }
 
-impl Row for Item {
-    const LIST: &'static str = "UndoList";
-    const COLUMNS: &'static [&'static str] = &[
-        "NAME",
-        "RESTORE",
-        "REVERT",
-        "REMOVE",
-        "ALREADY UNDONE",
-        "CONFLICTS",
-    ];
-    const NARROW: usize = 6;
+columns! {
+    row: Item, list = "UndoList", name = row.name;
 
-    fn name(&self) -> String {
-        self.name.clone()
-    }
-
-    fn cells(&self) -> Vec<String> {
-        let counts = [
-            self.restored,
-            self.reverted,
-            self.removed,
-            self.already_undone,
-            self.conflicts,
-        ];
-        std::iter::once(self.name.clone())
-            .chain(counts.iter().map(u64::to_string))
-            .collect()
-    }
+    "NAME" => row.name,
+    "RESTORE" => row.restored,
+    "REVERT" => row.reverted,
+    "REMOVE" => row.removed,
+    "ALREADY UNDONE" => row.already_undone,
+    "CONFLICTS" => row.conflicts,
 }
 
 /// Whether conflicts prevent the undo.

@@ -2,7 +2,7 @@
 
 use crate::{
     error::not_found,
-    output::{self, Row},
+    output::{self, columns},
 };
 use holdfast_core::{ClusterId, UnixMillis};
 use holdfast_net::{Fault, audit::Head};
@@ -48,21 +48,11 @@ impl LogRow {
     }
 }
 
-impl Row for LogRow {
-    const LIST: &'static str = "AuditLogList";
-    const COLUMNS: &'static [&'static str] = &["LOG", "CLUSTER", "RECORDS", "LAST RECORD"];
-    const NARROW: usize = 4;
+columns! {
+    row: LogRow, list = "AuditLogList", name = row.log;
 
-    fn name(&self) -> String {
-        self.log.to_string()
-    }
-
-    fn cells(&self) -> Vec<String> {
-        vec![
-            self.name(),
-            self.cluster.to_string(),
-            self.records.to_string(),
-            output::short_time(self.last_millis),
-        ]
-    }
+    "LOG" => row.name(),
+    "CLUSTER" => row.cluster,
+    "RECORDS" => row.records,
+    "LAST RECORD" => output::short_time(row.last_millis),
 }

@@ -1,6 +1,6 @@
 //! Whether an agent uses its vault's current key, and what to do if it does not.
 
-use crate::{output::Row, rows::AgentRow};
+use crate::{output::columns, rows::AgentRow};
 use holdfast_net::sealed::FIRST_EPOCH;
 use serde::Serialize;
 
@@ -78,30 +78,19 @@ impl KeyRow {
     }
 }
 
-impl Row for KeyRow {
-    const LIST: &'static str = "KeyStatusList";
-    const COLUMNS: &'static [&'static str] = &["VAULT", "VAULT EPOCH", "AGENT", "AGENT EPOCH", "STATE"];
-    const NARROW: usize = 5;
+columns! {
+    row: KeyRow, list = "KeyStatusList", name = row.agent;
+    let state = match row.state {
+        State::Current => "current",
+        State::Offline => "offline",
+        State::Unconfirmed => "unconfirmed",
+        State::NotSent => "not-sent",
+        State::UnknownKey => "unknown-key",
+    };
 
-    fn name(&self) -> String {
-        self.agent.clone()
-    }
-
-    fn cells(&self) -> Vec<String> {
-        let state = match self.state {
-            State::Current => "current",
-            State::Offline => "offline",
-            State::Unconfirmed => "unconfirmed",
-            State::NotSent => "not-sent",
-            State::UnknownKey => "unknown-key",
-        };
-        vec![
-            self.vault.clone(),
-            self.vault_epoch.to_string(),
-            self.agent.clone(),
-            self.agent_epoch
-                .map_or_else(|| "-".into(), |epoch| epoch.to_string()),
-            state.into(),
-        ]
-    }
+    "VAULT" => row.vault,
+    "VAULT EPOCH" => row.vault_epoch,
+    "AGENT" => row.agent,
+    "AGENT EPOCH" => row.agent_epoch.map_or_else(|| "-".into(), |epoch| epoch.to_string()),
+    "STATE" => state,
 }

@@ -4,7 +4,7 @@ use super::vault::create_vault;
 use crate::{
     cluster::{Cluster, Control, bytes_of, request_id},
     error::{Result, invalid, lift, lift_display},
-    output::{self, Format, Row},
+    output::{self, Format, columns},
 };
 use holdfast_client::row;
 use holdfast_core::Name;
@@ -100,23 +100,14 @@ row! {
     from v1::ReusableToken
 }
 
-impl Row for TokenRow {
-    const LIST: &'static str = "TokenList";
-    const COLUMNS: &'static [&'static str] = &["NAME", "STATE", "USES", "REMAINING", "EXPIRES", "AGENTS"];
-    const NARROW: usize = 5;
+columns! {
+    row: TokenRow, list = "TokenList", name = row.name;
 
-    fn name(&self) -> String {
-        self.name.clone()
-    }
-
-    fn cells(&self) -> Vec<String> {
-        vec![
-            self.name.clone(),
-            self.state.clone(),
-            self.uses.to_string(),
-            self.remaining.to_string(),
-            output::short_time(self.expires_millis),
-            self.agents.join(","),
-        ]
-    }
+    "NAME" => row.name,
+    "STATE" => row.state,
+    "USES" => row.uses,
+    "REMAINING" => row.remaining,
+    "EXPIRES" => output::short_time(row.expires_millis),
+    wide:
+    "AGENTS" => row.agents.join(","),
 }

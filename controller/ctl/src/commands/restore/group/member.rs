@@ -6,7 +6,7 @@ use crate::{
     cli::RestoreArgs,
     commands::restore::{Method, Planned, confirm::print_line},
     error::Result,
-    output::{self, Format, Row},
+    output::{self, Format, columns},
     rows::SnapshotRow,
 };
 use holdfast_client::address::parse_time;
@@ -122,29 +122,19 @@ struct TimingRow<'m> {
     timing: Timing,
 }
 
-impl Row for TimingRow<'_> {
-    const LIST: &'static str = "GroupMemberList";
-    const COLUMNS: &'static [&'static str] = &["MEMBER", "SNAPSHOT", "OFFSET", "REASON"];
-    const NARROW: usize = 4;
+columns! {
+    row: TimingRow<'_>, list = "GroupMemberList", name = row.source;
+    let offset = row.timing.offset_ms;
+    let sign = match offset {
+        ..0 => "-",
+        0 => "",
+        1.. => "+",
+    };
 
-    fn name(&self) -> String {
-        self.source.to_string()
-    }
-
-    fn cells(&self) -> Vec<String> {
-        let offset = self.timing.offset_ms;
-        let sign = match offset {
-            ..0 => "-",
-            0 => "",
-            1.. => "+",
-        };
-        vec![
-            self.name(),
-            self.snapshot.to_string(),
-            format!("{sign}{}", duration_text(offset.unsigned_abs())),
-            self.timing.reason.clone(),
-        ]
-    }
+    "MEMBER" => row.name(),
+    "SNAPSHOT" => row.snapshot,
+    "OFFSET" => format!("{sign}{}", duration_text(offset.unsigned_abs())),
+    "REASON" => row.timing.reason,
 }
 
 /// Prints each member's offset from `at`, and the spread.
