@@ -37,7 +37,7 @@ use crate::{
     error::{Error, Result},
     wire::{fields::Convert as _, journal::journal_to_wire},
 };
-use holdfast_core::{ErrorKind, HostLimits, IdError, NameError, SourceRef, count_of, limits};
+use holdfast_core::{HostLimits, IdError, NameError, SourceRef, count_of, limits};
 use holdfast_net::host_limits;
 use holdfast_proto::v1;
 
@@ -53,7 +53,7 @@ const LIMIT_TEXT_MAX: usize = 200;
 
 /// The error for a malformed part of a request.
 pub fn invalid(reason: impl std::fmt::Display) -> Error {
-    Error::refused(ErrorKind::Invalid, reason.to_string())
+    Error::invalid(reason.to_string())
 }
 
 /// Parses a source reference from a request.

@@ -6,7 +6,7 @@ use crate::{
     Notice, Notices,
     address::{Address, At},
     context::Context,
-    error::{Result, fault, internal, lift, not_found},
+    error::{Result, corrupt, fault, internal, lift, not_found},
     latest::{self, Choice, Purpose},
     losses,
     rows::{SnapshotRow, VaultRow, id},
@@ -418,13 +418,10 @@ fn checked_rows(source: Option<&SourceRef>, found: Vec<v1::Snapshot>) -> Result<
 }
 
 fn unexpected_snapshot(found: &SnapshotRow, requested: &str) -> Fault {
-    fault(
-        ErrorKind::Corrupt,
-        format!(
-            "requested {requested}, but the controller returned snapshot {} of {}",
-            found.id, found.source
-        ),
-    )
+    corrupt(format!(
+        "requested {requested}, but the controller returned snapshot {} of {}",
+        found.id, found.source
+    ))
     .with_hint(
         "the controller may be compromised; inspect its host, and use holdfastctl recover to read the store \
          without it",

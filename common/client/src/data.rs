@@ -3,11 +3,11 @@
 use crate::{
     address::Address,
     cluster::Cluster,
-    error::{Result, fault, lift},
+    error::{Result, corrupt, lift},
     rows::SnapshotRow,
 };
 use bytes::Bytes;
-use holdfast_core::{ErrorKind, SnapshotId, SourceRef, VaultId};
+use holdfast_core::{SnapshotId, SourceRef, VaultId};
 use holdfast_net::client::{ClientTls, ConnectOptions, Connection, connect_pool};
 use holdfast_proto::v1::{self, data_service_client::DataServiceClient};
 use holdfast_restore::{GrpcSource, Snapshot};
@@ -110,7 +110,7 @@ impl<'c> Opener<'c> {
             let text = format!(
                 "requested journal page {page} of {source}, but the controller returned a different root object"
             );
-            Err(fault(ErrorKind::Corrupt, text))
+            Err(corrupt(text))
         }
     }
 
@@ -143,19 +143,11 @@ impl<'c> Opener<'c> {
             )?;
             Ok((snapshot, root))
         } else {
-            Err(fault(
-                ErrorKind::Corrupt,
-                format!(
-                    "the controller returned snapshot {} of {} (sequence {}) instead of the requested snapshot \
+            Err(corrupt(format!(
+                "the controller returned snapshot {} of {} (sequence {}) instead of the requested snapshot \
                      {} of {} (sequence {})",
-                    cleartext.snapshot,
-                    cleartext.source,
-                    cleartext.sequence,
-                    row.id,
-                    row.source,
-                    row.sequence
-                ),
-            ))
+                cleartext.snapshot, cleartext.source, cleartext.sequence, row.id, row.source, row.sequence
+            )))
         }
     }
 }

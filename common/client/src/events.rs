@@ -4,7 +4,7 @@
 use crate::{
     cluster::Cluster,
     data::Opener,
-    error::{Result, fault, invalid, lift},
+    error::{Result, fault, invalid, lift, unsupported},
     format::short_time,
     journal, latest,
     rows::SnapshotRow,
@@ -50,11 +50,8 @@ pub async fn search(cluster: &Cluster, source: &SourceRef, query: Query, filter:
     let events = match newest.root().sealed.source_kind() {
         None => backup.is_none().then_some(Events::Files),
         Some(kind) => Some(events_of(kind.as_str()).ok_or_else(|| {
-            fault(
-                ErrorKind::Unsupported,
-                format!("events cannot be found in {kind} snapshots"),
-            )
-            .with_hint(format!("compare snapshots with holdfastctl diff {source}"))
+            unsupported(format!("events cannot be found in {kind} snapshots"))
+                .with_hint(format!("compare snapshots with holdfastctl diff {source}"))
         })?),
     };
     if matches!(events, Some(Events::Files)) {
@@ -203,11 +200,10 @@ pub async fn incident(
             }
         }
     }
-    Err(fault(
-        ErrorKind::Unsupported,
-        format!("cannot determine the changes of event {event}: {reason}"),
+    Err(
+        unsupported(format!("cannot determine the changes of event {event}: {reason}"))
+            .with_hint(format!("holdfastctl restore {source} --before {event} --to DIR")),
     )
-    .with_hint(format!("holdfastctl restore {source} --before {event} --to DIR")))
 }
 
 /// The database of a PostgreSQL event that committed at `at`, if the search can name it.

@@ -4,7 +4,7 @@
 
 use crate::{
     context::{Context, check_private},
-    error::{Result, conflict, denied, fault, invalid, io, lift, lift_display},
+    error::{Result, conflict, corrupt, denied, fault, invalid, io, lift, lift_display},
     rows::VaultRow,
 };
 use holdfast_core::{ErrorKind, Name, VaultId};
@@ -268,18 +268,14 @@ impl Context {
 
 /// Decodes keys, and checks that they belong to `vault`.
 pub fn decode(bytes: &[u8], vault: VaultId) -> Result<VaultKeys> {
-    let keys =
-        VaultKeys::decode(bytes).map_err(|e| fault(ErrorKind::Corrupt, format!("read vault keys: {e}")))?;
+    let keys = VaultKeys::decode(bytes).map_err(|e| corrupt(format!("read vault keys: {e}")))?;
     if keys.vault() == vault {
         Ok(keys)
     } else {
-        Err(fault(
-            ErrorKind::Corrupt,
-            format!(
-                "found the keys of vault {} instead of those of vault {vault}",
-                keys.vault()
-            ),
-        ))
+        Err(corrupt(format!(
+            "found the keys of vault {} instead of those of vault {vault}",
+            keys.vault()
+        )))
     }
 }
 

@@ -13,8 +13,8 @@ pub use snapshot::{LostItemRow, ProblemRow, SnapshotRow};
 pub use test_restore::{TestReportRow, TestSummaryRow};
 pub use vault::VaultRow;
 
-use crate::error::{Result, fault};
-use holdfast_core::{ErrorKind, Name, SourceRef};
+use crate::error::{Result, internal};
+use holdfast_core::{Name, SourceRef};
 use holdfast_proto::v1;
 
 /// Parses an ID from its wire form.
@@ -23,12 +23,7 @@ where
     T: TryFrom<&'a [u8]>,
     T::Error: std::fmt::Display,
 {
-    T::try_from(raw).map_err(|e| {
-        fault(
-            ErrorKind::Internal,
-            format!("invalid response from the controller: {e}"),
-        )
-    })
+    T::try_from(raw).map_err(|e| internal(format!("invalid response from the controller: {e}")))
 }
 
 /// Parses an ID from its wire form; empty means `None`.
@@ -46,19 +41,11 @@ where
 
 /// Parses a source reference from its wire form.
 pub fn source(wire: Option<v1::SourceRef>) -> Result<SourceRef> {
-    let v1::SourceRef { agent, source } = wire.ok_or_else(|| {
-        fault(
-            ErrorKind::Internal,
-            "the controller sent a record without its source",
-        )
-    })?;
+    let v1::SourceRef { agent, source } =
+        wire.ok_or_else(|| internal("the controller sent a record without its source"))?;
     let name = |text: String| -> Result<Name> {
-        text.parse().map_err(|e| {
-            fault(
-                ErrorKind::Internal,
-                format!("the controller sent an invalid name: {e}"),
-            )
-        })
+        text.parse()
+            .map_err(|e| internal(format!("the controller sent an invalid name: {e}")))
     };
     Ok(SourceRef {
         agent: name(agent)?,

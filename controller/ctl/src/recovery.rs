@@ -2,11 +2,11 @@
 
 use crate::{
     cluster::{Cluster, Control, retry},
-    error::{Result, fault},
+    error::{Result, unsupported},
     output::{self, columns},
 };
 use holdfast_client::row;
-use holdfast_core::{ErrorKind, JobId, Name, SnapshotId, SourceRef};
+use holdfast_core::{JobId, Name, SnapshotId, SourceRef};
 use holdfast_proto::v1;
 use holdfast_recovery::{Finding, Measure, Phase, Run, RunId, RunKind, RunState, StepRun, StepState};
 use serde::Serialize;
@@ -45,7 +45,7 @@ pub(crate) async fn check_agents_option(cluster: &Cluster, agents: &[String]) ->
     if agents.is_empty() || has_successors(cluster).await? {
         return Ok(());
     }
-    let error = fault(ErrorKind::Unsupported, "--agent needs cluster level 7");
+    let error = unsupported("--agent needs cluster level 7");
     Err(error.with_hint(
         "upgrade all controllers and run `holdfastctl cluster upgrade`, or change the agent in the plan",
     ))
@@ -155,10 +155,8 @@ pub(crate) async fn require_support(cluster: &Cluster, consistent: Option<bool>)
     {
         return Ok(());
     }
-    Err(
-        fault(ErrorKind::Unsupported, "--consistent needs cluster level 7")
-            .with_hint("upgrade all controllers, then run: holdfastctl cluster upgrade"),
-    )
+    Err(unsupported("--consistent needs cluster level 7")
+        .with_hint("upgrade all controllers, then run: holdfastctl cluster upgrade"))
 }
 
 /// Lists the runs of one plan, or of all plans, newest first. Runs of every `RunKind` are included.
@@ -210,11 +208,7 @@ pub(crate) fn duration(millis: u64) -> String {
 
 fn parse<T: serde::de::DeserializeOwned>(json: &str) -> Result<T> {
     serde_json::from_str(json).map_err(|error| {
-        fault(
-            ErrorKind::Unsupported,
-            format!("cannot read the controller's record: {error}"),
-        )
-        .with_hint("upgrade holdfastctl")
+        unsupported(format!("cannot read the controller's record: {error}")).with_hint("upgrade holdfastctl")
     })
 }
 

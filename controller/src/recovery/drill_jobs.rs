@@ -12,7 +12,7 @@ use crate::{
         succession::current::written_members,
     },
 };
-use holdfast_core::{ErrorKind, Name, UnixMillis};
+use holdfast_core::{Name, UnixMillis};
 use holdfast_recovery::{Operation, RecoveryPlan, Run, drill_directory};
 
 /// Selects the backups in the drill's store as a real recovery would, and builds jobs that restore them into scratch
@@ -92,7 +92,7 @@ fn real_step(plan: &RecoveryPlan, step: &str) -> Option<RestoreStep> {
 
 /// Returns the time before which the secondary store `name` holds every backup of the vaults that the step reads.
 fn store_contents(view: &impl Queries, name: &Name, step: &RestoreStep) -> Result<StoreContents> {
-    let missing = |text: String| Error::refused(ErrorKind::NotFound, text);
+    let missing = |text: String| Error::not_found(text);
     let store = view.replicas()?.into_iter().find(|store| store.name == *name);
     let store = store.ok_or_else(|| {
         missing(format!(

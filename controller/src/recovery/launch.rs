@@ -16,7 +16,7 @@ use crate::{
     error::{Error, Result},
     recovery::restore::{self, Goal},
 };
-use holdfast_core::{ErrorKind, JobId, Name, SourceRef, UnixMillis};
+use holdfast_core::{JobId, Name, SourceRef, UnixMillis};
 use holdfast_recovery::{Operation, Run, RunKind, StandbyStep, StepRun, StepState, Task};
 
 /// A job to create, before it has an ID.
@@ -118,7 +118,7 @@ pub(crate) fn task_jobs(
     for agent in task.operation.agents() {
         if view.agent(&agent)?.is_none() {
             let text = format!("there is no agent {agent}; see `holdfastctl get agents`");
-            return Err(Error::refused(ErrorKind::NotFound, text));
+            return Err(Error::not_found(text));
         }
     }
     let goal = Goal::of(run, &task.name);
@@ -150,14 +150,12 @@ pub(crate) fn task_jobs(
             },
         ),
         Operation::Promote(_) if goal.at.is_some() => {
-            return Err(Error::refused(
-                ErrorKind::Invalid,
+            return Err(Error::invalid(
                 "a standby cannot be promoted to an earlier time; omit --at, or restore a backup instead",
             ));
         }
         Operation::Promote(_) if goal.is_consistent => {
-            return Err(Error::refused(
-                ErrorKind::Invalid,
+            return Err(Error::invalid(
                 "a standby cannot be promoted to the last consistent point; use --consistent=false, or restore a \
                  backup instead",
             ));
@@ -246,7 +244,7 @@ fn base_backup(
             "{} is not a PostgreSQL source, so it cannot have a standby",
             step.source
         );
-        return Err(Error::refused(ErrorKind::Invalid, text));
+        return Err(Error::invalid(text));
     }
     let equivalent = RestoreStep {
         source: Some(step.source.clone()),
@@ -300,7 +298,7 @@ fn requirements(
 fn repeat_order(view: &CatalogView, step: &StepRun, id: JobId) -> Result<Option<JobOrder>> {
     let Some(mut job) = view.job(id)? else {
         let text = format!("the record of job {id} has expired; abandon this run and start a new one");
-        return Err(Error::refused(ErrorKind::NotFound, text));
+        return Err(Error::not_found(text));
     };
     if job.state == JobState::Succeeded {
         return Ok(None);

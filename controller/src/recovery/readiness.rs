@@ -17,7 +17,7 @@ use crate::{
     fleet::Fleet,
     secrets::ChannelSource,
 };
-use holdfast_core::{ErrorKind, Name, UnixMillis};
+use holdfast_core::{Name, UnixMillis};
 use holdfast_recovery::{
     Finding, Operation, Phase, RecoveryPlan, ReplacedAgents, Run, RunId, RunKind, RunState, StepRun,
     StepState, Task,
@@ -52,7 +52,7 @@ impl PlanCheckContext<'_> {
         for finding in current::findings(self.view, run)? {
             if finding.is_blocking && run.kind == RunKind::Real {
                 let text = format!("plan {} was not started: {finding}", run.plan.name);
-                return Err(Error::refused(ErrorKind::Conflict, text));
+                return Err(Error::conflict(text));
             }
             run.add_finding(finding);
         }
@@ -63,14 +63,11 @@ impl PlanCheckContext<'_> {
         if run.kind == RunKind::Real {
             return match findings.iter().find(|finding| finding.is_blocking) {
                 None => Ok(()),
-                Some(finding) => Err(Error::refused(
-                    ErrorKind::Conflict,
-                    format!(
-                        "plan {} was not started, because it cannot complete: {finding}. To run it without that \
+                Some(finding) => Err(Error::conflict(format!(
+                    "plan {} was not started, because it cannot complete: {finding}. To run it without that \
                          step, add --skip STEP",
-                        run.plan.name
-                    ),
-                )),
+                    run.plan.name
+                ))),
             };
         }
         for finding in findings

@@ -125,8 +125,7 @@ pub(crate) fn resolve_with_tails(
     now: UnixMillis,
     known_until: UnixMillis,
 ) -> Result<ResolvedRestore> {
-    step.validate()
-        .map_err(|reason| Error::refused(ErrorKind::Invalid, reason))?;
+    step.validate().map_err(|reason| Error::invalid(reason))?;
     let target = goal.at;
     let bounds = Bounds { target, known_until };
     let settings_per_source = step.targets();
@@ -151,7 +150,7 @@ pub(crate) fn resolve_with_tails(
         })?;
         let rules = work::rules_of(&source)?;
         let (destination, warning) = work::check(rules, settings)
-            .map_err(|reason| Error::refused(ErrorKind::Invalid, format!("restore of {name}: {reason}")))?;
+            .map_err(|reason| Error::invalid(format!("restore of {name}: {reason}")))?;
         // By default, a group's members stop at their snapshots, so that they match each other.
         let replay = settings.replay.unwrap_or(match group_members {
             Some(_) => Replay::Snapshot,
@@ -425,16 +424,13 @@ fn require_keys(view: &impl Queries, agent: &Name, snapshot: &Snapshot) -> Resul
     }
     let vault = view.vault(snapshot.vault)?;
     let vault = vault.map_or_else(|| snapshot.vault.to_string(), |vault| vault.name.to_string());
-    Err(Error::refused(
-        ErrorKind::Denied,
-        format!(
-            "agent {agent} does not have the keys for {}; choose an agent in vault {vault}, or add one: \
+    Err(Error::denied(format!(
+        "agent {agent} does not have the keys for {}; choose an agent in vault {vault}, or add one: \
              holdfastctl token create NAME --vault {vault}",
-            snapshot.source
-        ),
-    ))
+        snapshot.source
+    )))
 }
 
 fn not_found(text: String) -> Error {
-    Error::refused(ErrorKind::NotFound, text)
+    Error::not_found(text)
 }

@@ -3,10 +3,10 @@
 use super::RestoreRequest;
 use crate::{
     cluster::{Cluster, Control, bytes_of, job_id, request_id},
-    error::{Result, fault, invalid},
+    error::{Result, invalid, unsupported},
 };
 use bytes::Bytes;
-use holdfast_core::{ErrorKind, JobId, Name, SnapshotId};
+use holdfast_core::{JobId, Name, SnapshotId};
 use holdfast_proto::v1;
 use holdfast_restore::postgres::TargetAction;
 use std::ffi::{OsStr, OsString};
@@ -75,7 +75,7 @@ impl AgentRestore {
 pub(super) fn refuse_local_only_options(request: &RestoreRequest) -> Result<()> {
     let local_only = |option: &str, hint: &str| {
         let text = format!("{option} is supported only for restores to this machine");
-        Err(fault(ErrorKind::Unsupported, text).with_hint(hint))
+        Err(unsupported(text).with_hint(hint))
     };
     if request.delete {
         return local_only("--delete", "omit --delete, or run holdfastctl on that host");
@@ -136,8 +136,7 @@ fn postgres_spec(
     let (files, options) = (&request.files, &request.recovery);
     files.check(true)?;
     if files.dry_run {
-        return Err(fault(
-            ErrorKind::Unsupported,
+        return Err(unsupported(
             "--dry-run for a PostgreSQL cluster is supported only for restores to this machine",
         )
         .with_hint("omit --agent to see what would be restored"));

@@ -1,8 +1,7 @@
 //! A restore to this machine, as files or as a PostgreSQL data directory.
 
 use super::{FileOptions, RecoveryOptions, find_postgres_backup};
-use crate::error::{Result, fault, invalid, io, lift};
-use holdfast_core::ErrorKind;
+use crate::error::{Result, conflict, invalid, io, lift};
 use holdfast_proto::v1;
 use holdfast_restore::{
     Layout, Owners, RestoreOptions, RestoreReport, Snapshot,
@@ -50,7 +49,7 @@ impl LocalOutcome {
         let problems = trial.flat_map(|trial| trial.problems.iter().cloned().chain(trial.conflict()));
         match problems.reduce(|all, next| format!("{all}. Also, {next}")) {
             None => Ok(()),
-            Some(text) => Err(fault(ErrorKind::Conflict, text)
+            Some(text) => Err(conflict(text)
                 .with_hint("--server-options overrides settings, for example '-c port=5433 -c ssl=off'")),
         }
     }

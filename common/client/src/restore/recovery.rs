@@ -10,13 +10,13 @@ use crate::{
     address::{Address, At},
     cluster::Cluster,
     data::Opener,
-    error::{Result, fault, invalid, lift},
+    error::{Result, conflict, invalid, lift, not_found},
     format,
     latest::{self, Purpose},
     rows::SnapshotRow,
     streams::journal_files,
 };
-use holdfast_core::{ErrorKind, SourceRef, UnixMillis};
+use holdfast_core::{SourceRef, UnixMillis};
 use holdfast_restore::{
     GrpcJournalRoots, Journal, Snapshot,
     latest::selection::{Measure, Rule},
@@ -111,9 +111,7 @@ pub async fn choose_to(
         check_unarchived_wal(&cluster.notices, &address.source, spools, &target, options)?;
     }
     if !has_wal {
-        return Err(fault(
-            ErrorKind::NotFound,
-            format!("no WAL of {} is archived, so nothing after a backup can be recovered", address.source),
+        return Err(not_found(format!("no WAL of {} is archived, so nothing after a backup can be recovered", address.source),
         )
         .with_hint(format!(
             "omit the recovery target, such as --latest, to restore a snapshot as it is; if this is a PostgreSQL \
@@ -180,9 +178,7 @@ fn check_unarchived_wal(
     options: &RecoveryOptions,
 ) -> Result<()> {
     if *target == RecoveryTarget::Latest && !options.standby && !options.accept_loss {
-        return Err(fault(
-            ErrorKind::Conflict,
-            format!("{source} may have WAL that is not archived yet: {spools}"),
+        return Err(conflict(format!("{source} may have WAL that is not archived yet: {spools}"),
         )
         .with_hint(
             format!(
@@ -342,12 +338,9 @@ fn no_base_fault(source: &SourceRef, after_target: &[SnapshotRow]) -> holdfast_n
         Some(at) => format!("; the first snapshot after the target finished at {at}"),
         None => String::new(),
     };
-    fault(
-        ErrorKind::NotFound,
-        format!(
-            "no complete snapshot of {source} finished before the target on the selected timeline{about_earliest}"
-        ),
-    )
+    not_found(format!(
+        "no complete snapshot of {source} finished before the target on the selected timeline{about_earliest}"
+    ))
     .with_hint(format!("holdfastctl get snapshots {source}"))
 }
 

@@ -45,6 +45,16 @@ pub fn unsupported(message: impl Into<String>) -> Fault {
     fault(ErrorKind::Unsupported, message)
 }
 
+/// A fault for data that is damaged or not authentic.
+pub fn corrupt(message: impl Into<String>) -> Fault {
+    fault(ErrorKind::Corrupt, message)
+}
+
+/// A fault for a service that does not respond now, but may respond later.
+pub fn unavailable(message: impl Into<String>) -> Fault {
+    fault(ErrorKind::Unavailable, message)
+}
+
 /// A fault for a bug in Holdfast.
 pub fn internal(message: impl Into<String>) -> Fault {
     fault(ErrorKind::Internal, message)

@@ -3,10 +3,10 @@
 use crate::{
     cli::{DiscoverArgs, DiscoverCommand},
     cluster::{Cluster, Control, request_id},
-    error::{Result, fault},
+    error::{Result, invalid},
     output::{self, Format, count_of, time},
 };
-use holdfast_core::{ErrorKind, Name, escape, shell};
+use holdfast_core::{Name, escape, shell};
 use holdfast_kind::protect::Discovered;
 use holdfast_proto::v1;
 use serde::Serialize;
@@ -91,7 +91,7 @@ pub(crate) async fn fetch(cluster: &Cluster, agent: Option<&Name>, is_fresh: boo
 pub(crate) async fn set_ignored(cluster: &Cluster, id: &str, is_ignored: bool) -> Result<()> {
     let Some((agent, item)) = id.split_once(':').filter(|(_, item)| item.contains(':')) else {
         let text = format!("{id:?} is not an item's ID, such as db1:redis:6379; see `holdfastctl discover`");
-        return Err(fault(ErrorKind::Invalid, text));
+        return Err(invalid(text));
     };
     let request = v1::IgnoreDiscoveredRequest {
         request_id: request_id(),

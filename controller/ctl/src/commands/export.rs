@@ -4,7 +4,7 @@ use crate::{
     cli::ExportArgs,
     cluster::Cluster,
     commands::backup::snapshot::parse_time_option,
-    error::{Result, conflict, fault, findings, internal, lift, lift_display},
+    error::{Result, conflict, corrupt, fault, findings, internal, invalid, lift, lift_display},
     output::{self, bytes, count_of, short_time},
     rows::SnapshotRow,
     selector::Selector,
@@ -71,7 +71,7 @@ struct JournalReport {
 pub(crate) async fn run(cluster: &Cluster, args: &ExportArgs) -> Result<()> {
     if is_remote(&args.to) {
         let message = "--to must be a directory on this machine; export there, and then copy the directory";
-        return Err(fault(ErrorKind::Invalid, message));
+        return Err(invalid(message));
     }
     let progress = Arc::new(Progress::default());
     let report = tokio::select! {
@@ -328,7 +328,7 @@ async fn vault_keys(cluster: &Cluster, chosen: &[Chosen]) -> Result<BTreeMap<Vau
                 "vault {} has no trusted key object with its current keys",
                 vault.name
             );
-            return Err(fault(ErrorKind::Corrupt, text).with_hint("holdfastctl doctor --kit FILE"));
+            return Err(corrupt(text).with_hint("holdfastctl doctor --kit FILE"));
         };
         let keys = ExportedKeys {
             name: name.map_or_else(|| vault.name.parse().map_err(lift_display), Ok)?,

@@ -14,7 +14,7 @@ use crate::{
     address::{Address, At, lacks_zone, parse_time},
     cli::{FilesArgs, LogFormat, LogsArgs, RecoverArgs, RestoreArgs, TargetArgs},
     cluster::Cluster,
-    error::{Result, fault, invalid, lift, lift_display},
+    error::{Result, fault, invalid, lift, lift_display, not_found},
     output::{self, Format, bytes, count_of},
 };
 use holdfast_core::{
@@ -64,11 +64,8 @@ pub(crate) async fn run(cluster: &Cluster, args: &LogsArgs) -> Result<()> {
             )));
         }
         None => {
-            return Err(fault(
-                ErrorKind::NotFound,
-                format!("source {} does not exist", args.source),
-            )
-            .with_hint("holdfastctl get sources"));
+            return Err(not_found(format!("source {} does not exist", args.source))
+                .with_hint("holdfastctl get sources"));
         }
     }
     print_or_write(open_in_cluster(cluster, &args.source).await?, &query, args).await
@@ -178,11 +175,8 @@ async fn open_in_cluster(cluster: &Cluster, source: &SourceRef) -> Result<Stored
     let agents = get::agents(cluster).await?;
     let agent = agents.iter().find(|row| row.name == source.agent.as_str());
     let vault = agent.map(|row| row.vault).ok_or_else(|| {
-        fault(
-            ErrorKind::NotFound,
-            format!("agent {} does not exist", source.agent),
-        )
-        .with_hint("read the logs from a store: add --from STORE --kit FILE")
+        not_found(format!("agent {} does not exist", source.agent))
+            .with_hint("read the logs from a store: add --from STORE --kit FILE")
     })?;
     let summary = get::journal_summary(cluster, source).await?;
     let closed_generations = summary
@@ -206,10 +200,8 @@ async fn open_in_store(mut repository: OfflineRepository, source: &SourceRef) ->
     ids.retain(|id| id.source == *source);
     let has_snapshots = repository.snapshots().iter().any(|found| found.source == *source);
     if ids.is_empty() && !has_snapshots {
-        return Err(
-            fault(ErrorKind::NotFound, format!("this store has no logs of {source}"))
-                .with_hint("holdfastctl recover --from STORE --kit FILE --list"),
-        );
+        return Err(not_found(format!("this store has no logs of {source}"))
+            .with_hint("holdfastctl recover --from STORE --kit FILE --list"));
     }
     if has_snapshots {
         return Err(

@@ -8,11 +8,11 @@ pub(crate) mod rebuild;
 use super::restore;
 use crate::{
     cli::RecoverArgs,
-    error::{Result, fault, invalid, lift},
+    error::{Result, fault, invalid, lift, unsupported},
     output::{self, Format, bytes, columns, short_time, time},
 };
 use holdfast_client::restore::{LocalRestore, partial_warning, replay_for};
-use holdfast_core::{ErrorKind, HasKind as _, SnapshotId, SourceRef, StoreId, VaultId, message};
+use holdfast_core::{HasKind as _, SnapshotId, SourceRef, StoreId, VaultId, message};
 use holdfast_drivers::position_of;
 use holdfast_net::{Fault, kit::RecoveryKit};
 use holdfast_restore::{
@@ -421,7 +421,7 @@ fn location(text: &str) -> Result<PathBuf> {
                     "copy the store into a directory, and pass that as --from",
                 ),
             };
-            return Err(fault(ErrorKind::Unsupported, reason).with_hint(hint));
+            return Err(unsupported(reason).with_hint(hint));
         }
     };
     if path.is_empty() {
@@ -434,6 +434,7 @@ fn location(text: &str) -> Result<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use holdfast_core::ErrorKind;
 
     #[test]
     fn locations_are_directories_or_file_urls() {

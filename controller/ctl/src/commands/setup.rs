@@ -9,9 +9,9 @@ use crate::{
     cli::{InitArgs, SetupArgs},
     cluster::Cluster,
     context::Context,
-    error::{Result, conflict, fault, invalid, io, lift, lift_display},
+    error::{Result, conflict, invalid, io, lift, lift_display, unavailable},
 };
-use holdfast_core::{ErrorKind, Name, message};
+use holdfast_core::{Name, message};
 use holdfast_net::{address::with_port, client::are_loopback, retry::Backoff};
 use holdfast_proto::v1;
 use std::{
@@ -278,11 +278,9 @@ fn control_unit(verb: &[&str], unit: &str) -> Result<()> {
     if systemctl(&[verb, &[unit]].concat())?.status.success() {
         return Ok(());
     }
-    Err(
-        fault(ErrorKind::Unavailable, format!("{unit} did not start")).with_hint(format!(
-            "find the cause with `journalctl -u {unit}`, fix it, and run this command again"
-        )),
-    )
+    Err(unavailable(format!("{unit} did not start")).with_hint(format!(
+        "find the cause with `journalctl -u {unit}`, fix it, and run this command again"
+    )))
 }
 
 /// Runs `holdfast-agent join`. The token is passed through a pipe, so that it is never stored.
@@ -319,7 +317,7 @@ async fn wait_connected(cluster: &Cluster, agent: &Name) -> Result<()> {
         }
         if !backoff.pause().await {
             let text = format!("agent {agent} has not connected");
-            return Err(fault(ErrorKind::Unavailable, text).with_hint(format!("journalctl -u {AGENT_UNIT}")));
+            return Err(unavailable(text).with_hint(format!("journalctl -u {AGENT_UNIT}")));
         }
     }
 }

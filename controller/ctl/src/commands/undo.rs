@@ -9,7 +9,7 @@ mod report;
 use crate::{
     cli::UndoArgs,
     cluster::Cluster,
-    error::{Result, fault, invalid, io},
+    error::{Result, conflict, fault, invalid, io},
     output::Format,
     prompt,
 };
@@ -69,10 +69,9 @@ pub(crate) async fn run(cluster: &Cluster, args: &UndoArgs) -> Result<()> {
     report::result(args, &outcome, shown.as_ref(), prepared.conflicts_file())?;
     if report::is_stopped(args, &outcome) {
         let conflicts = holdfast_core::count_of(outcome.conflicts(), "conflict");
-        return Err(fault(
-            ErrorKind::Conflict,
-            format!("nothing was changed, because of {conflicts} with later changes"),
-        )
+        return Err(conflict(format!(
+            "nothing was changed, because of {conflicts} with later changes"
+        ))
         .with_hint(
             "repeat the command with --skip-conflicts to undo the rest and list the conflicts in a file",
         ));

@@ -3,12 +3,12 @@
 use super::{failure::Reply, format, page::Page, paging::Paged, query};
 use crate::{
     cluster::{Cluster, Control, bytes_of, request_id, retry},
-    error::{Result, fault},
+    error::{Result, unavailable},
     rows::JobRow,
 };
 use axum::{Form, extract::Query};
 use futures::future::join_all;
-use holdfast_core::{ErrorKind, JobId};
+use holdfast_core::JobId;
 use holdfast_proto::{job_state, v1};
 use minijinja::{Value, context, value::Serde};
 use serde::{Deserialize, Serialize};
@@ -151,12 +151,9 @@ async fn fetch_job_view(cluster: &Cluster, id: JobId) -> Result<JobView> {
     };
     let mut stream = cluster.control().watch_job(request).await?.into_inner();
     let update = stream.message().await?.unwrap_or_default();
-    let job = update.job.ok_or_else(|| {
-        fault(
-            ErrorKind::Unavailable,
-            format!("the controller sent no state for job {id}"),
-        )
-    })?;
+    let job = update
+        .job
+        .ok_or_else(|| unavailable(format!("the controller sent no state for job {id}")))?;
     Ok(JobView {
         progress: Some(Progress {
             phase: update.phase,

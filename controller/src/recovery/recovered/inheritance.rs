@@ -13,7 +13,7 @@ use crate::{
     },
     error::{Error, Result},
 };
-use holdfast_core::{ErrorKind, Name, SourceRef};
+use holdfast_core::{Name, SourceRef};
 use holdfast_policy::STANDARD;
 use holdfast_proto::v1;
 use serde_json::{Value, json};
@@ -93,8 +93,7 @@ pub(crate) fn register(
     mut new: NewSource,
 ) -> Result<SuccessorChange> {
     let (Some(original), Some(origin)) = (read(view, data.original.as_ref())?, data.origin()) else {
-        return Err(Error::refused(
-            ErrorKind::NotFound,
+        return Err(Error::not_found(
             "the source of the recovered data does not exist",
         ));
     };
@@ -109,7 +108,7 @@ pub(crate) fn register(
     let becomes_files = has_named_trees && new_kind == "files";
     if new_kind != original.kind() && !becomes_files {
         let text = format!("a {new_kind} source cannot succeed {}", original.source);
-        return Err(Error::refused(ErrorKind::Invalid, text));
+        return Err(Error::invalid(text));
     }
     for (key, value) in old_document[original.kind()].as_object().into_iter().flatten() {
         let is_relative_to_roots = key == "exclude" && (becomes_files || !has_named_trees);
@@ -166,7 +165,7 @@ pub(crate) fn register(
 /// # Errors
 /// `Refused` if only an administrator may make the change.
 pub(crate) fn group(view: &CatalogView, original: &Group, members: &[&RecoveredData]) -> Result<GroupSpec> {
-    let conflict = |text: &str| Error::refused(ErrorKind::Conflict, text);
+    let conflict = |text: &str| Error::conflict(text);
     let successors: Vec<&SourceRef> = members.iter().filter_map(|data| data.source.as_ref()).collect();
     let first = read(view, members.first().and_then(|data| data.original.as_ref()))?;
     let (Some(first), Some(successor)) = (first, successors.first()) else {

@@ -10,7 +10,7 @@ use crate::{
     cluster::mirror::tail_spans::TailSpans,
     error::{Error, Result},
 };
-use holdfast_core::{ErrorKind, RANGE_ENTRY_PREFIX, StreamRange, UnixMillis};
+use holdfast_core::{RANGE_ENTRY_PREFIX, StreamRange, UnixMillis};
 use holdfast_postgres::{
     ArchiveState, ArchivedFile, BaseBackup, Generation, Limit, Lsn, Recoverable, StreamedWal, recoverable,
 };
@@ -137,7 +137,7 @@ pub(super) fn recovery_target(
     let time = i64::try_from(until)
         .ok()
         .and_then(|millis| jiff::Timestamp::from_millisecond(millis).ok())
-        .ok_or_else(|| Error::refused(ErrorKind::Invalid, "the target time is out of range"))?;
+        .ok_or_else(|| Error::invalid("the target time is out of range"))?;
     Ok(Some(spec("time", time.to_string())))
 }
 
@@ -178,13 +178,10 @@ fn check_spools(source: &Source, step: &RestoreStep, warnings: &mut Vec<String>)
         warnings.push(problem);
         return Ok(());
     }
-    Err(Error::refused(
-        ErrorKind::Conflict,
-        format!(
-            "{problem}; set `accept_loss: true` in the step or, if that spool is permanently lost, run: \
+    Err(Error::conflict(format!(
+        "{problem}; set `accept_loss: true` in the step or, if that spool is permanently lost, run: \
              holdfastctl journal give-up {name} --agent {agent}"
-        ),
-    ))
+    )))
 }
 
 /// Whether replay from `snapshot` stops at a WAL gap or on an abandoned timeline.

@@ -4,10 +4,10 @@ use super::json;
 use crate::{
     document::Document,
     effects::{self, Coverage, RELEASE_COMMITS},
-    error::{Result, fault},
+    error::{Result, conflict},
     rows::SourceRow,
 };
-use holdfast_core::{ErrorKind, Name, message};
+use holdfast_core::{Name, message};
 use holdfast_policy::{Policy, STANDARD};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -42,7 +42,7 @@ impl Current {
                     "nothing was applied: {} is a {} source, and replacing it with a {} source would stop its backups",
                     row.name, row.kind, new.kind
                 );
-                return Err(fault(ErrorKind::Conflict, text).with_hint(
+                return Err(conflict(text).with_hint(
                     "give the new source another name, or add --change-kind to replace the existing one",
                 ));
             }

@@ -4,7 +4,7 @@ use super::run_notes;
 use crate::{
     cluster::{Cluster, Control, bytes_of, request_id},
     commands::{restore::on_agent, stores::verify::test_restore},
-    error::{Result, conflict, fault, invalid},
+    error::{Result, conflict, corrupt, fault, invalid, unavailable},
     output::{self, Format, bytes, count_of},
     progress::Progress,
     rows::JobRow,
@@ -82,10 +82,10 @@ async fn follow_with_reconnects(cluster: &Cluster, job: JobId) -> Result<JobRow>
             Err(fault) => return Err(fault),
         }
         if last_update.elapsed() >= RECONNECT_TIMEOUT {
-            return Err(fault(
-                ErrorKind::Unavailable,
-                format!("no update on job {job} for {} s", RECONNECT_TIMEOUT.as_secs()),
-            )
+            return Err(unavailable(format!(
+                "no update on job {job} for {} s",
+                RECONNECT_TIMEOUT.as_secs()
+            ))
             .with_hint(format!("holdfastctl job watch {job}")));
         }
         tokio::time::sleep(RECONNECT_DELAY).await;
@@ -137,7 +137,7 @@ async fn watch_once(
         let row = JobRow::try_from(current)?;
         if row.id != job {
             let text = format!("requested job {job}, but the controller returned job {}", row.id);
-            return Err(fault(ErrorKind::Corrupt, text));
+            return Err(corrupt(text));
         }
         if row.is_over() {
             return Ok(Some(row));

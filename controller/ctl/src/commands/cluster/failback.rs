@@ -9,7 +9,7 @@ use crate::{
     cli::FormerMemberArgs,
     cluster::{Cluster, bytes_of, retry},
     commands::{recover, stores::takeover},
-    error::{Result, conflict, fault, invalid, lift},
+    error::{Result, conflict, findings, invalid, lift},
     output::{self, count_of},
 };
 use futures::{StreamExt as _, TryStreamExt as _, future::join_all, stream};
@@ -200,7 +200,7 @@ fn check_policies(weaker: &BTreeSet<String>) -> Result<()> {
         message!("warning: {difference}");
     }
     let text = "the backups were imported, but retention stays paused, because the current policies retain less than those of the former members";
-    Err(fault(ErrorKind::Findings, text)
+    Err(findings(text)
         .with_hint("apply the former settings and repeat this command, or repeat it with --accept-policies"))
 }
 
@@ -377,7 +377,7 @@ async fn add_to_catalog(
     {
         message!("warning: {reason}");
     }
-    Err(fault(ErrorKind::Findings, format!("snapshots or WAL pages of {name} that could not be imported: {not_imported}")).with_hint(format!(
+    Err(findings(format!("snapshots or WAL pages of {name} that could not be imported: {not_imported}")).with_hint(format!(
         "keep {path}, from which `holdfastctl recover --from {path} --kit FILE` restores them. Import the other former members \
          and try again, or continue without them: holdfastctl site failback --lost {name}"
     )))

@@ -7,7 +7,7 @@ use crate::{
     cluster::Cluster,
     commands::access::admin::issue,
     context::Context,
-    error::{Result, conflict, denied, fault, invalid, io, lift, lift_display},
+    error::{Result, conflict, denied, fault, invalid, io, lift, lift_display, unavailable},
     output::{self, count_of, short_time},
     prompt,
 };
@@ -200,13 +200,11 @@ fn choose_survivor<'a>(
     best.ok_or_else(|| {
         if rejections.iter().any(|reason| reason.contains(GENERATION_REPLACED)) {
             let text = format!("no controller of the newest generation answers at site {site}: {}", rejections.join("; "));
-            return fault(ErrorKind::Unavailable, text).with_hint(
+            return unavailable(text).with_hint(
                 "start the controllers of the newest generation. If they are lost, add --after-generation with its number",
             );
         }
-        fault(
-            ErrorKind::Unavailable,
-            format!("no controller at site {site} answers: {}", rejections.join("; ")),
+        unavailable(format!("no controller at site {site} answers: {}", rejections.join("; ")),
         )
         .with_hint("start one, or specify its address with --address")
     })

@@ -19,7 +19,7 @@ use crate::{
     cli::RestoreArgs,
     cluster::Cluster,
     commands::backup::group,
-    error::{Result, fault, invalid},
+    error::{Result, corrupt, fault, invalid, not_found},
     output::{self, Format, short_time},
     rows::GroupRunRow,
 };
@@ -256,11 +256,8 @@ fn select_run<'r>(
             (None, None) => format!("group {name} has no good run"),
         };
         let reason = skipped.map(|run| format!("; {}", escape(&run.summary())));
-        return Err(fault(
-            ErrorKind::NotFound,
-            problem + reason.as_deref().unwrap_or_default(),
-        )
-        .with_hint(format!("holdfastctl get group-runs {name}")));
+        return Err(not_found(problem + reason.as_deref().unwrap_or_default())
+            .with_hint(format!("holdfastctl get group-runs {name}")));
     };
     Ok((run, skipped))
 }
@@ -318,7 +315,7 @@ async fn check_snapshots(
     for member in &run.members {
         let Some(id) = member.snapshot else {
             let text = format!("run {} has no snapshot of {}", run.number, member.source);
-            return Err(fault(ErrorKind::Corrupt, text));
+            return Err(corrupt(text));
         };
         let row = cluster.snapshot(id).await?;
         if row.source != member.source {
@@ -326,7 +323,7 @@ async fn check_snapshots(
                 "snapshot {id} of run {} does not belong to {}",
                 run.number, member.source
             );
-            return Err(fault(ErrorKind::Corrupt, text));
+            return Err(corrupt(text));
         }
         // A user without the vault's keys cannot open the snapshot, but may still have an agent restore it.
         let is_keyless =

@@ -5,12 +5,12 @@ use crate::{
     cli::RestoreArgs,
     cluster::Cluster,
     commands::backup::job,
-    error::{Result, fault},
+    error::{Result, unsupported},
     output::{self, Format},
     rows::{CheckFinding, ClusterReportRow, JobRow},
 };
 use holdfast_client::restore::{AgentRestore, RestorePlan};
-use holdfast_core::{ErrorKind, message};
+use holdfast_core::message;
 use holdfast_proto::job_state;
 use holdfast_restore::postgres::RETURN_TO_PRODUCTION;
 
@@ -29,7 +29,7 @@ pub(super) async fn run(
         finish(finished, format)?;
         if args.target.production && is_isolated {
             let text = "an isolated copy was restored, because the agent or the controller does not support --production";
-            return Err(fault(ErrorKind::Unsupported, text).with_hint(RETURN_TO_PRODUCTION));
+            return Err(unsupported(text).with_hint(RETURN_TO_PRODUCTION));
         }
         return Ok(());
     }

@@ -1,7 +1,7 @@
 //! Starts the server on a restored PostgreSQL cluster.
 
 use crate::{
-    error::{Result, fault, lift},
+    error::{Result, fault, internal, lift},
     rows::ClusterReportRow,
 };
 use holdfast_client::restore::LocalOutcome;
@@ -93,7 +93,7 @@ pub(crate) async fn start_and_wait(start: Start, stop: Arc<AtomicBool>) -> Resul
         }
     };
     // The outer error is a failure of the blocking task; the inner one is a failure to start the server.
-    let started = started.map_err(|error| fault(ErrorKind::Internal, error.to_string()))?;
+    let started = started.map_err(|error| internal(error.to_string()))?;
     started.map_err(|error| match error {
         // Replace the usual hint for an interrupted restore: this restore is complete, and the server keeps running.
         RestoreError::Interrupted => fault(

@@ -1,7 +1,7 @@
 //! Describes a restored PostgreSQL cluster and determines the exit code, for local and agent restores alike.
 
 use crate::{
-    error::{Result, fault},
+    error::{Result, fault, internal},
     output::count_of,
     rows::{ClusterReportRow, DamagedBlock, RecoveryRow, ServerRow},
 };
@@ -38,7 +38,7 @@ pub(super) fn describe(
             .with_hint("fix the cause and repeat the command with --in-place, or choose another snapshot"));
     }
     if !dry_run && !cluster.complete {
-        return Err(fault(ErrorKind::Internal, "the restore is incomplete"));
+        return Err(internal("the restore is incomplete"));
     }
     describe_recovery(cluster, lines);
     if cluster.complete {

@@ -7,7 +7,7 @@ pub(crate) mod test_restore;
 use crate::{
     cluster::Cluster,
     commands::{apply, data::Opener, get},
-    error::{Result, denied, fault, lift, not_found},
+    error::{Result, denied, fault, lift, not_found, unavailable},
     output::{self, Format, bytes, count_of},
     progress::Ticker,
     rows::{SnapshotRow, id},
@@ -233,12 +233,7 @@ async fn verify_stores(
         findings,
         healed,
         notes,
-    } = summary.ok_or_else(|| {
-        fault(
-            ErrorKind::Unavailable,
-            "the controller ended the verification before it was complete",
-        )
-    })?;
+    } = summary.ok_or_else(|| unavailable("the controller ended the verification before it was complete"))?;
     (report.packs, report.pack_bytes, report.objects) = (packs, pack_bytes, objects);
     (report.healed, report.copies) = (healed, notes);
     report.findings_count = report.findings_count.max(findings);

@@ -5,7 +5,7 @@ use crate::{
     cli::UndoArgs,
     cluster::{Cluster, bytes_of},
     commands::{backup::job, restore::by_kind::submit},
-    error::{Result, fault, invalid, lift, lift_display},
+    error::{Result, fault, internal, invalid, lift, lift_display, not_found, unsupported},
     rows::JobRow,
 };
 use holdfast_client::data::Opener;
@@ -48,7 +48,7 @@ pub(super) async fn prepare(cluster: &Cluster, args: &UndoArgs, id: SnapshotId) 
     let index = rows.iter().position(|row| row.id == id);
     let Some([first, second, later @ ..]) = index.map(|index| &rows[index..]) else {
         let text = format!("the backups of {source} do not contain event {event}");
-        return Err(fault(ErrorKind::NotFound, text).with_hint(format!("holdfastctl events {source}")));
+        return Err(not_found(text).with_hint(format!("holdfastctl events {source}")));
     };
     let opener = Opener::new(cluster).await?;
     let (snapshot, mut previous) = (opener.open(first).await?, opener.open(second).await?);
@@ -146,11 +146,7 @@ async fn require_files(snapshot: &Snapshot, restore: &str) -> Result<()> {
     let Some(hint) = kind.and_then(|kind| holdfast_specs::snapshots(kind.as_str()).undo_hint) else {
         return Err(invalid("this source has no events about deleted files"));
     };
-    Err(fault(
-        ErrorKind::Unsupported,
-        "the events of volumes and buckets cannot be undone in place",
-    )
-    .with_hint(hint(restore)))
+    Err(unsupported("the events of volumes and buckets cannot be undone in place").with_hint(hint(restore)))
 }
 
 impl Prepared {
@@ -195,11 +191,7 @@ impl Prepared {
                     "upgrade it, or restore every missing file, including moved ones: {restore} --agent {agent} \
                      --in-place --only-missing --strip-prefix {dir} --to {dir}"
                 );
-                return Err(fault(
-                    ErrorKind::Unsupported,
-                    format!("agent {agent} does not support undo"),
-                )
-                .with_hint(hint));
+                return Err(unsupported(format!("agent {agent} does not support undo")).with_hint(hint));
             }
             job::outcome(&job).map_err(|fault| match fault.kind {
                 ErrorKind::Denied => {
@@ -207,10 +199,7 @@ impl Prepared {
                 }
                 _ => fault,
             })?;
-            return Err(fault(
-                ErrorKind::Internal,
-                format!("job {} reported no result", job.id),
-            ));
+            return Err(internal(format!("job {} reported no result", job.id)));
         };
         let paths = found(RECREATED_FINDING);
         let omitted = Some(kept.saturating_sub(paths.len() as u64)).filter(|count| *count > 0);

@@ -4,7 +4,7 @@ use crate::{
     address::{Address, At},
     cli::UndoArgs,
     cluster::Cluster,
-    error::{Result, fault, invalid, io, lift},
+    error::{Result, conflict, internal, invalid, io, lift, not_found, unsupported},
     output::short_time,
 };
 use holdfast_client::{
@@ -89,14 +89,12 @@ pub(super) async fn locate(cluster: &Cluster, args: &UndoArgs) -> Result<Located
     let database = incident.database.as_deref().or(server.database.as_deref());
     let advice = Advice::new(args, url, database.unwrap_or("NAME").to_owned());
     let Some(first) = incident.steps.first().map(|step| step.first) else {
-        return Err(fault(
-            ErrorKind::Unsupported,
-            "a dropped database is not undone, but restored",
-        )
-        .with_hint(format!(
-            "run this command, with --as NAME or --replace if the database was created again: {}",
-            advice.restore_database()
-        )));
+        return Err(
+            unsupported("a dropped database is not undone, but restored").with_hint(format!(
+                "run this command, with --as NAME or --replace if the database was created again: {}",
+                advice.restore_database()
+            )),
+        );
     };
 
     let started = Instant::now();
@@ -113,10 +111,7 @@ pub(super) async fn locate(cluster: &Cluster, args: &UndoArgs) -> Result<Located
     let chosen = choose(cluster, &address, true, false, &recovery).await?;
     let backup = Backup::find(&chosen.snapshot).await.map_err(lift)?;
     let (Some(backup), Some(recover_to)) = (backup, chosen.recover_to) else {
-        return Err(fault(
-            ErrorKind::NotFound,
-            "no physical backup precedes the event",
-        ));
+        return Err(not_found("no physical backup precedes the event"));
     };
     let (undone_at, is_recurring) = (incident.undone_at, incident.is_recurring);
     let options = Options {
@@ -147,11 +142,10 @@ pub(super) async fn locate(cluster: &Cluster, args: &UndoArgs) -> Result<Located
         )));
     }
     if is_recurring && !args.recurring {
-        return Err(fault(
-            ErrorKind::Conflict,
-            "the event is a run of a recurring job, so it is probably no accident",
-        )
-        .with_hint("to undo it anyway, repeat the command with --recurring"));
+        return Err(
+            conflict("the event is a run of a recurring job, so it is probably no accident")
+                .with_hint("to undo it anyway, repeat the command with --recurring"),
+        );
     }
     let parent = std::env::var_os("TMPDIR").unwrap_or_else(|| TEMPORARY_DIR.into());
     let request = Request {
@@ -217,9 +211,7 @@ impl Prepared {
                 conflicts: conflicts.as_deref(),
             })
         });
-        let outcome = applying
-            .await
-            .map_err(|_| fault(ErrorKind::Internal, "the undo's thread failed"))?;
+        let outcome = applying.await.map_err(|_| internal("the undo's thread failed"))?;
         outcome.map_err(|error| match lift(error) {
             fault if fault.kind == ErrorKind::Timeout => fault.with_hint(
                 "repeat the command when the other transaction has ended, or with a longer --lock-timeout",

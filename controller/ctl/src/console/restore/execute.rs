@@ -11,7 +11,7 @@ use crate::{
         access::audit::report_restore,
         restore::{by_kind, description::Description, start_server},
     },
-    error::{Result, fault},
+    error::{Result, conflict, unavailable},
     rows::{ClusterReportRow, JobRow},
 };
 use holdfast_client::restore::{LocalRestore, Work, with_spool_hint};
@@ -147,9 +147,7 @@ async fn restore_locally(
     let is_dry_run = options.dry_run;
     let outcome = restore.run(options).await;
     if is_outdated.load(Relaxed) {
-        return Err(fault(
-            ErrorKind::Conflict,
-            "The target has changed since the preview, so other files would be replaced. Nothing was restored.",
+        return Err(conflict("The target has changed since the preview, so other files would be replaced. Nothing was restored.",
         )
         .with_hint("Preview the restore again."));
     }
@@ -201,7 +199,7 @@ pub(super) async fn cancel(cluster: &Cluster, state: State) -> Result<()> {
             };
             cluster.call(Control::cancel_job, &request).await?;
         }
-        _ => return Err(fault(ErrorKind::Conflict, "This restore is not running.")),
+        _ => return Err(conflict("This restore is not running.")),
     }
     Ok(())
 }
@@ -252,12 +250,7 @@ async fn job_view(cluster: &Cluster, id: JobId) -> Result<Value> {
         .map(JobRow::try_from)
         .transpose()?
         .filter(|row| row.id == id);
-    let mut row = row.ok_or_else(|| {
-        fault(
-            ErrorKind::Unavailable,
-            format!("the controller did not report job {id}"),
-        )
-    })?;
+    let mut row = row.ok_or_else(|| unavailable(format!("the controller did not report job {id}")))?;
     if row.is_over() {
         // This finding is a bare time for recovery plans. The result already reports where the replay ended.
         row.findings

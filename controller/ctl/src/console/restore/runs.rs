@@ -1,7 +1,7 @@
 //! The previews and restores since the console started, and their states. They are kept only in memory.
 
 use super::{preview::Preview, task::Task};
-use crate::error::{Result, fault};
+use crate::error::{Result, fault, not_found};
 use holdfast_core::{ErrorKind, JobId};
 use holdfast_net::Fault;
 use holdfast_restore::Progress;
@@ -159,7 +159,7 @@ impl Runs {
 /// Looks up a run, and marks its preview as expired if it is too old.
 fn find(runs: &mut BTreeMap<u64, Run>, id: u64) -> Result<&mut Run> {
     let run = runs.get_mut(&id).ok_or_else(|| {
-        fault(ErrorKind::NotFound, "The console no longer has this restore.")
+        not_found("The console no longer has this restore.")
             .with_hint("Restores on agents are listed with the jobs.")
     })?;
     if matches!(&run.state, State::Previewed(_, at) if at.elapsed() > PREVIEW_LIFETIME) {

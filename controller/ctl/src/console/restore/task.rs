@@ -5,10 +5,10 @@ use crate::{
         logs::LogRestore,
         restore::{by_kind::KindRestore, description::Description},
     },
-    error::{Result, fault},
+    error::{Result, internal},
 };
 use holdfast_client::restore::{Prepared, Work};
-use holdfast_core::{ErrorKind, Name};
+use holdfast_core::Name;
 use holdfast_proto::v1;
 use holdfast_restore::plan::Plan;
 use std::sync::{
@@ -48,7 +48,7 @@ pub(super) async fn restore_logs(
     let runtime = tokio::runtime::Handle::current();
     tokio::task::spawn_blocking(move || runtime.block_on(restore.run(dry_run, cancel)))
         .await
-        .map_err(|error| fault(ErrorKind::Internal, error.to_string()))?
+        .map_err(|error| internal(error.to_string()))?
 }
 
 struct CancelOnDrop(Arc<AtomicBool>);

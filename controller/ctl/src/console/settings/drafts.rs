@@ -4,7 +4,7 @@ use super::{super::failure::Failure, preview::Preview};
 use crate::{
     cluster::Cluster,
     commands::apply::ChangeSet,
-    error::{Result, fault},
+    error::{Result, conflict, not_found},
 };
 use holdfast_core::ErrorKind;
 use holdfast_net::Fault;
@@ -85,7 +85,7 @@ impl Drafts {
 
     fn find(&self, id: u64) -> Result<Arc<Mutex<Draft>>> {
         let draft = self.0.lock().get(&id).cloned();
-        draft.ok_or_else(|| fault(ErrorKind::NotFound, "The console no longer has this change."))
+        draft.ok_or_else(|| not_found("The console no longer has this change."))
     }
 }
 
@@ -104,8 +104,9 @@ impl Draft {
                     "The settings of {} have changed since the preview, so it was not applied.",
                     shown.title
                 );
-                return Err(fault(ErrorKind::Conflict, text)
-                    .with_hint("Edit the current settings, and preview the change again."));
+                return Err(
+                    conflict(text).with_hint("Edit the current settings, and preview the change again.")
+                );
             }
         }
         let outcome = set.apply(cluster, |_| {}).await?;

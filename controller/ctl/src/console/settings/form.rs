@@ -7,9 +7,8 @@ use super::{
 use crate::{
     cluster::Cluster,
     commands::{apply::BucketCredentials, get},
-    error::{Result, fault, lift_display},
+    error::{Result, conflict, lift_display, not_found},
 };
-use holdfast_core::ErrorKind;
 use minijinja::{Value, context, value::Serde};
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
@@ -56,12 +55,7 @@ impl Input {
             return Ok(input);
         }
         let object = objects::find(cluster, kind, name).await?;
-        let object = object.ok_or_else(|| {
-            fault(
-                ErrorKind::NotFound,
-                format!("{} {name} does not exist.", kind.name()),
-            )
-        })?;
+        let object = object.ok_or_else(|| not_found(format!("{} {name} does not exist.", kind.name())))?;
         let document = &object.document;
         let source_kind = source_kinds().find(|key| document.get(key).is_some());
         input.set("edit", name);
@@ -85,13 +79,10 @@ impl Input {
         }
         match objects::find(cluster, kind, name).await? {
             Some(object) if object.version() == self.get("version") => Ok(Some(object)),
-            _ => Err(fault(
-                ErrorKind::Conflict,
-                format!(
-                    "{} {name} has been changed or deleted since this form was opened.",
-                    kind.name()
-                ),
-            )
+            _ => Err(conflict(format!(
+                "{} {name} has been changed or deleted since this form was opened.",
+                kind.name()
+            ))
             .with_hint("Select \"Discard edits\" to load its current settings.")),
         }
     }

@@ -12,9 +12,8 @@ use crate::{
         stores::add::copy_plan,
     },
     document::{self, Document},
-    error::{Result, fault, invalid},
+    error::{Result, conflict, invalid},
 };
-use holdfast_core::ErrorKind;
 use holdfast_policy::StoreDocument;
 use minijinja::{Value, context, value::Serde};
 
@@ -44,11 +43,8 @@ pub(super) async fn create(cluster: &Cluster, kind: Kind, input: &Input) -> Resu
         return Err(invalid("The name cannot be changed."));
     }
     let exists = || {
-        fault(
-            ErrorKind::Conflict,
-            format!("{} {name} already exists.", kind.name()),
-        )
-        .with_hint("Choose another name, or edit the existing one.")
+        conflict(format!("{} {name} already exists.", kind.name()))
+            .with_hint("Choose another name, or edit the existing one.")
     };
     if is_new && objects::find(cluster, kind, &name).await?.is_some() {
         return Err(exists());

@@ -4,7 +4,7 @@
 //! has several logs after a takeover, and after a rollback or a forced failover made a log diverge.
 
 use super::summary::Summary;
-use crate::error::{Result, fault, findings, lift, lift_display};
+use crate::error::{Result, corrupt, findings, lift, lift_display};
 use holdfast_core::{ErrorKind, HasKind as _, count_of, limits, message};
 use holdfast_net::{
     audit::Head,
@@ -97,10 +97,7 @@ impl StoredAudit {
         let bytes = self.store.get(&name, COPY_MAX).await.map_err(lift)?;
         match Object::open(*id, &bytes, &self.kit) {
             Ok(Object::Segment(segment)) => Ok(Some(segment)),
-            _ => Err(fault(
-                ErrorKind::Corrupt,
-                format!("{name} changed while it was being read"),
-            )),
+            _ => Err(corrupt(format!("{name} changed while it was being read"))),
         }
     }
 

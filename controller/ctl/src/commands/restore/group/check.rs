@@ -9,7 +9,7 @@ use crate::{
         backup::job,
         restore::{Method, by_kind, plan, report, request},
     },
-    error::{Result, fault, lift},
+    error::{Result, conflict, denied, lift, not_found},
 };
 use holdfast_client::restore::{Work, prepare_without_keys, with_spool_hint};
 use holdfast_core::{ErrorKind, JobId, Name, UnixMillis, VaultId};
@@ -42,7 +42,7 @@ pub(super) async fn check(
     let planned = plan(cluster, address.clone(), args).await?;
     if member.replay_to.is_some() && !replays_to_time(&planned) {
         let text = "its WAL or replication stream is no longer available";
-        return Err(fault(ErrorKind::NotFound, text));
+        return Err(not_found(text));
     }
     let mut complete_until = planned.snapshot.root().clear.started_at;
     match (&planned.method, &args.agent) {
@@ -128,7 +128,7 @@ fn require_dry_run(args: &RestoreArgs) -> Result<()> {
         return Ok(());
     }
     let text = "the chosen snapshot is not a PostgreSQL backup, unlike the one in the group's run";
-    Err(fault(ErrorKind::Conflict, text))
+    Err(conflict(text))
 }
 
 /// Fails unless the agent is in the vault, whose keys it needs.
@@ -139,11 +139,8 @@ async fn check_vault(cluster: &Cluster, name: &Name, vault: VaultId) -> Result<(
         .await?;
     match agents.iter().find(|agent| agent.name == name.as_str()) {
         Some(agent) if agent.vault == bytes_of(vault.as_bytes()) => Ok(()),
-        Some(_) => Err(fault(
-            ErrorKind::Denied,
-            format!("agent {name} is not in the vault of this source"),
-        )),
-        None => Err(fault(ErrorKind::NotFound, format!("agent {name} does not exist"))),
+        Some(_) => Err(denied(format!("agent {name} is not in the vault of this source"))),
+        None => Err(not_found(format!("agent {name} does not exist"))),
     }
 }
 

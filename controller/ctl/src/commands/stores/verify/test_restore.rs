@@ -5,7 +5,7 @@ use crate::{
     address::Address,
     cluster::{Cluster, Control, bytes_of, job_id, request_id},
     commands::backup::job,
-    error::{Result, fault, internal},
+    error::{Result, findings, internal},
     output::{self, Format, count_of},
     rows::{CheckFinding, JobRow},
 };
@@ -13,7 +13,7 @@ use holdfast_client::{
     latest::Purpose,
     restore::{RecoveryOptions, choose_to, recovery_spec},
 };
-use holdfast_core::{ErrorKind, JobId, Name, message};
+use holdfast_core::{JobId, Name, message};
 use holdfast_proto::v1;
 use serde::Serialize;
 
@@ -74,11 +74,10 @@ pub(in crate::commands) fn finish(job: JobRow, format: Format) -> Result<()> {
     }
     match report.findings {
         0 => Ok(()),
-        count => Err(fault(
-            ErrorKind::Findings,
-            format!("{}: {} found", job.source, count_of(count, "problem")),
-        )
-        .with_hint(format!("holdfastctl describe jobs {}", job.id))),
+        count => Err(
+            findings(format!("{}: {} found", job.source, count_of(count, "problem")))
+                .with_hint(format!("holdfastctl describe jobs {}", job.id)),
+        ),
     }
 }
 
