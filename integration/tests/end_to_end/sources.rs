@@ -3,6 +3,7 @@
 mod bucket;
 pub(super) mod commands;
 mod contract;
+mod example;
 mod git;
 pub(super) mod kubernetes;
 mod logs;

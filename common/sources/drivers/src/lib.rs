@@ -11,10 +11,10 @@ use holdfast_engine::{
 use holdfast_restore_core::{Snapshot, client::ClientDriver, replay::Position};
 
 macro_rules! drivers {
-    ($($driver:ident,)*) => {
-        static AGENT: &[(&str, &dyn AgentDriver)] = &[$(($driver::KIND, &$driver::Driver)),*];
-        static SETUP: Setups = &[$(($driver::KIND, &$driver::Driver)),*];
-        static CLIENT: &[(&str, &dyn ClientDriver)] = &[$(($driver::KIND, &$driver::Driver)),*];
+    ($($(#[$cfg:meta])? $driver:ident,)*) => {
+        static AGENT: &[(&str, &dyn AgentDriver)] = &[$($(#[$cfg])? ($driver::KIND, &$driver::Driver)),*];
+        static SETUP: Setups = &[$($(#[$cfg])? ($driver::KIND, &$driver::Driver)),*];
+        static CLIENT: &[(&str, &dyn ClientDriver)] = &[$($(#[$cfg])? ($driver::KIND, &$driver::Driver)),*];
     };
 }
 
@@ -30,6 +30,8 @@ drivers! {
     holdfast_driver_bucket,
     holdfast_driver_logs,
     holdfast_driver_command,
+    #[cfg(feature = "example")]
+    holdfast_driver_example,
 }
 
 fn find<T: Copy>(table: &[(&str, T)], kind: &str) -> Option<T> {

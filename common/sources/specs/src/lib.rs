@@ -7,14 +7,14 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 /// Defines the list and [`Settings`]. Each crate exports `KIND`, `DESCRIPTOR` and `Settings`.
 macro_rules! kinds {
-    ($($variant:ident => $spec:ident,)*) => {
-        static DESCRIPTORS: &[&Descriptor] = &[$(&$spec::DESCRIPTOR),*];
+    ($($(#[$cfg:meta])? $variant:ident => $spec:ident,)*) => {
+        static DESCRIPTORS: &[&Descriptor] = &[$($(#[$cfg])? &$spec::DESCRIPTOR),*];
 
         /// The settings of a source of any kind. The kind's name is not serialised.
         #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
         #[serde(untagged)]
         pub enum Settings {
-            $(#[doc = concat!("See [`", stringify!($spec), "`].")] $variant($spec::Settings),)*
+            $($(#[$cfg])? #[doc = concat!("See [`", stringify!($spec), "`].")] $variant($spec::Settings),)*
         }
 
         impl Settings {
@@ -25,8 +25,8 @@ macro_rules! kinds {
             /// The kind is unknown, or its type rejects the input.
             pub fn read<'de, D: Deserializer<'de>>(kind: &str, input: D) -> Result<Option<Self>, D::Error> {
                 match kind {
-                    $($spec::KIND => Ok(Option::deserialize(input)?.map(Self::$variant)),)*
-                    _ => Err(serde::de::Error::unknown_field(kind, &[$($spec::KIND),*])),
+                    $($(#[$cfg])? $spec::KIND => Ok(Option::deserialize(input)?.map(Self::$variant)),)*
+                    _ => Err(serde::de::Error::unknown_field(kind, &[$($(#[$cfg])? $spec::KIND),*])),
                 }
             }
 
@@ -34,7 +34,7 @@ macro_rules! kinds {
             #[must_use]
             pub fn kind(&self) -> &'static str {
                 match self {
-                    $(Self::$variant(_) => $spec::KIND,)*
+                    $($(#[$cfg])? Self::$variant(_) => $spec::KIND,)*
                 }
             }
 
@@ -42,7 +42,7 @@ macro_rules! kinds {
             #[must_use]
             pub fn inner(&self) -> &dyn SourceSettings {
                 match self {
-                    $(Self::$variant(settings) => settings,)*
+                    $($(#[$cfg])? Self::$variant(settings) => settings,)*
                 }
             }
         }
@@ -60,11 +60,18 @@ kinds! {
     Bucket => holdfast_bucket_spec,
     Logs => holdfast_logs_spec,
     Command => holdfast_command_spec,
+    #[cfg(feature = "example")]
+    Example => holdfast_example_spec,
 }
+
+/// Test builds list the example kind only while this variable is set, so that other tests see the released help and forms.
+const EXAMPLE_VARIABLE: &str = "HOLDFAST_TEST_EXAMPLE_KIND";
 
 /// All kinds, in the order in which help and forms list them.
 pub fn all() -> impl Iterator<Item = &'static Descriptor> + Clone {
-    DESCRIPTORS.iter().copied()
+    let is_listed =
+        |kind: &&Descriptor| kind.name != "example" || std::env::var_os(EXAMPLE_VARIABLE).is_some();
+    DESCRIPTORS.iter().copied().filter(is_listed)
 }
 
 /// Returns the descriptor of a kind, or `None` if this version does not have the kind.
