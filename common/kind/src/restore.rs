@@ -34,6 +34,12 @@ impl Restore {
         console: Console::DEFAULT,
     };
 
+    /// Whether the kind has no snapshots, but only a journal of log records.
+    #[must_use]
+    pub fn is_log(&self) -> bool {
+        self.directory.is_none()
+    }
+
     /// Whether the kind's help topic lists this long option of `holdfastctl restore`, such as `key-prefix`.
     #[must_use]
     pub fn accepts(&self, option: &str) -> bool {

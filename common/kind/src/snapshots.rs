@@ -13,8 +13,6 @@ pub struct Snapshots {
     pub content: Content,
     /// What a source with these settings contributes to an application.
     pub role: fn(settings: &Value) -> Role,
-    /// Whether the kind has no snapshots, but only a journal of log records.
-    pub is_log: bool,
     /// The directory that has one file for each object of a cluster, if `restore --group --into` applies to the kind.
     pub objects_dir: Option<&'static str>,
     /// Explains how to recover the files that an event deleted, if `undo` cannot restore them in place. `restore` is the
@@ -31,7 +29,6 @@ impl Snapshots {
         data_kind: DataKind::Other,
         content: Content::State,
         role: |_| Role::Other,
-        is_log: false,
         objects_dir: None,
         undo_hint: None,
         run_start: |_| None,

@@ -146,13 +146,7 @@ pub(crate) async fn plans(cluster: &Cluster) -> Result<Vec<PlanRow>> {
 
 /// Refuses `--consistent` if the controller would ignore it.
 pub(crate) async fn require_support(cluster: &Cluster, consistent: Option<bool>) -> Result<()> {
-    let request = v1::ListRecoveryPlansRequest::default();
-    if consistent != Some(true)
-        || cluster
-            .call(Control::list_recovery_plans, &request)
-            .await?
-            .has_successors
-    {
+    if consistent != Some(true) || has_successors(cluster).await? {
         return Ok(());
     }
     Err(unsupported("--consistent needs cluster level 7")

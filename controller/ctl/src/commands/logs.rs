@@ -56,7 +56,7 @@ pub(crate) async fn run(cluster: &Cluster, args: &LogsArgs) -> Result<()> {
     let query = query_of(args)?;
     let sources = apply::sources(cluster).await?;
     match sources.iter().find(|row| row.name == args.source) {
-        Some(row) if holdfast_specs::snapshots(&row.kind).is_log => {}
+        Some(row) if is_log_kind(&row.kind) => {}
         Some(row) => {
             return Err(invalid(format!(
                 "{} is a {} source, not a log source",
@@ -87,12 +87,16 @@ pub(crate) async fn is_log_source(cluster: &Cluster, source: &SourceRef) -> bool
     let sources = apply::sources(cluster).await.unwrap_or_default();
     sources
         .iter()
-        .any(|row| row.name == *source && holdfast_specs::snapshots(&row.kind).is_log)
+        .any(|row| row.name == *source && is_log_kind(&row.kind))
+}
+
+fn is_log_kind(name: &str) -> bool {
+    holdfast_specs::find(name).is_some_and(|kind| kind.restore.is_log())
 }
 
 /// The name of the kind that stores logs. A journal does not record the kind of its source.
 fn kind_name() -> &'static str {
-    let found = holdfast_specs::all().find(|kind| kind.snapshots.is_log);
+    let found = holdfast_specs::all().find(|kind| kind.restore.is_log());
     found.map_or("", |kind| kind.name)
 }
 

@@ -12,7 +12,7 @@ pub(super) fn rules(kind: &str) -> &'static Restore {
 pub(super) fn traits(rules: &Restore) -> Value {
     context! {
         options => rules.help.options.split(' ').map(str::to_owned).collect::<Value>(),
-        is_log => rules.directory.is_none(),
+        is_log => rules.is_log(),
         replays_stream => rules.replays_stream,
         starts_server => rules.starts_server(),
         ..Value::from(Serde(&rules.console))

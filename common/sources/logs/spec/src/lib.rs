@@ -4,7 +4,6 @@
 
 mod restore;
 mod settings;
-mod snapshots;
 
 pub use settings::{JournaldSettings, Settings};
 
@@ -15,7 +14,7 @@ pub const KIND: &str = "logs";
 pub static DESCRIPTOR: holdfast_kind::Descriptor = holdfast_kind::Descriptor {
     name: KIND,
     document: settings::DOCUMENT,
-    snapshots: snapshots::SNAPSHOTS,
+    snapshots: holdfast_kind::snapshots::Snapshots::DEFAULT,
     protect: holdfast_kind::protect::Protect::DEFAULT,
     restore: restore::RESTORE,
 };
