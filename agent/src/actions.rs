@@ -20,7 +20,7 @@ use crate::sources;
 use holdfast_engine::{
     config::actions,
     error::{AgentError, Result},
-    job_context::{JobContext, Phase},
+    job_context::{JobContext, Phase, succeeded},
 };
 use holdfast_proto::v1::{ActionWork, JobResult, action_work::Action};
 use std::time::Duration;
@@ -59,9 +59,5 @@ pub(crate) async fn run(context: &JobContext, work: &ActionWork) -> Result<JobRe
             ));
         }
     };
-    Ok(JobResult {
-        state: "succeeded".into(),
-        findings: sources::findings("result", vec![summary]).collect(),
-        ..JobResult::default()
-    })
+    Ok(succeeded(sources::findings("result", vec![summary])))
 }

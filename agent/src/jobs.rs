@@ -589,10 +589,7 @@ fn backup_work(work: &BackupWork) -> Result<Work> {
 
 fn source_of(offer: &JobOffer) -> Result<SourceRef> {
     let source = offer.source.clone().unwrap_or_default();
-    let parse = |text: &str| {
-        text.parse()
-            .map_err(|e: holdfast_core::NameError| AgentError::Invalid(e.to_string()))
-    };
+    let parse = |text: &str| text.parse().map_err(AgentError::invalid);
     Ok(SourceRef {
         agent: parse(&source.agent)?,
         source: parse(&source.source)?,

@@ -78,10 +78,7 @@ pub(crate) async fn join_as(request: &Join, name: Option<&Name>) -> Result<(Memb
         Some(vault) => vault,
         None => {
             let vault_name = response.vault_name.parse::<Name>();
-            (
-                keys.vault(),
-                vault_name.map_err(|error| AgentError::Invalid(error.to_string()))?,
-            )
+            (keys.vault(), vault_name.map_err(AgentError::invalid)?)
         }
     };
     if keys.vault() != vault {
@@ -111,7 +108,7 @@ pub(crate) async fn join_as(request: &Join, name: Option<&Name>) -> Result<(Memb
     )?;
     tls.save(&layout.tls())?;
     // Written last, because its presence shows that all other files exist.
-    let text = serde_json::to_vec_pretty(&membership).map_err(|e| AgentError::Internal(e.to_string()))?;
+    let text = serde_json::to_vec_pretty(&membership).map_err(AgentError::internal)?;
     durable::write(&layout.membership(), &text, private)?;
     let written = write_config(request)?;
     Ok((membership, written))

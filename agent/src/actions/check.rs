@@ -1,7 +1,7 @@
 //! Repeats the check of a `[check.NAME]` section until it passes. Errors contain no text from the response.
 
 use crate::restore::test_restore::drill::directory;
-use holdfast_core::{ErrorKind, count_of};
+use holdfast_core::count_of;
 use holdfast_driver_dump::restore::bin_dirs;
 use holdfast_engine::{
     blocking::blocking,
@@ -9,7 +9,7 @@ use holdfast_engine::{
     error::{AgentError, Result},
     job_context::JobContext,
 };
-use holdfast_net::{Fault, durable};
+use holdfast_net::durable;
 use holdfast_redis::topology::Topology;
 use reqwest::{Certificate, Url, redirect};
 use std::{
@@ -66,7 +66,7 @@ pub(super) async fn run(
         "[check.{name}] did not pass within {} s: {last_failure}",
         timeout.as_secs_f64()
     );
-    Err(Fault::new(ErrorKind::Timeout, message).into())
+    Err(AgentError::timeout(message))
 }
 
 /// Fails if the check could not run. It connects to nothing.

@@ -2,7 +2,6 @@
 
 use super::replica::Replica;
 use crate::restore::job::journal;
-use holdfast_core::ErrorKind;
 use holdfast_driver_postgres::{
     restore::{self as postgres, StandbyGap, StandbyPosition},
     source::will_confirm,
@@ -11,8 +10,8 @@ use holdfast_engine::{
     config::actions::StandbyConfig,
     error::{AgentError, Result, error_with_hint},
     job_context::JobContext,
+    sources,
 };
-use holdfast_net::Fault;
 use holdfast_proto::v1::CheckFinding;
 use std::time::Duration;
 
@@ -35,7 +34,7 @@ impl Obstacles {
     pub async fn find(context: &JobContext, section: &StandbyConfig, replica: &Replica) -> Result<Self> {
         refuse_unpromotable(section, replica)?;
         let compared = tokio::time::timeout(ARCHIVE_TIMEOUT, compare_with_archive(context, section)).await;
-        let compared = compared.unwrap_or_else(|_| Err(Fault::new(ErrorKind::Timeout, "timed out").into()));
+        let compared = compared.unwrap_or_else(|_| Err(AgentError::timeout("timed out")));
         let unchecked = compared.as_ref().err().map(|error| {
             finding(
                 format!(
@@ -109,7 +108,7 @@ fn refuse_unpromotable(section: &StandbyConfig, replica: &Replica) -> Result<()>
     } else {
         return Ok(());
     };
-    Err(Fault::new(ErrorKind::Conflict, message).into())
+    Err(AgentError::conflict(message))
 }
 
 async fn compare_with_archive(context: &JobContext, section: &StandbyConfig) -> Result<StandbyGap> {
@@ -135,9 +134,5 @@ async fn compare_with_archive(context: &JobContext, section: &StandbyConfig) -> 
 }
 
 fn finding(why: String, fix: String) -> CheckFinding {
-    CheckFinding {
-        what: "promotion".into(),
-        why,
-        fix,
-    }
+    sources::finding("promotion", why, fix)
 }

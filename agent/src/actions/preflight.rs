@@ -22,9 +22,9 @@ use holdfast_engine::{
     blocking::blocking,
     config::actions,
     error::{AgentError, Result, error_with_hint},
-    job_context::JobContext,
+    job_context::{JobContext, succeeded},
+    sources::finding,
 };
-use holdfast_net::Fault;
 use holdfast_policy::RestoreStep;
 use holdfast_process::RunAs;
 use holdfast_proto::v1::{
@@ -74,11 +74,7 @@ pub(super) async fn run(context: &JobContext, steps: &[StepRequirement]) -> Resu
                 preflight.obstacles.retain(|obstacle| *obstacle != text);
                 // By convention, a message has the form "problem; remedy".
                 let (why, fix) = text.split_once("; ").unwrap_or((text.as_str(), ""));
-                findings.push(CheckFinding {
-                    what: step.step.clone(),
-                    why: why.into(),
-                    fix: fix.into(),
-                });
+                findings.push(finding(step.step.clone(), why, fix));
             }
         }
         // Obstacles are marked with a prefix, because only the controller knows whether an earlier step may remove
@@ -88,17 +84,14 @@ pub(super) async fn run(context: &JobContext, steps: &[StepRequirement]) -> Resu
             why: format!("{}{why}", RestoreStep::OBSTACLE_PREFIX),
             fix: String::new(),
         }));
-        warnings.extend(preflight.warnings.drain(..).map(|why| CheckFinding {
-            what: format!("{WARNING_PREFIX}{}", step.step),
-            why,
-            fix: String::new(),
-        }));
+        warnings.extend(
+            preflight
+                .warnings
+                .drain(..)
+                .map(|why| finding(format!("{WARNING_PREFIX}{}", step.step), why, "")),
+        );
     }
-    Ok(JobResult {
-        state: "succeeded".into(),
-        findings: limit_findings(findings, warnings),
-        ..JobResult::default()
-    })
+    Ok(succeeded(limit_findings(findings, warnings)))
 }
 
 /// Joins both lists into at most [`FINDINGS_MAX`] findings. Warnings are dropped first.
@@ -416,7 +409,7 @@ impl Preflight<'_> {
 
     /// Opens a snapshot. Fails if the agent cannot read it or lacks its keys.
     async fn open(&self, snapshot: &[u8]) -> Result<OpenSnapshot> {
-        let id = SnapshotId::try_from(snapshot).map_err(|error| AgentError::Invalid(error.to_string()))?;
+        let id = SnapshotId::try_from(snapshot).map_err(AgentError::invalid)?;
         job::open(self.context, id).await
     }
 }
@@ -427,7 +420,7 @@ fn require_complete(outcome: Result<JobResult>) -> Result<JobResult> {
     if result.error.is_empty() {
         return Ok(result);
     }
-    Err(Fault::new(ErrorKind::Conflict, result.error).into())
+    Err(AgentError::conflict(result.error))
 }
 
 /// Returns a nonexistent path below `dir`, which a dry run treats like `dir` after it has been emptied.

@@ -52,7 +52,7 @@ pub(super) async fn run(
         )),
         finished = promotion => finished.unwrap_or_else(|_| {
             let message = "the standby does not accept writes yet; a promotion that has begun continues";
-            Err(Fault::new(ErrorKind::Timeout, message).into())
+            Err(AgentError::timeout(message))
         }),
     }
 }
@@ -68,7 +68,7 @@ pub(super) async fn preflight(
     let obstacles = Obstacles::find(context, section, &replica).await?;
     let mut warnings = Vec::new();
     match obstacles.describe() {
-        Some(reason) if !force => return Err(Fault::new(ErrorKind::Conflict, reason).into()),
+        Some(reason) if !force => return Err(AgentError::conflict(reason)),
         overridden => warnings.extend(overridden),
     }
     warnings.extend(obstacles.archive_warning.map(|finding| finding.why));
@@ -93,13 +93,16 @@ async fn promote(context: &JobContext, section: &StandbyConfig, force: bool) -> 
         && !force
     {
         let message = format!("the standby was not promoted: {reason}. To promote it anyway, use --force");
-        return Err(Fault::new(ErrorKind::Conflict, message).into());
+        return Err(AgentError::conflict(message));
     }
     let pgdata = format!("--pgdata={}", section.data_dir.display());
     let output = programs.run("pg_ctl", &["promote", "--no-wait", &pgdata]).await?;
     if !output.status.success() {
         let reason = holdfast_core::escape(String::from_utf8_lossy(&output.stderr).trim());
-        return Err(Fault::new(ErrorKind::Io, format!("cannot promote the standby: {reason}")).into());
+        return Err(AgentError::fault(
+            ErrorKind::Io,
+            format!("cannot promote the standby: {reason}"),
+        ));
     }
     let mut after = before.clone();
     // The query that first sees the end of recovery may have begun as a read-only transaction. Query once more before
@@ -108,7 +111,7 @@ async fn promote(context: &JobContext, section: &StandbyConfig, force: bool) -> 
     while !after.accepts_writes {
         if has_recovery_ended {
             let message = "the server is promoted but read-only; turn default_transaction_read_only off";
-            return Err(Fault::new(ErrorKind::Conflict, message).into());
+            return Err(AgentError::conflict(message));
         }
         has_recovery_ended = !after.is_standby;
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -194,7 +197,7 @@ async fn refuse_live_primary(section: &StandbyConfig, programs: &Programs) -> Re
         tokio::time::sleep(POLL_INTERVAL).await;
     };
     let message = format!("the standby was not promoted: {reason}; stop it first, or use --force");
-    Err(Fault::new(ErrorKind::Conflict, message).into())
+    Err(AgentError::conflict(message))
 }
 
 /// Whether the `primary` setting reaches a writable server of the same PostgreSQL cluster on an earlier timeline. The

@@ -65,11 +65,11 @@ impl Replica {
     pub async fn query(section: &StandbyConfig) -> Result<Self> {
         let result = tokio::time::timeout(TIMEOUT, Self::query_without_timeout(section)).await;
         result.unwrap_or_else(|_| {
-            Err(AgentError::Server {
-                action: ACTION,
-                message: "it did not respond".into(),
-                kind: ErrorKind::Timeout,
-            })
+            Err(AgentError::server(
+                ErrorKind::Timeout,
+                ACTION,
+                "it did not respond",
+            ))
         })
     }
 

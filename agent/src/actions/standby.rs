@@ -5,7 +5,7 @@ use crate::{
     restore::job::{self, OpenSnapshot, allowed_targets, check_target, cluster, journal::journal},
     sources,
 };
-use holdfast_core::{ErrorKind, SnapshotId};
+use holdfast_core::SnapshotId;
 use holdfast_driver_postgres::restore::{
     self as postgres, Backup, NO_ARCHIVE, Network, RecoverTo, Recovery, RecoveryMode, RecoveryTarget,
     Request, Start, TargetAction, TargetTimeline, TimelineId, Until,
@@ -14,9 +14,8 @@ use holdfast_engine::{
     blocking::blocking,
     config::actions::StandbyConfig,
     error::{AgentError, Result, error_with_hint},
-    job_context::{JobContext, Phase},
+    job_context::{JobContext, Phase, succeeded},
 };
-use holdfast_net::Fault;
 use holdfast_proto::v1::{BuildStandbyAction, JobResult};
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -35,10 +34,7 @@ pub(super) async fn build(
 ) -> Result<JobResult> {
     context.set_phase(Phase::Restore);
     let dir = section.data_dir.display();
-    let mut result = JobResult {
-        state: "succeeded".into(),
-        ..JobResult::default()
-    };
+    let mut result = succeeded([]);
     let summary = if is_already_running(section).await? {
         format!("the standby in {dir} was already running and streams from its primary")
     } else {
@@ -47,7 +43,7 @@ pub(super) async fn build(
         let restored = cluster::restore(context, &opened, &backup, request).await?;
         if let Some(missing) = cluster::describe_incomplete(&restored, &backup) {
             let message = format!("the standby was not started: {missing}");
-            return Err(Fault::new(ErrorKind::Corrupt, message).into());
+            return Err(AgentError::corrupt(message));
         }
         result.stats = Some(job::restore_stats(&restored.report));
         start(context, section, backup.manifest.version).await?;
@@ -80,7 +76,7 @@ pub(super) async fn is_already_running(section: &StandbyConfig) -> Result<bool> 
          build a new standby",
         section.data_dir.display()
     );
-    Err(Fault::new(ErrorKind::Conflict, message).into())
+    Err(AgentError::conflict(message))
 }
 
 /// Opens the backup, after checking that the section permits its source and that its directory is allowed.
@@ -90,7 +86,7 @@ pub(super) async fn open(
     snapshot: &[u8],
 ) -> Result<(OpenSnapshot, Backup)> {
     check_target(&section.data_dir, &allowed_targets(context))?;
-    let id = SnapshotId::try_from(snapshot).map_err(|error| AgentError::Invalid(error.to_string()))?;
+    let id = SnapshotId::try_from(snapshot).map_err(AgentError::invalid)?;
     let opened = job::open(context, id).await?;
     let source = &opened.snapshot.root().clear.source;
     if *source != section.source {
@@ -185,7 +181,7 @@ async fn wait_until_streaming(section: &StandbyConfig) -> Result<()> {
                      replication entry in the primary's pg_hba.conf",
                     section.data_dir.display()
                 );
-                return Err(Fault::new(ErrorKind::Timeout, message).into());
+                return Err(AgentError::timeout(message));
             }
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -7,7 +7,7 @@ use holdfast_core::{ChunkId, ErrorKind, HasKind as _, Name, SnapshotId, SourceRe
 use holdfast_engine::{
     engine::Outcome,
     error::{AgentError, Result},
-    job_context::{JobContext, Phase},
+    job_context::{JobContext, Phase, succeeded},
     journal::wire,
     lease::{self, Outage},
     remote::data_client,
@@ -205,11 +205,7 @@ pub async fn check(context: &JobContext, source: &SourceRef, work: &CheckWork) -
             findings.extend(sources::findings("note", vec![untried.into()]));
         }
     }
-    Ok(JobResult {
-        state: "succeeded".into(),
-        findings,
-        ..JobResult::default()
-    })
+    Ok(succeeded(findings))
 }
 
 async fn open_session(
@@ -343,13 +339,13 @@ impl BackupRun<'_> {
             stats.bytes_stored.store(sent.bytes_stored, Ordering::Relaxed);
             stats.packs.store(sent.packs, Ordering::Relaxed);
         }
-        Err(AgentError::Remote(Fault::new(
+        Err(AgentError::fault(
             ErrorKind::Internal,
             format!(
                 "the controllers still lack chunks after {} passes",
                 limits::COMMIT_RETRIES + 1
             ),
-        )))
+        ))
     }
 
     /// Returns the parent snapshot's root object and its hash, if there is a parent. It must belong to this source.
@@ -390,8 +386,7 @@ impl BackupRun<'_> {
         started: Instant,
     ) -> Result<Vec<u8>> {
         let keys = &self.context.state.keys;
-        let snapshot = SnapshotId::try_from(&self.session.snapshot[..])
-            .map_err(|error| AgentError::Internal(error.to_string()))?;
+        let snapshot = SnapshotId::try_from(&self.session.snapshot[..]).map_err(AgentError::internal)?;
         let elapsed = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
         let clear = RootClear {
             vault: keys.vault(),
@@ -478,8 +473,7 @@ impl BackupRun<'_> {
                 ids.iter().copied().map(ChunkId).collect(),
             ));
         }
-        let id =
-            SnapshotId::try_from(&response.snapshot[..]).map_err(|e| AgentError::Internal(e.to_string()))?;
+        let id = SnapshotId::try_from(&response.snapshot[..]).map_err(AgentError::internal)?;
         Ok(CommitOutcome::Committed(id))
     }
 

@@ -16,7 +16,7 @@ use holdfast_engine::{
     blocking::blocking,
     config::Config,
     error::{AgentError, Result},
-    job_context::{self, JobContext, PROGRESS_INTERVAL},
+    job_context::{self, JobContext, PROGRESS_INTERVAL, succeeded},
     state::State,
 };
 use holdfast_net::{client::ClientTls, host_limits, shutdown, telemetry};
@@ -171,7 +171,7 @@ async fn run_job(
 }
 
 fn job_context(config: Config, state: State, offer: &JobOffer) -> Result<JobContext> {
-    let job = JobId::try_from(&offer.job[..]).map_err(|error| AgentError::Invalid(error.to_string()))?;
+    let job = JobId::try_from(&offer.job[..]).map_err(AgentError::invalid)?;
     let limits = host_limits::from_wire(offer.limits.clone())
         .map_err(|why| AgentError::Invalid(format!("limits: {why}")))?;
     let tls = ClientTls::new(&state.tls()?, &state.root)?;
@@ -189,10 +189,7 @@ async fn clear_scratch(config: &Config) -> Result<JobResult> {
     if let Some(root) = config.scratch.clone() {
         blocking(move || test_restore::clear(&root)).await?;
     }
-    Ok(JobResult {
-        state: "succeeded".into(),
-        ..JobResult::default()
-    })
+    Ok(succeeded([]))
 }
 
 /// Applies the new limits that the agent sends. Cancels the restore when the agent closes the stream or exits, or when

@@ -146,8 +146,8 @@ fn append(state_dir: &Path, restored: Restored) -> Result<()> {
     let mut all = read(state_dir).unwrap_or_default();
     all.retain(|old| (&old.source, &old.target) != (&restored.source, &restored.target));
     all.push(restored);
-    let bytes = serde_json::to_vec(&all[all.len().saturating_sub(RESTORES_MAX)..])
-        .map_err(|error| AgentError::Internal(error.to_string()))?;
+    let bytes =
+        serde_json::to_vec(&all[all.len().saturating_sub(RESTORES_MAX)..]).map_err(AgentError::internal)?;
     Ok(durable::write(
         &state_dir.join(FILE),
         &bytes,

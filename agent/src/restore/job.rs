@@ -12,8 +12,9 @@ use holdfast_core::{ChunkId, ErrorKind, PackId, SnapshotId, SourceRef, count_of}
 use holdfast_engine::{
     cancel::cancelled,
     error::{AgentError, Result, error_with_hint, to_agent_error},
-    job_context::{JobContext, Phase},
+    job_context::{JobContext, Phase, succeeded},
     limits::JobLimits,
+    sources::finding,
 };
 use holdfast_net::client::Connection;
 use holdfast_proto::v1::{CheckFinding, JobResult, RestoreSpec, RunStats};
@@ -164,11 +165,7 @@ fn plan_findings(report: &RestoreReport) -> impl Iterator<Item = CheckFinding> {
             count_of(report.modes_left, "path")
         )
     });
-    lines.chain(modes).map(|why| CheckFinding {
-        what: "plan".into(),
-        why,
-        fix: String::new(),
-    })
+    lines.chain(modes).map(|why| finding("plan", why, ""))
 }
 
 /// The finding for an owner whose account on this host differs from the one in the snapshot.
@@ -183,10 +180,7 @@ fn owner_finding(owner: &OwnerInDoubt) -> CheckFinding {
 /// The result of a restore that ran to the end. It is partial if `missing` describes data that was not restored.
 pub(crate) fn completed_result(missing: Option<String>) -> JobResult {
     match missing {
-        None => JobResult {
-            state: "succeeded".into(),
-            ..JobResult::default()
-        },
+        None => succeeded([]),
         Some(missing) => JobResult {
             state: "partial".into(),
             error_kind: ErrorKind::Partial.as_str().into(),
@@ -238,7 +232,7 @@ pub(crate) struct SecondaryStore {
 
 /// Parses the snapshot ID in a job's specification.
 pub(crate) fn snapshot_id(bytes: &[u8]) -> Result<SnapshotId> {
-    SnapshotId::try_from(bytes).map_err(|error| AgentError::Invalid(error.to_string()))
+    SnapshotId::try_from(bytes).map_err(AgentError::invalid)
 }
 
 /// Opens a snapshot for a job. Reads obey the job's bandwidth limit and stop when the job is cancelled.

@@ -12,7 +12,7 @@ use holdfast_engine::{
     job_context::{JobContext, failed},
     state::Membership,
 };
-use holdfast_net::{Fault, trace};
+use holdfast_net::trace;
 use holdfast_proto::v1::{
     JobOffer, JobProgress, JobResult, JobUpdate, Limits, SetLimits, job_offer, job_update,
 };
@@ -90,7 +90,7 @@ impl RestoreService {
             return Ok(true);
         }
         let kind = ErrorKind::from_wire(&result.error_kind).unwrap_or(ErrorKind::Internal);
-        Err(AgentError::Remote(Fault::new(kind, result.error)))
+        Err(AgentError::fault(kind, result.error))
     }
 
     /// Connects to the service. Returns `None` if it is not listening and this process can write to `target` itself.

@@ -200,7 +200,7 @@ impl Task {
         stop.cancel();
         let journal = &self.shared.journal;
         journal.state.followers.remove(&journal.source);
-        result.map_err(|error| AgentError::Internal(error.to_string()))?
+        result.map_err(AgentError::internal)?
     }
 
     /// Creates the follower's `data_dir` and saves the settings, so that a later process can clean up what the follower

@@ -7,5 +7,5 @@ pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send
     let span = tracing::Span::current();
     tokio::task::spawn_blocking(move || span.in_scope(work))
         .await
-        .map_err(|error| AgentError::Internal(error.to_string()))?
+        .map_err(AgentError::internal)?
 }

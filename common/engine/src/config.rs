@@ -215,11 +215,7 @@ impl Config {
         let sections = self.sections.get(kind).zip(name.parse::<Name>().ok());
         let section = sections
             .and_then(|(sections, name)| sections.get(&name))
-            .ok_or_else(|| {
-                AgentError::NotAllowed(format!(
-                    "agent.toml has no section [{kind}.{name}]; add it and reload the agent"
-                ))
-            })?;
+            .ok_or_else(|| AgentError::no_section(kind, name, ""))?;
         holdfast_kind::document::section(section)
             .map_err(|reason| AgentError::Invalid(format!("[{kind}.{name}]: {reason}")))
     }

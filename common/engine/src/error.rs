@@ -5,7 +5,10 @@ use holdfast_net::{Fault, NetError};
 use holdfast_postgres::PgError;
 use holdfast_repo::RepoError;
 use holdfast_restore_core::RestoreError;
-use std::path::{Path, PathBuf};
+use std::{
+    fmt::Display,
+    path::{Path, PathBuf},
+};
 
 /// A `Result` whose error defaults to `AgentError`.
 pub type Result<T, E = AgentError> = std::result::Result<T, E>;
@@ -105,6 +108,71 @@ impl HasKind for AgentError {
 }
 
 impl AgentError {
+    /// Converts an error in the configuration or an argument.
+    pub fn invalid(error: impl Display) -> Self {
+        Self::Invalid(error.to_string())
+    }
+
+    /// Converts an error that indicates a bug.
+    pub fn internal(error: impl Display) -> Self {
+        Self::Internal(error.to_string())
+    }
+
+    /// An error of any kind that consists only of a message.
+    pub fn fault(kind: ErrorKind, message: impl Into<String>) -> Self {
+        Self::Remote(Fault::new(kind, message))
+    }
+
+    /// The operation conflicts with the current state.
+    pub fn conflict(message: impl Into<String>) -> Self {
+        Self::fault(ErrorKind::Conflict, message)
+    }
+
+    /// Data is damaged.
+    pub fn corrupt(message: impl Into<String>) -> Self {
+        Self::fault(ErrorKind::Corrupt, message)
+    }
+
+    /// The operation did not finish in time.
+    pub fn timeout(message: impl Into<String>) -> Self {
+        Self::fault(ErrorKind::Timeout, message)
+    }
+
+    /// The operation is not supported.
+    pub fn unsupported(message: impl Into<String>) -> Self {
+        Self::fault(ErrorKind::Unsupported, message)
+    }
+
+    /// A service is temporarily unavailable.
+    pub fn unavailable(message: impl Into<String>) -> Self {
+        Self::fault(ErrorKind::Unavailable, message)
+    }
+
+    /// Creates an [`AgentError::Server`].
+    pub fn server(kind: ErrorKind, action: &'static str, message: impl Into<String>) -> Self {
+        let message = message.into();
+        Self::Server {
+            action,
+            message,
+            kind,
+        }
+    }
+
+    /// `agent.toml` lacks the section `[table.name]`. `content` is empty, or a phrase such as "with `url`".
+    pub fn no_section(table: &str, name: impl Display, content: &str) -> Self {
+        let space = if content.is_empty() { "" } else { " " };
+        Self::NotAllowed(format!(
+            "agent.toml has no section [{table}.{name}]; add it{space}{content} and reload the agent"
+        ))
+    }
+
+    /// The section `[table.name]` lacks `allow_restore`.
+    pub fn restore_not_allowed(table: &str, name: impl Display) -> Self {
+        Self::NotAllowed(format!(
+            "restores into [{table}.{name}] are not allowed; set `allow_restore = true` in that section of agent.toml and reload the agent"
+        ))
+    }
+
     /// Converts a failure to reach the controllers into `Interrupted`. Such a failure is not a problem of the source,
     /// so the job is retried.
     pub fn or_interruption(self) -> Self {

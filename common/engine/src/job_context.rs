@@ -13,7 +13,7 @@ use crate::{
 };
 use holdfast_core::{HasKind as _, HostLimits, JobId, limits};
 use holdfast_net::client::{ClientTls, ConnectOptions, Connection, connect_pool};
-use holdfast_proto::v1::{JobOffer, JobProgress, JobResult};
+use holdfast_proto::v1::{CheckFinding, JobOffer, JobProgress, JobResult};
 use parking_lot::Mutex;
 use std::{
     sync::{
@@ -177,6 +177,15 @@ impl JobContext {
 
 /// How often progress is reported.
 pub const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Builds the result of a successful job.
+pub fn succeeded(findings: impl IntoIterator<Item = CheckFinding>) -> JobResult {
+    JobResult {
+        state: "succeeded".into(),
+        findings: findings.into_iter().collect(),
+        ..JobResult::default()
+    }
+}
 
 /// Builds the result of a failed job.
 pub fn failed(error: &AgentError) -> JobResult {

@@ -74,13 +74,18 @@ impl Work {
     }
 }
 
+/// Builds a finding from its subject, its reason and its remedy.
+pub fn finding(what: impl Into<String>, why: impl Into<String>, fix: impl Into<String>) -> CheckFinding {
+    CheckFinding {
+        what: what.into(),
+        why: why.into(),
+        fix: fix.into(),
+    }
+}
+
 /// Converts the lines of a report to job findings with the given label, such as `result`, `note` or `warning`.
 pub fn findings(label: &str, lines: Vec<String>) -> impl Iterator<Item = CheckFinding> {
-    lines.into_iter().map(move |why| CheckFinding {
-        what: label.into(),
-        why,
-        fix: String::new(),
-    })
+    lines.into_iter().map(move |why| finding(label, why, ""))
 }
 
 pub fn parse<T: DeserializeOwned>(json: &str) -> Result<T> {

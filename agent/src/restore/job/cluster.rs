@@ -25,7 +25,6 @@ use holdfast_engine::{
     error::{AgentError, Result, error_with_hint},
     job_context::{JobContext, Phase},
 };
-use holdfast_net::Fault;
 use holdfast_proto::v1::{CheckFinding, ClusterReport, ClusterRestoreSpec, JobResult};
 use holdfast_restore_core::{Progress, RestoreError, shown};
 use std::{
@@ -137,7 +136,7 @@ pub(crate) async fn dry_run(
     let options = options(context, &Arc::default(), true);
     let planned = postgres::restore(&opened.snapshot, backup, request, options).await;
     match describe_incomplete(&planned.map_err(error_with_hint)?, backup) {
-        Some(missing) => Err(Fault::new(ErrorKind::Partial, missing).into()),
+        Some(missing) => Err(AgentError::fault(ErrorKind::Partial, missing)),
         None => Ok(()),
     }
 }

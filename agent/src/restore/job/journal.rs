@@ -100,8 +100,7 @@ async fn list(
             if store.is_some_and(|store| file.kept_at >= store.before) {
                 continue;
             }
-            let id = SnapshotId::try_from(&file.page[..])
-                .map_err(|error| AgentError::Invalid(error.to_string()))?;
+            let id = SnapshotId::try_from(&file.page[..]).map_err(AgentError::invalid)?;
             let entry = JournalFile {
                 len: file.len,
                 page: id,

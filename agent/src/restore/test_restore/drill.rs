@@ -26,9 +26,9 @@ use holdfast_engine::{
     blocking::blocking,
     driver::DrillTarget,
     error::{self, AgentError, Result, error_with_hint},
-    job_context::{JobContext, Phase},
+    job_context::{JobContext, Phase, succeeded},
 };
-use holdfast_net::{Fault, drill_report::CANNOT_START};
+use holdfast_net::drill_report::CANNOT_START;
 use holdfast_postgres::TargetAction;
 use holdfast_proto::v1::{DrillRestoreWork, JobResult, RunStats};
 use holdfast_restore_core::{
@@ -107,16 +107,14 @@ pub(crate) async fn clean_up(context: &JobContext, plan: &str) -> Result<JobResu
     for driver in sources::drivers() {
         driver.clean_up_drill(context, &plan).await?;
     }
-    Ok(JobResult {
-        state: "succeeded".into(),
-        findings: sources::findings("result", vec!["removed the scratch data".into()]).collect(),
-        ..JobResult::default()
-    })
+    Ok(succeeded(sources::findings(
+        "result",
+        vec!["removed the scratch data".into()],
+    )))
 }
 
 fn plan_name(text: &str) -> Result<Name> {
-    text.parse::<Name>()
-        .map_err(|error| AgentError::Invalid(error.to_string()))
+    text.parse::<Name>().map_err(AgentError::invalid)
 }
 
 /// Restores the snapshot into `scratch`. A PostgreSQL cluster is also started and recovered.
@@ -168,7 +166,7 @@ async fn restore_postgres(
         && result.has_succeeded()
     {
         let text = format!("{}: {}", finding.what, finding.why);
-        return Err(Fault::new(ErrorKind::Corrupt, text).into());
+        return Err(AgentError::corrupt(text));
     }
     let recovered = result.test.as_ref().and_then(|test| test.recovered.as_ref());
     let summary = recovered.map(|recovered| format!("PostgreSQL recovered to {}", recovered.lsn));
@@ -272,10 +270,8 @@ async fn restore_files(
     findings.extend(recovery_point);
     findings.extend(sources::findings("note", notes));
     Ok(JobResult {
-        state: "succeeded".into(),
         stats: Some(stats),
-        findings,
-        ..JobResult::default()
+        ..succeeded(findings)
     })
 }
 
@@ -301,10 +297,10 @@ async fn restore_plain_files(
         .await
         .map_err(error::to_agent_error)?;
     if report.problems.count > 0 {
-        return Err(Fault::new(ErrorKind::Corrupt, describe_problems(&report)).into());
+        return Err(AgentError::corrupt(describe_problems(&report)));
     }
     if let Some(reason) = super::databases::check(context, target).await?.failure() {
-        return Err(Fault::new(ErrorKind::Corrupt, reason).into());
+        return Err(AgentError::corrupt(reason));
     }
     Ok((
         restore_stats(&report),

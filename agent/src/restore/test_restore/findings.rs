@@ -1,6 +1,7 @@
 //! Collects the findings of a test restore and the outcome of each check. All findings are counted, but only the first
 //! ones are listed.
 
+use holdfast_engine::sources::finding;
 use holdfast_proto::v1::{CheckFinding, TestCheck};
 
 /// Maximum number of listed findings. The first ones show what is wrong, and the full list might not fit in a job
@@ -23,11 +24,7 @@ impl Findings {
     pub fn add(&mut self, what: impl Into<String>, why: impl Into<String>, fix: impl Into<String>) {
         self.count += 1;
         if self.listed.len() < LISTED_MAX {
-            self.listed.push(CheckFinding {
-                what: what.into(),
-                why: why.into(),
-                fix: fix.into(),
-            });
+            self.listed.push(finding(what, why, fix));
         }
     }
 

@@ -7,7 +7,6 @@ use super::scratch::Scratch;
 use crate::sources;
 use holdfast_core::ErrorKind;
 use holdfast_engine::error::{AgentError, Result};
-use holdfast_net::Fault;
 use holdfast_repo::EntryKind;
 use holdfast_restore_core::Snapshot;
 use std::{
@@ -187,7 +186,7 @@ pub(super) fn restored_bytes(snapshot: &Snapshot, per_file: u64) -> u64 {
 }
 
 fn no_space_error(text: String) -> AgentError {
-    AgentError::Remote(Fault::new(ErrorKind::NoSpace, text))
+    AgentError::fault(ErrorKind::NoSpace, text)
 }
 
 #[cfg(test)]

@@ -24,7 +24,6 @@ use holdfast_engine::{
     error::{self, AgentError, Result},
     job_context::{JobContext, Phase},
 };
-use holdfast_net::Fault;
 use holdfast_postgres::{Recovery, RecoveryTarget};
 use holdfast_process::RunAs;
 use holdfast_proto::v1::{ClusterReport, JobResult, Recovered, TestReport};
@@ -122,10 +121,9 @@ impl Trial<'_> {
             .next();
         let (uid, gid) = owner.unwrap_or((0, 0));
         if uid == 0 {
-            return Err(AgentError::Remote(Fault::new(
-                ErrorKind::Unsupported,
+            return Err(AgentError::unsupported(
                 "the cluster's files belong to root, and PostgreSQL cannot run as root",
-            )));
+            ));
         }
         for ancestor in self.scratch.path().ancestors() {
             let metadata = fs::metadata(ancestor).map_err(AgentError::io("inspect", ancestor))?;

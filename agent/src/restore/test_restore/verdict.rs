@@ -4,7 +4,6 @@ use super::findings::Findings;
 use holdfast_core::{ErrorKind, HasKind as _};
 use holdfast_driver_postgres::restore::PostgresError;
 use holdfast_engine::error::{self, AgentError};
-use holdfast_net::Fault;
 use holdfast_proto::v1::{JobResult, TestReport};
 use holdfast_restore_core::RestoreError;
 
@@ -54,7 +53,7 @@ pub fn check_conclusive(report: &TestReport, findings: &Findings) -> Result<(), 
                  choose another with --agent: {}",
                 shortened(&check.detail)
             );
-            Err(Fault::new(ErrorKind::Unsupported, text).into())
+            Err(AgentError::unsupported(text))
         }
         _ => Ok(()),
     }
@@ -160,7 +159,7 @@ pub fn not_tested(error: RestoreError) -> AgentError {
          the snapshot; fix the host, or choose another with --agent: {}",
         describe_error(&error)
     );
-    AgentError::Remote(Fault::new(error.kind(), text))
+    AgentError::fault(error.kind(), text)
 }
 
 /// Whether the end of a server's log shows that it exited because of a problem of this host.

@@ -1,8 +1,6 @@
 //! Rejects restored WAL whose replay would write outside the scratch directory.
 
-use holdfast_core::ErrorKind;
 use holdfast_engine::error::{AgentError, Result};
-use holdfast_net::Fault;
 use holdfast_postgres::MadeTablespace;
 
 /// Rejects WAL that creates tablespaces. The server would create them at their original paths, which on the source host
@@ -18,13 +16,10 @@ pub fn reject_any(tablespaces: &[MadeTablespace]) -> Result<()> {
         || "an unreadable location".into(),
         |path| String::from_utf8_lossy(path),
     );
-    Err(AgentError::Remote(Fault::new(
-        ErrorKind::Unsupported,
-        format!(
-            "the WAL after the backup creates tablespace {} in {location}, so replaying it would write outside the \
+    Err(AgentError::unsupported(format!(
+        "the WAL after the backup creates tablespace {} in {location}, so replaying it would write outside the \
              scratch directory; the server was not started. Take a new backup: one that starts after the \
              tablespace was created can be tested",
-            tablespace.oid
-        ),
+        tablespace.oid
     )))
 }

@@ -280,22 +280,14 @@ pub fn drill_location(config: &Config, plan: &str) -> Result<(PathBuf, Name)> {
             "a drill needs a scratch directory; set `scratch` in agent.toml and reload the agent".into(),
         )
     })?;
-    Ok((
-        scratch,
-        plan.parse()
-            .map_err(|error| AgentError::Invalid(format!("{error}")))?,
-    ))
+    Ok((scratch, plan.parse().map_err(AgentError::invalid)?))
 }
 
 fn find<'c, T>(sections: &'c BTreeMap<Name, T>, table: &str, name: &str) -> Result<&'c T> {
-    let name: Name = name
-        .parse()
-        .map_err(|error| AgentError::Invalid(format!("{error}")))?;
-    sections.get(&name).ok_or_else(|| {
-        AgentError::NotAllowed(format!(
-            "agent.toml has no section [{table}.{name}]; add it and reload the agent"
-        ))
-    })
+    let name: Name = name.parse().map_err(AgentError::invalid)?;
+    sections
+        .get(&name)
+        .ok_or_else(|| AgentError::no_section(table, name, ""))
 }
 
 /// Fails if the job belongs to a drill and the section does not allow drills.

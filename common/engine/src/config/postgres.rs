@@ -335,9 +335,7 @@ pub fn not_a_member(source: &SourceRef) -> AgentError {
 /// # Errors
 /// `NotAllowed`, with the lines that would allow the cluster; `Invalid` if `name` is not a valid name.
 pub fn section_named<'c>(config: &'c Config, name: &str) -> Result<&'c ClusterConfig> {
-    let name: Name = name
-        .parse()
-        .map_err(|error: holdfast_core::NameError| AgentError::Invalid(error.to_string()))?;
+    let name: Name = name.parse().map_err(AgentError::invalid)?;
     config.postgres.get(&name).ok_or_else(|| {
         // TOML requires quotes around a key that contains a dot.
         let key = if name.as_str().contains('.') {

@@ -15,7 +15,7 @@ use crate::{
     error::{AgentError, Result},
 };
 use holdfast_core::{ErrorKind, HasKind as _, StreamRange, limits::INTERRUPTION_MAX};
-use holdfast_net::{Fault, retry::Backoff};
+use holdfast_net::retry::Backoff;
 use holdfast_postgres::WalFile;
 use holdfast_repo::stream::Batch;
 use std::{
@@ -196,7 +196,7 @@ fn conflict_error(shared: &Shared, name: &str) -> AgentError {
          copy of it is also running. If this is the correct server, stop any others and run `holdfastctl journal reset {}`",
         shared.journal.source
     );
-    Fault::new(ErrorKind::Conflict, text).into()
+    AgentError::conflict(text)
 }
 
 /// An encoded range entry.

@@ -113,7 +113,7 @@ pub(super) async fn adopt(shared: &Shared, connection: &Connection) -> Result<Op
     let buffer = shared.buffer.lock();
     if newest.map(|(range, _)| order(&range)) > buffer.durable().as_ref().map(order) {
         let text = "the previous writer stored another page while the stream was being opened";
-        return Err(Fault::new(ErrorKind::Unavailable, text).into());
+        return Err(AgentError::unavailable(text));
     }
     Ok(buffer.durable().map(|range| Resume {
         position: range.end_position(),
@@ -206,8 +206,7 @@ async fn read_cursor(
 ) -> Result<Vec<u8>> {
     let to_fault = |error: RestoreError| Fault::new(error.kind(), error.to_string());
     let _memory_guard = journal.page_memory.lock().await;
-    let page_id =
-        SnapshotId::try_from(&file.page[..]).map_err(|error| AgentError::Invalid(error.to_string()))?;
+    let page_id = SnapshotId::try_from(&file.page[..]).map_err(AgentError::invalid)?;
     let (root, _) = GrpcSource::root(connection.clone(), page_id)
         .await
         .map_err(to_fault)?;
@@ -217,7 +216,7 @@ async fn read_cursor(
     let header = &opened.root().clear;
     if !header.is_journal || header.source != journal.source || header.snapshot != page_id {
         let text = format!("the controllers returned the wrong page for {}", file.name);
-        return Err(Fault::new(ErrorKind::Corrupt, text).into());
+        return Err(AgentError::corrupt(text));
     }
     let (content, path) = (EntryBuffer::default(), format!("/{}", file.name));
     opened

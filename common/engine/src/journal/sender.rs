@@ -78,9 +78,7 @@ impl AppendCall {
             keeps_other_writer: !options.take_over,
             frames: Vec::new(),
         };
-        requests
-            .try_send(first)
-            .map_err(|error| AgentError::Internal(error.to_string()))?;
+        requests.try_send(first).map_err(AgentError::internal)?;
         let mut client = resume::stream_client(connection.clone());
         let call = client.append_stream(ReceiverStream::new(queued)).await;
         let mut responses = call.map_err(Fault::from)?.into_inner();
@@ -118,7 +116,7 @@ pub(super) async fn run(shared: &Shared, mut call: AppendCall) -> Result<Infalli
         if error.kind() == ErrorKind::Conflict {
             // Another writer has archived the segment that these frames belong to. Report a transient error, so that a
             // new writer is opened, which checks whether the archived WAL is the same.
-            return Err(Fault::new(ErrorKind::Unavailable, error.to_string()).into());
+            return Err(AgentError::unavailable(error.to_string()));
         }
         // A call that made progress or lasted long starts a new series of retries.
         let may_retry_immediately = shared.buffer.lock().acknowledged() > acknowledged_before
@@ -133,7 +131,7 @@ pub(super) async fn run(shared: &Shared, mut call: AppendCall) -> Result<Infalli
         let can_resend = shared.buffer.lock().resend(end_position);
         if !can_resend {
             let text = "the journal changed while the stream was disconnected; resuming from its end";
-            return Err(Fault::new(ErrorKind::Fenced, text).into());
+            return Err(AgentError::fault(ErrorKind::Fenced, text));
         }
     }
 }

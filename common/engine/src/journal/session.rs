@@ -456,10 +456,10 @@ impl Journal {
             }
         };
         if !response.missing.is_empty() {
-            return Err(AgentError::Remote(Fault::new(
+            return Err(AgentError::fault(
                 ErrorKind::Fenced,
                 "the controllers are missing chunks of this page; it will be sent again",
-            )));
+            ));
         }
         *session.next_page.lock() = NextPage::new(response.next_page, &response.previous);
         *session.last_used.lock() = Instant::now();
@@ -516,7 +516,7 @@ pub async fn within<T>(limit: Duration, call: impl Future<Output = Result<T>>) -
 }
 
 pub(super) fn timed_out() -> AgentError {
-    Fault::new(ErrorKind::Timeout, "the controllers did not respond in time").into()
+    AgentError::timeout("the controllers did not respond in time")
 }
 
 #[cfg(test)]

@@ -159,7 +159,7 @@ impl Shared {
             return Ok(());
         }
         let text = format!("the journal of {} was reset", self.journal.source);
-        Err(Fault::new(ErrorKind::Fenced, text).into())
+        Err(AgentError::fault(ErrorKind::Fenced, text))
     }
 
     /// Ends the writer. The first error is the one that callers see.

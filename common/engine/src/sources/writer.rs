@@ -67,9 +67,7 @@ impl SnapshotWriter<'_> {
         });
         let no_files = Arc::new(Selection::of_roots(Vec::new(), &[]));
         let outcome = self.run(pass, no_files, Some(producer)).await?;
-        let result = receiver
-            .await
-            .map_err(|error| AgentError::Internal(error.to_string()))?;
+        let result = receiver.await.map_err(AgentError::internal)?;
         Ok((outcome, result))
     }
 

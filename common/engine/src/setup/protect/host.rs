@@ -155,8 +155,7 @@ impl<R> Host<R> {
             self.file(&record.name, "password"),
         );
         if !self.records.contains(record) {
-            let bytes =
-                serde_json::to_vec_pretty(record).map_err(|error| AgentError::Invalid(error.to_string()))?;
+            let bytes = serde_json::to_vec_pretty(record).map_err(AgentError::invalid)?;
             plan.step(
                 format!("Record these changes in {}, for --undo", file.display()),
                 async move {

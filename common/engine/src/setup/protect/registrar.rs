@@ -3,7 +3,7 @@
 
 use crate::{
     config::Config,
-    error::Result,
+    error::{AgentError, Result},
     setup::{Setups, coverage::HostSources},
     state::State,
 };
@@ -247,11 +247,10 @@ impl Registrar {
                         self.source(name),
                         holdfast_core::escape(reason)
                     );
-                    return Err(Fault::new(
+                    return Err(AgentError::fault(
                         ErrorKind::from_wire(&job.error_kind).unwrap_or(ErrorKind::Interrupted),
                         text,
-                    )
-                    .into());
+                    ));
                 }
             }
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -95,9 +95,7 @@ pub(super) fn restorer(
     let Some(name) = name else { return Ok(None) };
     let section = section(&context.config, name)?;
     if !section.allow_restore {
-        return Err(AgentError::NotAllowed(format!(
-            "restores into [bucket.{name}] are not allowed; set `allow_restore = true` in that section of agent.toml and reload the agent"
-        )));
+        return Err(AgentError::restore_not_allowed("bucket", name));
     }
     // A bucket may be readable by others, so a controller must not be able to choose arbitrary snapshots.
     let is_accepted = match &section.restore_from {
@@ -120,9 +118,5 @@ fn section<'c>(config: &'c Config, name: &str) -> Result<&'c BucketConfig> {
         .parse::<Name>()
         .ok()
         .and_then(|name| config.bucket.get(&name));
-    section.ok_or_else(|| {
-        AgentError::NotAllowed(format!(
-            "agent.toml has no section [bucket.{name}]; add it with `location` and `credentials`, and reload the agent"
-        ))
-    })
+    section.ok_or_else(|| AgentError::no_section("bucket", name, "with `location` and `credentials`,"))
 }

@@ -5,10 +5,11 @@
 mod agent;
 mod client;
 pub mod restore;
-mod setup;
 pub mod source;
 
 pub use holdfast_command_spec::KIND;
 
 /// The driver of the kind.
 pub struct Driver;
+
+impl holdfast_engine::setup::SetupDriver for Driver {}

@@ -170,9 +170,7 @@ pub(super) fn restorer(
             });
         return Ok(CommandRestorer::testing(test_command));
     };
-    let name: Name = into
-        .parse()
-        .map_err(|error| AgentError::Invalid(format!("{error}")))?;
+    let name: Name = into.parse().map_err(AgentError::invalid)?;
     let config = sections.get(&name);
     let Some((config, command_line)) = config.and_then(|config| Some((config, config.restore.as_ref()?)))
     else {

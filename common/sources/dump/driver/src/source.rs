@@ -13,6 +13,7 @@ use holdfast_engine::{
     error::{AgentError, Result},
     job_context::JobContext,
     sources::{
+        finding,
         interface::{Capture, SourceKind},
         items,
         writer::SnapshotWriter,
@@ -56,11 +57,7 @@ impl SourceKind for PostgresDump {
     async fn check(&self, context: &JobContext, source: &SourceRef) -> Result<Vec<CheckFinding>> {
         let backup = self.backup(context, source)?;
         let problems = blocking(move || backup.plan()).await?.problems.into_iter();
-        let findings = problems.map(|problem| CheckFinding {
-            what: problem.subject,
-            why: problem.description,
-            fix: problem.remedy.into(),
-        });
+        let findings = problems.map(|problem| finding(problem.subject, problem.description, problem.remedy));
         Ok(findings.collect())
     }
 }
@@ -184,9 +181,7 @@ pub fn restorer(
             "[postgres_dump.{name}] does not accept backups of {source}; add it to `restore_from` in agent.toml and reload the agent"
         ))),
         section if section.allow_restore => Ok(Server::new(section)?),
-        _ => Err(AgentError::NotAllowed(format!(
-            "restores into [postgres_dump.{name}] are not allowed; set `allow_restore = true` in that section of agent.toml and reload the agent"
-        ))),
+        _ => Err(AgentError::restore_not_allowed("postgres_dump", name)),
     });
     let mut target_server = target_server.transpose()?;
     // The section's database is only for the initial connection. A table is restored into its original database.
@@ -206,9 +201,10 @@ pub fn restorer(
 }
 
 fn section<'c>(config: &'c Config, name: &str) -> Result<&'c ServerConfig> {
-    name.parse::<Name>().ok().and_then(|name| config.postgres_dump.get(&name)).ok_or_else(|| {
-        AgentError::NotAllowed(format!(
-            "agent.toml has no section [postgres_dump.{name}]; add it with connection = \"host=HOST user=ROLE\" and reload the agent"
-        ))
-    })
+    name.parse::<Name>()
+        .ok()
+        .and_then(|name| config.postgres_dump.get(&name))
+        .ok_or_else(|| {
+            AgentError::no_section("postgres_dump", name, "with connection = \"host=HOST user=ROLE\"")
+        })
 }

@@ -46,9 +46,7 @@ impl Git {
         self.0.check().map_err(AgentError::Invalid)?;
         let remote = |name: &Name| match context.config.git.get(name) {
             Some(remote) => Ok((name.clone(), remote.clone())),
-            None => Err(AgentError::NotAllowed(format!(
-                "agent.toml has no section [git.{name}]; add it with the repository's url and reload the agent"
-            ))),
+            None => Err(AgentError::no_section("git", name, "with the repository's url")),
         };
         Ok(GitCapture {
             settings: self.0.clone(),

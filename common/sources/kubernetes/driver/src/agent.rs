@@ -30,10 +30,7 @@ impl AgentDriver for Driver {
         snapshot: &Snapshot,
         work: &DrillRestoreWork,
     ) -> Result<DrillTarget> {
-        let plan = work
-            .plan
-            .parse::<Name>()
-            .map_err(|error| AgentError::Invalid(error.to_string()))?;
+        let plan = work.plan.parse::<Name>().map_err(AgentError::invalid)?;
         let restorer =
             source::drill::restorer(context, &snapshot.root().clear.source, &plan, &work.options).await?;
         Ok(restorer.map_or(DrillTarget::Directory, |restorer| {

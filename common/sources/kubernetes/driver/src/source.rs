@@ -16,6 +16,7 @@ use holdfast_engine::{
     error::{AgentError, Result},
     job_context::JobContext,
     sources::{
+        finding,
         interface::{Capture, SourceKind},
         writer::{Pass, SnapshotWriter},
     },
@@ -63,11 +64,7 @@ impl SourceKind for Kubernetes {
         let summary = blocking(move || Ok(backup::check(&job.connect()?, &job.settings)?)).await?;
         let mut findings = Vec::new();
         let mut add = |what: &str, why: &str, fix: &str| {
-            findings.push(CheckFinding {
-                what: what.into(),
-                why: why.into(),
-                fix: fix.into(),
-            });
+            findings.push(finding(what, why, fix));
         };
         for gap in summary.gaps {
             add(
@@ -260,9 +257,7 @@ pub(super) fn restorer(
     options: Options,
 ) -> Result<KubernetesRestorer> {
     let into = cluster.map(|name| match section(&context.config, name)? {
-        section if !section.allow_restore => Err(AgentError::NotAllowed(format!(
-            "restores into [kubernetes.{name}] are not allowed; set `allow_restore = true` in that section of agent.toml and reload the agent"
-        ))),
+        section if !section.allow_restore => Err(AgentError::restore_not_allowed("kubernetes", name)),
         section => check_accepts(context, source, name, section).map(|()| section.clone()),
     });
     Ok(KubernetesRestorer {
@@ -292,9 +287,8 @@ fn check_accepts(
 }
 
 fn section<'c>(config: &'c Config, name: &str) -> Result<&'c ClusterConfig> {
-    name.parse::<Name>().ok().and_then(|name| config.kubernetes.get(&name)).ok_or_else(|| {
-        AgentError::NotAllowed(format!(
-            "agent.toml has no section [kubernetes.{name}]; add it with kubeconfig = \"/PATH\" and reload the agent"
-        ))
-    })
+    name.parse::<Name>()
+        .ok()
+        .and_then(|name| config.kubernetes.get(&name))
+        .ok_or_else(|| AgentError::no_section("kubernetes", name, "with kubeconfig = \"/PATH\""))
 }

@@ -152,9 +152,7 @@ fn with_login_advice(error: AgentError, instance: &InstanceConfig) -> AgentError
 pub fn restorer(config: &Config, server: Option<&str>, options: Options) -> Result<RedisRestorer> {
     let into = server.map(|name| match instance(config, name)? {
         instance if instance.allow_restore => Ok(instance.clone()),
-        _ => Err(AgentError::NotAllowed(format!(
-            "restores into [redis.{name}] are not allowed; set `allow_restore = true` in that section of agent.toml and reload the agent"
-        ))),
+        _ => Err(AgentError::restore_not_allowed("redis", name)),
     });
     Ok(RedisRestorer {
         options,
@@ -176,9 +174,8 @@ pub fn programs(config: &Config) -> Vec<PathBuf> {
 
 /// Returns the `[redis.NAME]` section of `agent.toml`.
 fn instance<'c>(config: &'c Config, name: &str) -> Result<&'c InstanceConfig> {
-    name.parse::<Name>().ok().and_then(|name| config.redis.get(&name)).ok_or_else(|| {
-        AgentError::NotAllowed(format!(
-            "agent.toml has no section [redis.{name}]; add it with url = \"redis://127.0.0.1:6379\" and reload the agent"
-        ))
-    })
+    name.parse::<Name>()
+        .ok()
+        .and_then(|name| config.redis.get(&name))
+        .ok_or_else(|| AgentError::no_section("redis", name, "with url = \"redis://127.0.0.1:6379\""))
 }

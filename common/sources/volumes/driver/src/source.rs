@@ -27,7 +27,7 @@ use holdfast_engine::{
     selection::Selection,
     setup::coverage::HostSources,
     sources::{
-        hooks,
+        finding, hooks,
         interface::{Capture, SourceKind},
         writer::{Pass, SnapshotWriter},
     },
@@ -72,13 +72,7 @@ impl SourceKind for Volumes {
         survey.report_abandoned(&backup.config, context.state.dir());
         manifest(&survey.volumes, &backup.config)?;
         let mut findings = Vec::new();
-        let mut add = |what: &str, why, fix| {
-            findings.push(CheckFinding {
-                what: what.into(),
-                why,
-                fix,
-            })
-        };
+        let mut add = |what: &str, why, fix| findings.push(finding(what, why, fix));
         match Pending::try_lock(context.state.dir())? {
             Some(pending) => {
                 for name in pending.names() {
@@ -125,11 +119,7 @@ pub fn section<'c>(config: &'c Config, name: &str) -> Result<&'c VolumesConfig> 
     name.parse::<Name>()
         .ok()
         .and_then(|name| config.volumes.get(&name))
-        .ok_or_else(|| {
-            AgentError::NotAllowed(format!(
-                "agent.toml has no section [volumes.{name}]; add it and reload the agent"
-            ))
-        })
+        .ok_or_else(|| AgentError::no_section("volumes", name, ""))
 }
 
 struct Backup {

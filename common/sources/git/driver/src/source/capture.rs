@@ -198,8 +198,7 @@ fn open_alternates(names: BTreeSet<String>, allow: &[PathBuf], count: usize) -> 
 }
 
 fn manifest_producer(manifest: &Manifest) -> Result<StreamProducer> {
-    let json =
-        serde_json::to_vec_pretty(manifest).map_err(|error| AgentError::Internal(error.to_string()))?;
+    let json = serde_json::to_vec_pretty(manifest).map_err(AgentError::internal)?;
     if json.len() > manifest::LEN_MAX {
         return Err(AgentError::Invalid(
             "the list of repositories is too long; use several sources".into(),

@@ -5,7 +5,7 @@ use super::{
     journald::{self, NOT_ALLOWED, STDERR_MAX},
     scan::{Scanner, is_missing},
 };
-use holdfast_engine::config::journald::JournaldConfig;
+use holdfast_engine::{config::journald::JournaldConfig, sources::finding};
 use holdfast_logs::{Encoding, FILES_MAX, JournaldSettings};
 use holdfast_proto::v1::CheckFinding;
 use holdfast_restore_core::shown;
@@ -98,12 +98,4 @@ pub(super) async fn journal(settings: &JournaldSettings, config: &JournaldConfig
     };
     let fix = "run the agent as root or as a member of the group systemd-journal, and check `directory` under [journald]";
     Some(finding("journald", why, fix))
-}
-
-fn finding(what: &str, why: String, fix: &str) -> CheckFinding {
-    CheckFinding {
-        what: what.into(),
-        why,
-        fix: fix.into(),
-    }
 }

@@ -16,7 +16,7 @@ use holdfast_engine::{
         selector::local_address,
     },
 };
-use holdfast_net::{Fault, retry::Backoff};
+use holdfast_net::retry::Backoff;
 use holdfast_postgres::StandbyNames;
 use postgres_protocol::escape::escape_literal;
 use std::{
@@ -223,7 +223,7 @@ impl Admin {
         let mut backoff = Backoff::within(TIMEOUT);
         while !self.is_true(condition).await? {
             if !backoff.pause().await {
-                return Err(Fault::new(ErrorKind::Timeout, problem).into());
+                return Err(AgentError::timeout(problem));
             }
         }
         Ok(())
@@ -268,10 +268,10 @@ async fn timed<T>(
 ) -> Result<T> {
     match tokio::time::timeout(TIMEOUT, call).await {
         Ok(result) => result.map_err(|error| server_error(action, &error)),
-        Err(_) => Err(AgentError::Server {
+        Err(_) => Err(AgentError::server(
+            ErrorKind::Timeout,
             action,
-            message: "the server did not respond in time".into(),
-            kind: ErrorKind::Timeout,
-        }),
+            "the server did not respond in time",
+        )),
     }
 }

@@ -367,11 +367,11 @@ fn check_label_and_map(stopped: &BackupStopResult, backup: &StartedBackup) -> Re
     } else {
         return Ok(());
     };
-    Err(AgentError::Server {
-        action: "back up the PostgreSQL server",
-        message: reason.into(),
-        kind: ErrorKind::Conflict,
-    })
+    Err(AgentError::server(
+        ErrorKind::Conflict,
+        "back up the PostgreSQL server",
+        reason,
+    ))
 }
 
 fn manifest_tablespace(tablespace: &Tablespace) -> ManifestTablespace {

@@ -10,7 +10,6 @@ use holdfast_engine::{
     config::ServerSettings,
     error::{AgentError, Result},
 };
-use holdfast_net::Fault;
 use holdfast_postgres::{
     Authentication, Leg, Lsn, ServerIdentity, ServerMessage, TimelineHistory, TimelineId, standby_status,
 };
@@ -330,7 +329,7 @@ pub(super) fn server_error(code: &str, text: String) -> AgentError {
 }
 
 pub(super) fn failure(kind: ErrorKind, message: impl Into<String>) -> AgentError {
-    Fault::new(kind, message).into()
+    AgentError::fault(kind, message)
 }
 
 pub(super) fn unavailable(message: impl Into<String>) -> AgentError {

@@ -235,22 +235,14 @@ pub fn server_error(action: &'static str, error: &tokio_postgres::Error) -> Agen
         let cause = error
             .source()
             .map_or_else(String::new, |cause| format!(": {cause}"));
-        return AgentError::Server {
-            action,
-            message: format!("{error}{cause}"),
-            kind: ErrorKind::Unavailable,
-        };
+        return AgentError::server(ErrorKind::Unavailable, action, format!("{error}{cause}"));
     };
     let mut message = db_error.message().to_owned();
     for extra in [db_error.detail(), db_error.hint()].into_iter().flatten() {
         message.push_str("; ");
         message.push_str(extra);
     }
-    AgentError::Server {
-        action,
-        message,
-        kind: kind_of(db_error.code()),
-    }
+    AgentError::server(kind_of(db_error.code()), action, message)
 }
 
 /// Maps a SQLSTATE to an error kind, mostly by its class, which is its first two characters:

@@ -225,5 +225,5 @@ impl ShardOutput<'_, '_> {
 }
 
 fn json(value: &impl Serialize) -> Result<Vec<u8>> {
-    serde_json::to_vec_pretty(value).map_err(|error| AgentError::Internal(error.to_string()))
+    serde_json::to_vec_pretty(value).map_err(AgentError::internal)
 }

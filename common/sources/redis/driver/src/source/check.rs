@@ -6,7 +6,7 @@ use super::{
     modules::ModuleCheck,
 };
 use crate::restore::{MODULES_REMEDY, Program};
-use holdfast_engine::error::Result;
+use holdfast_engine::{error::Result, sources::finding};
 use holdfast_proto::v1::CheckFinding;
 use holdfast_redis::{
     Connection, Info, Method, ReadFrom, RedisError, cmd,
@@ -75,14 +75,6 @@ pub(super) fn run(
         findings.push(finding("server_program", error.to_string(), fix));
     }
     Ok(findings)
-}
-
-fn finding(what: &str, why: String, fix: &str) -> CheckFinding {
-    CheckFinding {
-        what: what.into(),
-        why,
-        fix: fix.into(),
-    }
 }
 
 /// Checks the server whose replication stream a continuous source would read.

@@ -7,7 +7,7 @@ use crate::{
     source::{client::Engine, selector::is_selected},
 };
 use async_trait::async_trait;
-use holdfast_core::{Name, NameError};
+use holdfast_core::Name;
 use holdfast_engine::{
     config::volumes::{Quiesce, VolumesConfig},
     error::{AgentError, Result},
@@ -50,8 +50,7 @@ impl Service for Section {
 /// Finds the restored volumes.
 pub(crate) async fn find(data: &Recovered<'_>) -> Result<Box<dyn Service>> {
     let (restored, on_change) = (data.confirmed()?, data.item.on_change);
-    let name: Name =
-        (data.item.target.parse()).map_err(|error: NameError| AgentError::Invalid(error.to_string()))?;
+    let name: Name = (data.item.target.parse()).map_err(AgentError::invalid)?;
     let config = data.host.config.volumes.get(&name);
     let config = config.ok_or_else(|| data.manually("the section of the restore was removed"))?;
     if !(config.names.is_empty() && config.labels.is_empty() && config.projects.is_empty()) {

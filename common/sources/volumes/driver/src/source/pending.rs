@@ -249,8 +249,7 @@ impl Pending {
                     .and_then(|()| holdfast_fs::sync_dir(holdfast_fs::parent_dir(&file)))
                     .map_err(AgentError::io("remove", &file));
             }
-            let bytes =
-                serde_json::to_vec(&entries).map_err(|error| AgentError::Internal(error.to_string()))?;
+            let bytes = serde_json::to_vec(&entries).map_err(AgentError::internal)?;
             Ok(durable::write(&file, &bytes, durable::PRIVATE_FILE)?)
         })
         .await

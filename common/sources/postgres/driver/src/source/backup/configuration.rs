@@ -74,9 +74,7 @@ pub(super) async fn save(session: &Session, server: &Server, dirs: &ClusterDirs)
             "a PostgreSQL configuration file is not included in the backup"
         );
     }
-    saved
-        .into_files()
-        .map_err(|error| AgentError::Internal(error.to_string()))
+    saved.into_files().map_err(AgentError::internal)
 }
 
 /// As [`save`], for a server whose files outside the data directory the agent cannot read.
@@ -102,7 +100,7 @@ pub(super) async fn describe_isolated(session: &Session, server: &Server) -> Res
     }
     SavedConfig::generated(paths, unread, contents)
         .into_files()
-        .map_err(|error| AgentError::Internal(error.to_string()))
+        .map_err(AgentError::internal)
 }
 
 async fn query_paths(session: &Session, server: &Server) -> Result<ConfigPaths> {

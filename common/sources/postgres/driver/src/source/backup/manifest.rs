@@ -56,7 +56,7 @@ pub struct Manifest {
 
 impl Manifest {
     pub(super) fn to_json(&self) -> Result<Vec<u8>> {
-        serde_json::to_vec_pretty(self).map_err(|error| AgentError::Internal(error.to_string()))
+        serde_json::to_vec_pretty(self).map_err(AgentError::internal)
     }
 }
 

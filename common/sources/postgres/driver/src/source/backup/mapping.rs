@@ -72,9 +72,5 @@ async fn find_empty_directory(data_dir: &Path, session: &Session) -> Result<Opti
 }
 
 fn refusal(message: String) -> AgentError {
-    AgentError::Server {
-        action: "read the PostgreSQL server's files",
-        message,
-        kind: ErrorKind::Invalid,
-    }
+    AgentError::server(ErrorKind::Invalid, "read the PostgreSQL server's files", message)
 }

@@ -283,11 +283,7 @@ fn damaged_pages(watch: &PageWatch, stop: Lsn, is_confirmed: bool) -> (Vec<Damag
 }
 
 fn failure(kind: ErrorKind, message: impl Into<String>) -> AgentError {
-    AgentError::Server {
-        action: "back up the PostgreSQL server",
-        message: message.into(),
-        kind,
-    }
+    AgentError::server(kind, "back up the PostgreSQL server", message)
 }
 
 /// Attributes an error of the replication connection to the server. It would otherwise count as a lost connection to

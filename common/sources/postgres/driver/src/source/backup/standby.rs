@@ -140,11 +140,7 @@ fn promoted_error() -> AgentError {
 }
 
 fn conflict_error(message: String) -> AgentError {
-    AgentError::Server {
-        action: ACTION,
-        message,
-        kind: ErrorKind::Conflict,
-    }
+    AgentError::server(ErrorKind::Conflict, ACTION, message)
 }
 
 /// Returns a finding if the only server of a streamed source is a standby, because only a primary is streamed.

@@ -27,7 +27,7 @@ impl Fork {
     }
 
     pub fn save(&self, dir: &Path) -> Result<()> {
-        let bytes = serde_json::to_vec(self).map_err(|error| AgentError::Internal(error.to_string()))?;
+        let bytes = serde_json::to_vec(self).map_err(AgentError::internal)?;
         Ok(durable::write(&dir.join(FILE), &bytes, durable::PRIVATE_FILE)?)
     }
 

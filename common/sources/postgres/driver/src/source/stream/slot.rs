@@ -315,11 +315,11 @@ async fn query_once(
         session.last_row(action, sql).await
     };
     tokio::time::timeout(limit, query).await.unwrap_or_else(|_| {
-        Err(AgentError::Server {
+        Err(AgentError::server(
+            ErrorKind::Timeout,
             action,
-            message: "the server did not respond in time".into(),
-            kind: ErrorKind::Timeout,
-        })
+            "the server did not respond in time",
+        ))
     })
 }
 

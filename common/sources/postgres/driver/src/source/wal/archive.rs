@@ -407,7 +407,7 @@ pub(super) async fn find_source(
             .into_inner())
     };
     let response = tokio::time::timeout(QUERY_TIMEOUT, query).await;
-    response.unwrap_or_else(|_| Err(Fault::new(ErrorKind::Timeout, "no controller is responding").into()))
+    response.unwrap_or_else(|_| Err(AgentError::timeout("no controller is responding")))
 }
 
 /// The error for a file that is already archived with different content.

@@ -265,11 +265,7 @@ async fn send_request(
 }
 
 fn failure(why: &str) -> AgentError {
-    AgentError::Server {
-        action: "contact the Holdfast agent",
-        message: why.to_owned(),
-        kind: ErrorKind::Unavailable,
-    }
+    AgentError::server(ErrorKind::Unavailable, "contact the Holdfast agent", why)
 }
 
 /// Prints an error to standard error, which the server writes to its log, and returns `code`.

@@ -422,8 +422,7 @@ pub(super) async fn download_journal_file(
     file: &JournalFile,
     out: Arc<File>,
 ) -> Result<()> {
-    let page =
-        SnapshotId::try_from(&file.page[..]).map_err(|error| AgentError::Invalid(error.to_string()))?;
+    let page = SnapshotId::try_from(&file.page[..]).map_err(AgentError::invalid)?;
     let (root, _) = GrpcSource::root(connections[0].clone(), page)
         .await
         .map_err(to_agent_error)?;
@@ -432,17 +431,17 @@ pub(super) async fn download_journal_file(
     let cleartext = &opened.root().clear;
     // The journal page names its own source, so that another source's WAL cannot be substituted under this name.
     if !cleartext.is_journal || cleartext.source != *source || cleartext.snapshot != page {
-        return Err(AgentError::Remote(Fault::new(
-            ErrorKind::Corrupt,
-            format!("the controllers returned the wrong page for {}", file.name),
+        return Err(AgentError::corrupt(format!(
+            "the controllers returned the wrong page for {}",
+            file.name
         )));
     }
     let path = format!("/{}", file.name);
     let read = opened.read_file(path.as_bytes(), out).await;
     if read.map_err(to_agent_error)? != file.len {
-        return Err(AgentError::Remote(Fault::new(
-            ErrorKind::Corrupt,
-            format!("the length of {} differs from that in the catalog", file.name),
+        return Err(AgentError::corrupt(format!(
+            "the length of {} differs from that in the catalog",
+            file.name
         )));
     }
     Ok(())

@@ -86,7 +86,7 @@ pub(super) async fn send<T: Serialize>(
     message: &T,
     handles: &[BorrowedFd<'_>],
 ) -> Result<()> {
-    let mut line = serde_json::to_vec(message).map_err(|error| AgentError::Internal(error.to_string()))?;
+    let mut line = serde_json::to_vec(message).map_err(AgentError::internal)?;
     line.push(b'\n');
     let (mut remaining, mut handles) = (&line[..], handles);
     while !remaining.is_empty() {

@@ -433,11 +433,7 @@ impl Service {
 }
 
 fn failure(kind: ErrorKind, message: &str) -> AgentError {
-    AgentError::Server {
-        action: "serve WAL",
-        message: message.into(),
-        kind,
-    }
+    AgentError::server(kind, "serve WAL", message)
 }
 
 /// Sends a refusal to a user that no section names.

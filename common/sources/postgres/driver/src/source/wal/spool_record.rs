@@ -162,7 +162,7 @@ impl SpoolRecord {
     }
 
     fn save(&self, marker: &SpoolMarker) -> Result<()> {
-        let bytes = serde_json::to_vec(marker).map_err(|error| AgentError::Internal(error.to_string()))?;
+        let bytes = serde_json::to_vec(marker).map_err(AgentError::internal)?;
         Ok(durable::write(&self.marker_path, &bytes, durable::PRIVATE_FILE)?)
     }
 

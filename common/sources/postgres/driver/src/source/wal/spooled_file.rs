@@ -128,7 +128,7 @@ fn write_file(
 }
 
 fn encode_trailer(sealing: &Sealing, metadata: &SpoolMetadata) -> Result<Vec<u8>> {
-    let raw = serde_json::to_vec(metadata).map_err(|error| AgentError::Internal(error.to_string()))?;
+    let raw = serde_json::to_vec(metadata).map_err(AgentError::internal)?;
     let id = sealing.keys.data_id(&raw);
     let mut sealer = Sealer::new(Arc::clone(&sealing.keys), sealing.level)?;
     let blob = sealer.seal_data(id, &raw)?;

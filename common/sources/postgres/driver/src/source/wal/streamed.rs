@@ -137,8 +137,7 @@ impl Streams<'_> {
         }
         let mut files = BTreeMap::new();
         for file in listed {
-            let page = SnapshotId::try_from(&file.page[..])
-                .map_err(|error| AgentError::Invalid(error.to_string()))?;
+            let page = SnapshotId::try_from(&file.page[..]).map_err(AgentError::invalid)?;
             let journal_file = JournalFile {
                 len: file.len,
                 page,
@@ -246,7 +245,7 @@ fn segment_of(file: &v1::JournalFile) -> Option<Segment> {
 }
 
 pub(super) fn to_agent_error(error: RestoreError) -> AgentError {
-    AgentError::Remote(Fault::new(error.kind(), error.to_string()))
+    AgentError::fault(error.kind(), error.to_string())
 }
 
 #[cfg(test)]

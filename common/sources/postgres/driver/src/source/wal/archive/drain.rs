@@ -22,7 +22,7 @@ use holdfast_engine::{
     journal::{PageSession, Session, is_session_ended},
     remote::{GrpcRemote, Remote as _},
 };
-use holdfast_net::{Fault, retry::Backoff};
+use holdfast_net::retry::Backoff;
 use holdfast_postgres::{Segment, SegmentSize, SystemId, WalFile};
 use holdfast_proto::v1::JournalFile;
 use parking_lot::Mutex;
@@ -328,7 +328,7 @@ impl Archive {
         let unreadable = |error| DrainError::Unreadable(index, error);
         let Some(local_file) = self.fetch_spooled(&file.name).await.map_err(unreadable)? else {
             let message = format!("{} is missing from the spool", file.name);
-            return Err(unreadable(Fault::new(ErrorKind::NotFound, message).into()));
+            return Err(unreadable(AgentError::fault(ErrorKind::NotFound, message)));
         };
         let server_files = match self.server_files(spooling).await {
             Err(error) if error.kind() == ErrorKind::Io => return Err(DrainError::Failed(error)),

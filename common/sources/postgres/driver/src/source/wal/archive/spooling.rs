@@ -506,9 +506,5 @@ impl SpoolWriter<'_> {
 }
 
 fn unavailable(reason: &str) -> AgentError {
-    AgentError::Server {
-        action: "spool WAL",
-        message: reason.to_owned(),
-        kind: ErrorKind::Unavailable,
-    }
+    AgentError::server(ErrorKind::Unavailable, "spool WAL", reason)
 }

@@ -136,11 +136,7 @@ impl Archive {
             ),
             Verdict::Differs => (ErrorKind::Conflict, self.mismatch_message(segment)),
         };
-        Err(AgentError::Server {
-            action: "archive WAL",
-            message,
-            kind,
-        })
+        Err(AgentError::server(kind, "archive WAL", message))
     }
 
     fn mismatch_message(&self, segment: Segment) -> String {
