@@ -212,9 +212,10 @@ impl Config {
     /// # Errors
     /// `NotAllowed` if there is no such section; `Invalid` if it does not have this type.
     pub fn section<T: DeserializeOwned>(&self, kind: &str, name: &str) -> Result<T> {
-        let sections = self.sections.get(kind).zip(name.parse::<Name>().ok());
-        let section = sections
-            .and_then(|(sections, name)| sections.get(&name))
+        let section = self
+            .sections
+            .get(kind)
+            .and_then(|sections| named(sections, name))
             .ok_or_else(|| AgentError::no_section(kind, name, ""))?;
         holdfast_kind::document::section(section)
             .map_err(|reason| AgentError::Invalid(format!("[{kind}.{name}]: {reason}")))
@@ -350,6 +351,11 @@ fn check_each<S, T, E: std::fmt::Display>(
         check(section).map_err(|reason| format!("[{key}.{name}]: {reason}"))?;
     }
     Ok(())
+}
+
+/// Returns the section `name` of a table. An invalid name has no section.
+pub fn named<'c, T>(sections: &'c BTreeMap<Name, T>, name: &str) -> Option<&'c T> {
+    sections.get(&name.parse::<Name>().ok()?)
 }
 
 #[cfg(test)]

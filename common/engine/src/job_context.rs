@@ -11,7 +11,7 @@ use crate::{
     setup::Setups,
     state::State,
 };
-use holdfast_core::{HasKind as _, HostLimits, JobId, limits};
+use holdfast_core::{HasKind as _, HostLimits, JobId, SourceRef, limits};
 use holdfast_net::client::{ClientTls, ConnectOptions, Connection, connect_pool};
 use holdfast_proto::v1::{CheckFinding, JobOffer, JobProgress, JobResult};
 use parking_lot::Mutex;
@@ -140,6 +140,16 @@ impl JobContext {
     /// Starts the job's trace with [`JobTrace::begin`], under this agent's name.
     pub fn begin_trace(&self, span: &tracing::Span, offer: &JobOffer) {
         self.trace.begin(span, self.state.membership.name.as_str(), offer);
+    }
+
+    /// Whether a section with this `restore_from` accepts the snapshots of `source`. By default, it accepts those of
+    /// this agent.
+    #[must_use]
+    pub fn accepts(&self, restore_from: Option<&[SourceRef]>, source: &SourceRef) -> bool {
+        match restore_from {
+            Some(sources) => sources.contains(source),
+            None => source.agent == self.state.membership.name,
+        }
     }
 
     /// Whether the job was cancelled.

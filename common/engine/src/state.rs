@@ -430,7 +430,10 @@ impl KnownAddresses {
 }
 
 /// Durably writes encoded JSON to a state file. An encoding or write error is returned as text for the log.
-fn write_json(file: &Path, encoded: serde_json::Result<Vec<u8>>) -> std::result::Result<(), String> {
+pub(crate) fn write_json(
+    file: &Path,
+    encoded: serde_json::Result<Vec<u8>>,
+) -> std::result::Result<(), String> {
     let bytes = encoded.map_err(|error| error.to_string())?;
     durable::write(file, &bytes, durable::PRIVATE_FILE).map_err(|error| error.to_string())
 }

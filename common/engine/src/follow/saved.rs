@@ -1,6 +1,7 @@
 //! The part of a follower's report that survives a restart of the agent.
 
 use super::report::{Gap, shortened};
+use crate::state::write_json;
 use holdfast_core::UnixMillis;
 use holdfast_net::durable;
 use parking_lot::Mutex;
@@ -88,12 +89,9 @@ impl SavedFile {
         if saved == before {
             return;
         }
-        let written = serde_json::to_vec(&saved).map_err(|error| error.to_string());
+        let encoded = serde_json::to_vec(&saved);
         *self.saved.lock() = saved;
-        let written = written.and_then(|bytes| {
-            durable::write(&self.path, &bytes, durable::PRIVATE_FILE).map_err(|error| error.to_string())
-        });
-        if let Err(error) = written {
+        if let Err(error) = write_json(&self.path, encoded) {
             tracing::warn!(
                 error,
                 "cannot save the stream's gaps and backup request; they will be lost if the agent restarts"

@@ -1,7 +1,7 @@
 //! Remembers which PostgreSQL sources have a server on this host, so that archiving is monitored after a restart even
 //! if no WAL is pushed.
 
-use super::FILE_MAX;
+use super::{FILE_MAX, write_json};
 use holdfast_core::{Name, SourceRef};
 use holdfast_net::durable;
 use holdfast_proto::v1::InstantRestore;
@@ -73,12 +73,7 @@ impl Servers {
         }
         records.insert(source.clone(), record);
         self.refresh.notify_one();
-        let written = serde_json::to_vec(&*records)
-            .map_err(|error| error.to_string())
-            .and_then(|bytes| {
-                durable::write(&self.file, &bytes, durable::PRIVATE_FILE).map_err(|error| error.to_string())
-            });
-        if let Err(error) = written {
+        if let Err(error) = write_json(&self.file, serde_json::to_vec(&*records)) {
             tracing::warn!(error, %source, "cannot save the server details; after a restart, the server is not monitored until the next backup");
         }
     }

@@ -10,10 +10,10 @@ mod stores;
 use crate::restore::BucketRestorer;
 use async_trait::async_trait;
 use holdfast_bucket_spec::{BucketConfig, Settings};
-use holdfast_core::{Name, SourceRef};
+use holdfast_core::SourceRef;
 use holdfast_engine::{
     blocking::blocking,
-    config::Config,
+    config::{Config, named},
     engine::Outcome,
     error::{AgentError, Result},
     job_context::JobContext,
@@ -98,11 +98,7 @@ pub(super) fn restorer(
         return Err(AgentError::restore_not_allowed("bucket", name));
     }
     // A bucket may be readable by others, so a controller must not be able to choose arbitrary snapshots.
-    let is_accepted = match &section.restore_from {
-        Some(sources) => sources.contains(source),
-        None => source.agent == context.state.membership.name,
-    };
-    if !is_accepted {
+    if !context.accepts(section.restore_from.as_deref(), source) {
         return Err(AgentError::NotAllowed(format!(
             "[bucket.{name}] does not accept snapshots of {source}; add it to `restore_from` in agent.toml and reload the agent"
         )));
@@ -114,9 +110,6 @@ pub(super) fn restorer(
 }
 
 fn section<'c>(config: &'c Config, name: &str) -> Result<&'c BucketConfig> {
-    let section = name
-        .parse::<Name>()
-        .ok()
-        .and_then(|name| config.bucket.get(&name));
-    section.ok_or_else(|| AgentError::no_section("bucket", name, "with `location` and `credentials`,"))
+    named(&config.bucket, name)
+        .ok_or_else(|| AgentError::no_section("bucket", name, "with `location` and `credentials`,"))
 }

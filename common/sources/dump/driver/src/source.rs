@@ -4,11 +4,11 @@
 
 use crate::restore::{DumpRestorer, Options, bin_dirs};
 use async_trait::async_trait;
-use holdfast_core::{Name, SourceRef};
+use holdfast_core::SourceRef;
 use holdfast_dump::{Client, DumpError, Server, ServerConfig, Settings, backup::Plan};
 use holdfast_engine::{
     blocking::blocking,
-    config::Config,
+    config::{Config, named},
     engine::{self, Outcome, StreamWriter},
     error::{AgentError, Result},
     job_context::JobContext,
@@ -172,10 +172,7 @@ pub fn restorer(
 ) -> Result<DumpRestorer> {
     let config = &context.config;
     // A restore runs the dump's SQL, so a controller must not be able to choose arbitrary snapshots.
-    let accepts_source = |section: &ServerConfig| match &section.restore_from {
-        Some(sources) => sources.contains(source),
-        None => source.agent == context.state.membership.name,
-    };
+    let accepts_source = |section: &ServerConfig| context.accepts(section.restore_from.as_deref(), source);
     let target_server = server.map(|name| match section(config, name)? {
         section if section.allow_restore && !accepts_source(section) => Err(AgentError::NotAllowed(format!(
             "[postgres_dump.{name}] does not accept backups of {source}; add it to `restore_from` in agent.toml and reload the agent"
@@ -201,10 +198,7 @@ pub fn restorer(
 }
 
 fn section<'c>(config: &'c Config, name: &str) -> Result<&'c ServerConfig> {
-    name.parse::<Name>()
-        .ok()
-        .and_then(|name| config.postgres_dump.get(&name))
-        .ok_or_else(|| {
-            AgentError::no_section("postgres_dump", name, "with connection = \"host=HOST user=ROLE\"")
-        })
+    named(&config.postgres_dump, name).ok_or_else(|| {
+        AgentError::no_section("postgres_dump", name, "with connection = \"host=HOST user=ROLE\"")
+    })
 }

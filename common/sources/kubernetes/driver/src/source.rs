@@ -8,10 +8,10 @@ pub mod drill;
 use crate::restore::KubernetesRestorer;
 use async_trait::async_trait;
 use claims::Claims;
-use holdfast_core::{Name, SourceRef, limits::LISTED_PROBLEMS_MAX};
+use holdfast_core::{SourceRef, limits::LISTED_PROBLEMS_MAX};
 use holdfast_engine::{
     blocking::blocking,
-    config::Config,
+    config::{Config, named},
     engine::{self, Outcome, StreamWriter, TreeWriter},
     error::{AgentError, Result},
     job_context::JobContext,
@@ -274,11 +274,7 @@ fn check_accepts(
     name: &str,
     section: &ClusterConfig,
 ) -> Result<()> {
-    let is_accepted = match &section.restore_from {
-        Some(sources) => sources.contains(source),
-        None => source.agent == context.state.membership.name,
-    };
-    if is_accepted {
+    if context.accepts(section.restore_from.as_deref(), source) {
         return Ok(());
     }
     Err(AgentError::NotAllowed(format!(
@@ -287,8 +283,6 @@ fn check_accepts(
 }
 
 fn section<'c>(config: &'c Config, name: &str) -> Result<&'c ClusterConfig> {
-    name.parse::<Name>()
-        .ok()
-        .and_then(|name| config.kubernetes.get(&name))
+    named(&config.kubernetes, name)
         .ok_or_else(|| AgentError::no_section("kubernetes", name, "with kubeconfig = \"/PATH\""))
 }

@@ -13,10 +13,10 @@ use crate::restore::{Options, RedisRestorer};
 use async_trait::async_trait;
 use capture::Backup;
 use follower::RedisFollower;
-use holdfast_core::{Name, SourceRef};
+use holdfast_core::SourceRef;
 use holdfast_engine::{
     blocking::blocking,
-    config::{Config, drop_in},
+    config::{Config, drop_in, named},
     engine::Outcome,
     error::{AgentError, Result},
     job_context::JobContext,
@@ -174,8 +174,6 @@ pub fn programs(config: &Config) -> Vec<PathBuf> {
 
 /// Returns the `[redis.NAME]` section of `agent.toml`.
 fn instance<'c>(config: &'c Config, name: &str) -> Result<&'c InstanceConfig> {
-    name.parse::<Name>()
-        .ok()
-        .and_then(|name| config.redis.get(&name))
+    named(&config.redis, name)
         .ok_or_else(|| AgentError::no_section("redis", name, "with url = \"redis://127.0.0.1:6379\""))
 }

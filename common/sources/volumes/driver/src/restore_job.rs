@@ -203,11 +203,7 @@ async fn allowed_targets(
     requested: &Options,
 ) -> Result<Vec<Target>> {
     let source = &snapshot.root().clear.source;
-    let is_accepted = match &config.restore_from {
-        Some(sources) => sources.contains(source),
-        None => source.agent == context.state.membership.name,
-    };
-    if !is_accepted {
+    if !context.accepts(config.restore_from.as_deref(), source) {
         return Err(AgentError::NotAllowed(format!(
             "[volumes.{section}] does not accept snapshots of {source}; add it to `restore_from` in agent.toml and reload the agent"
         )));

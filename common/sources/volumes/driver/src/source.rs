@@ -16,11 +16,11 @@ use crate::restore::{
 };
 use async_trait::async_trait;
 use client::{Engine, Volume, failure};
-use holdfast_core::{ErrorKind, Name, SourceRef, limits::LISTED_PROBLEMS_MAX};
+use holdfast_core::{ErrorKind, SourceRef, limits::LISTED_PROBLEMS_MAX};
 use holdfast_driver_files::source as files;
 use holdfast_engine::{
     blocking::blocking,
-    config::{Config, default_scratch, volumes::VolumesConfig},
+    config::{Config, default_scratch, named, volumes::VolumesConfig},
     engine::{Outcome, StreamProducer},
     error::{AgentError, Result},
     job_context::JobContext,
@@ -116,10 +116,7 @@ impl SourceKind for Volumes {
 
 /// Returns the section `[volumes.NAME]`.
 pub fn section<'c>(config: &'c Config, name: &str) -> Result<&'c VolumesConfig> {
-    name.parse::<Name>()
-        .ok()
-        .and_then(|name| config.volumes.get(&name))
-        .ok_or_else(|| AgentError::no_section("volumes", name, ""))
+    named(&config.volumes, name).ok_or_else(|| AgentError::no_section("volumes", name, ""))
 }
 
 struct Backup {

@@ -209,15 +209,7 @@ impl ClusterFiles {
     pub fn open_candidate(&self, name: WalFile) -> Result<Candidate> {
         let text = name.to_string();
         let display_path = self.wal_path.join(&text);
-        let file = open_beneath(&self.wal, Path::new(&text), OFlags::RDONLY | OFlags::NONBLOCK)
-            .map_err(AgentError::io("open", &display_path))?;
-        let stat = rustix::fs::fstat(&file).map_err(AgentError::io("inspect", &display_path))?;
-        if !rustix::fs::FileType::from_raw_mode(stat.st_mode).is_file() {
-            return Err(AgentError::Invalid(format!(
-                "{} is not a regular file",
-                display_path.display()
-            )));
-        }
+        let (file, stat) = open_regular(&self.wal, &text, &display_path)?;
         if self.owner.is_some_and(|owner| owner != stat.st_uid) {
             return Err(AgentError::NotAllowed(format!(
                 "{} is not owned by the requesting user",
@@ -452,22 +444,25 @@ fn read_postmaster(data: &OwnedFd) -> Option<Postmaster> {
     })
 }
 
+/// Opens a regular file below `dir`. The owner could have put anything at this path, so it is opened without blocking.
+fn open_regular(dir: &OwnedFd, path: &str, display_path: &Path) -> Result<(OwnedFd, rustix::fs::Stat)> {
+    let file = open_beneath(dir, Path::new(path), OFlags::RDONLY | OFlags::NONBLOCK)
+        .map_err(AgentError::io("open", display_path))?;
+    let stat = rustix::fs::fstat(&file).map_err(AgentError::io("inspect", display_path))?;
+    if !rustix::fs::FileType::from_raw_mode(stat.st_mode).is_file() {
+        return Err(AgentError::Invalid(format!(
+            "{} is not a regular file",
+            display_path.display()
+        )));
+    }
+    Ok((file, stat))
+}
+
 fn read_control_file(data: &OwnedFd, display_path: &Path) -> Result<ControlFile> {
     let display_path = display_path.join(CONTROL_PATH);
     let mut attempts_left = CONTROL_READ_ATTEMPTS;
     loop {
-        // The owner could have put anything at this path. Open it without blocking, and read it only if it is a regular
-        // file.
-        let flags = OFlags::RDONLY | OFlags::NONBLOCK;
-        let file = open_beneath(data, Path::new(CONTROL_PATH), flags)
-            .map_err(AgentError::io("open", &display_path))?;
-        let stat = rustix::fs::fstat(&file).map_err(AgentError::io("inspect", &display_path))?;
-        if !rustix::fs::FileType::from_raw_mode(stat.st_mode).is_file() {
-            return Err(AgentError::Invalid(format!(
-                "{} is not a regular file",
-                display_path.display()
-            )));
-        }
+        let (file, _) = open_regular(data, CONTROL_PATH, &display_path)?;
         let mut bytes = Vec::with_capacity(CONTROL_FILE_LEN + 1);
         File::from(file)
             .take(CONTROL_FILE_LEN as u64 + 1)
