@@ -137,16 +137,27 @@ pub(crate) fn events_of(kind: &str) -> Option<Events<'static>> {
 pub async fn wal_stop(cluster: &Cluster, source: &SourceRef, event: EventId) -> Result<WalStop> {
     let rows = visible_snapshots(cluster, source).await?;
     let newest = open_newest(&Opener::shared(cluster), source, &rows).await?;
+    let (_, stop) = locate(cluster, source, &newest, event).await?;
+    Ok(stop)
+}
+
+/// Finds a PostgreSQL event in the journal of the source's newest snapshot.
+async fn locate(
+    cluster: &Cluster,
+    source: &SourceRef,
+    newest: &Snapshot,
+    event: EventId,
+) -> Result<(Journal, WalStop)> {
     let (EventId::Postgres(timeline, mark), Some(backup)) =
-        (event, Backup::find(&newest).await.map_err(lift)?)
+        (event, Backup::find(newest).await.map_err(lift)?)
     else {
         return Err(not_found(source, event));
     };
-    let journal = journal_of(cluster, &newest).await?;
+    let journal = journal_of(cluster, newest).await?;
     let stop = locate_in_wal(&journal, &backup, timeline, mark)
         .await
         .map_err(lift)?;
-    stop.ok_or_else(|| not_found(source, event))
+    Ok((journal, stop.ok_or_else(|| not_found(source, event))?))
 }
 
 /// The transactions of a PostgreSQL incident from `event` on, or only that of `event` if `single` is set.
@@ -159,16 +170,10 @@ pub async fn incident(
     let rows = visible_snapshots(cluster, source).await?;
     let opener = Opener::shared(cluster);
     let newest = open_newest(&opener, source, &rows).await?;
-    let (EventId::Postgres(timeline, mark), Some(backup)) =
-        (event, Backup::find(&newest).await.map_err(lift)?)
-    else {
+    let (journal, stop) = locate(cluster, source, &newest, event).await?;
+    let EventId::Postgres(_, mark) = event else {
         return Err(not_found(source, event));
     };
-    let journal = journal_of(cluster, &newest).await?;
-    let stop = locate_in_wal(&journal, &backup, timeline, mark)
-        .await
-        .map_err(lift)?;
-    let stop = stop.ok_or_else(|| not_found(source, event))?;
     let generation = Generation::of_snapshot(newest.root().clear.sequence);
     let mut reason = "no snapshot with complete WAL precedes it";
     for row in &rows {

@@ -422,11 +422,11 @@ fn path_mapping(selected: &SelectedTree<'_>, location: &RestoreLocation<'_>) -> 
 
 fn out_of_inodes_error(location: &RestoreLocation<'_>, needed: u64, free: u64) -> RestoreError {
     let text = format!("{needed} inodes are needed, but only {free} are free");
-    RestoreError::Io {
-        doing: "restore to",
-        what: shown(location.path),
-        source: std::io::Error::new(std::io::ErrorKind::StorageFull, text),
-    }
+    RestoreError::io(
+        "restore to",
+        shown(location.path),
+        std::io::Error::new(std::io::ErrorKind::StorageFull, text),
+    )
 }
 
 /// Fails if the target lacks free space (`plan.room` has an entry per file system), or if the caller declines the plan.

@@ -34,11 +34,7 @@ impl Dir {
         name: &str,
     ) -> impl FnOnce(E) -> RestoreError + use<E> {
         let what = self.path.join(name).display().to_string();
-        move |source| RestoreError::Io {
-            doing,
-            what,
-            source: source.into(),
-        }
+        move |source| RestoreError::io(doing, what, source)
     }
 
     pub fn names(&self) -> Result<Vec<String>> {

@@ -327,10 +327,7 @@ impl Plan {
             ..
         }) = self.problems.iter().find(|problem| problem.is_fatal)
         {
-            return Err(DumpError::new(
-                ErrorKind::Conflict,
-                format!("{subject}: {description}; {remedy}"),
-            ));
+            return Err(DumpError::conflict(format!("{subject}: {description}; {remedy}")));
         }
         let mut warnings = Vec::new();
         for database in &self.manifest.databases {

@@ -1,7 +1,6 @@
 //! Runs the PostgreSQL client programs against one database of a server.
 
 use crate::{DumpError, Result, Server, process::Process};
-use holdfast_core::ErrorKind;
 use serde::de::DeserializeOwned;
 use std::{
     ops::RangeInclusive,
@@ -82,8 +81,7 @@ impl Client {
             server: server.clone(),
             cancel,
             bin_dir: candidates.first().cloned().ok_or_else(|| {
-                DumpError::new(
-                    ErrorKind::Unsupported,
+                DumpError::unsupported(
                     "psql, pg_dump and pg_restore were not found; install the PostgreSQL client package",
                 )
             })?,
@@ -95,7 +93,7 @@ impl Client {
                 "PostgreSQL {} is not supported; the oldest supported version is {OLDEST_MAJOR}",
                 client.major
             );
-            return Err(DumpError::new(ErrorKind::Unsupported, message));
+            return Err(DumpError::unsupported(message));
         }
         Ok(client)
     }
@@ -120,9 +118,7 @@ impl Client {
             .strip_suffix("|client")
             .and_then(|version| version.parse::<u32>().ok());
         version.map(|version| version / 10000).ok_or_else(|| {
-            DumpError::new(
-                ErrorKind::Unsupported,
-                "the connection leads to a connection pooler such as PgBouncer, which may pass Holdfast's session settings \
+            DumpError::unsupported("the connection leads to a connection pooler such as PgBouncer, which may pass Holdfast's session settings \
                  on to the application; use the host and port of the PostgreSQL server itself",
             )
         })
@@ -153,7 +149,7 @@ impl Client {
         if source > major {
             let message =
                 format!("a backup of PostgreSQL {source} cannot be restored into PostgreSQL {major}");
-            return Err(DumpError::new(ErrorKind::Unsupported, message));
+            return Err(DumpError::unsupported(message));
         }
         let found = self
             .candidate_bin_dirs
@@ -164,7 +160,7 @@ impl Client {
                 "the client programs of PostgreSQL {major} were not found; install them (Debian: postgresql-client-{major}), \
                  or add their directory to PATH; jobs on an agent also use bin_dir in agent.toml"
             );
-            DumpError::new(ErrorKind::Unsupported, message)
+            DumpError::unsupported(message)
         })?;
         let settings = NEUTRAL_SETTINGS
             .iter()
@@ -205,7 +201,7 @@ impl Client {
                 "the server's answer is not understood ({:?} error)",
                 error.classify()
             );
-            DumpError::new(ErrorKind::Unsupported, message)
+            DumpError::unsupported(message)
         })
     }
 

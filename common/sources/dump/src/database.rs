@@ -396,7 +396,7 @@ pub fn check_triggers(client: &Client) -> Result<()> {
         client.database,
         holdfast_core::count_of(triggers.len(), "trigger")
     );
-    Err(DumpError::new(ErrorKind::Conflict, message))
+    Err(DumpError::conflict(message))
 }
 
 /// The number of other programs' sessions in a database, or `None` if the database does not exist.
@@ -424,10 +424,5 @@ pub fn count_rows(client: &Client, with_extensions: bool) -> Result<u64> {
             (SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e')) \\gexec"
     ))?;
     let total: Result<u64, _> = counts.lines().map(str::parse::<u64>).sum();
-    total.map_err(|_| {
-        DumpError::new(
-            ErrorKind::Unsupported,
-            "the server's row counts are not understood",
-        )
-    })
+    total.map_err(|_| DumpError::unsupported("the server's row counts are not understood"))
 }

@@ -79,8 +79,7 @@ impl Manifest {
         }
         let corrupt = |_| DumpError::new(ErrorKind::Corrupt, "the dump's manifest is missing or invalid");
         if serde_json::from_slice::<Version>(bytes).map_err(corrupt)?.format != FORMAT {
-            return Err(DumpError::new(
-                ErrorKind::Unsupported,
+            return Err(DumpError::unsupported(
                 "a newer version of Holdfast wrote this dump; upgrade this program",
             ));
         }
@@ -94,7 +93,7 @@ impl Manifest {
     pub fn database(&self, name: &str) -> Result<&Database> {
         self.databases.iter().find(|database| database.name == name).ok_or_else(|| {
             let message = format!("the snapshot has no database {name:?}; list them with `holdfastctl ls` and select one with --database");
-            DumpError::new(ErrorKind::NotFound, message)
+            DumpError::not_found(message)
         })
     }
 }

@@ -71,7 +71,7 @@ impl Process<'_> {
         Err(DumpError::from_stderr(&name, &stderr, &self.hidden)
             .map(|error| error.with_failures(Failure::parse_all(&stderr, &self.hidden)))
             .or(transferred.err())
-            .unwrap_or_else(|| DumpError::new(ErrorKind::Unavailable, format!("{name} failed ({status})"))))
+            .unwrap_or_else(|| DumpError::unavailable(format!("{name} failed ({status})"))))
     }
 
     /// Runs the program with `input` and returns its output.

@@ -126,8 +126,7 @@ pub fn copy_all(source: &Client, target: &Client, batch: &Batch<'_>) -> Result<V
         copy.selected == 0 && (copy.request.condition.is_some() || copy.merge().is_some())
     };
     if copies.iter().all(is_needless) {
-        return Err(DumpError::new(
-            ErrorKind::NotFound,
+        return Err(DumpError::not_found(
             "no row in the backup matches; nothing was changed; check --where, or select another time with --at",
         ));
     }
@@ -137,7 +136,7 @@ pub fn copy_all(source: &Client, target: &Client, batch: &Batch<'_>) -> Result<V
             "the rules of {} cannot fire in a restore of several tables; restore it separately, or use --triggers disable",
             merge.name
         );
-        return Err(DumpError::new(ErrorKind::Unsupported, message));
+        return Err(DumpError::unsupported(message));
     }
     let mut outcomes = Vec::new();
     for copy in &copies {
@@ -324,7 +323,7 @@ impl<'c> TableCopy<'c> {
         if self.table.has_foreign_partition {
             let message = "the table has a foreign table as a partition, whose rows are not in the backup; \
                 restore each local partition with --table";
-            return Err(DumpError::new(ErrorKind::Unsupported, message));
+            return Err(DumpError::unsupported(message));
         }
         let problem = match &self.destination.table {
             None if self.table.is_partition && self.request.rename.is_none() => {
@@ -347,10 +346,9 @@ impl<'c> TableCopy<'c> {
             }
             _ => return Ok(()),
         };
-        Err(DumpError::new(
-            ErrorKind::Conflict,
-            format!("{name} {problem}; --as NAME restores into a new table"),
-        ))
+        Err(DumpError::conflict(format!(
+            "{name} {problem}; --as NAME restores into a new table"
+        )))
     }
 
     /// Counts the rows on the scratch server that match the request's condition.
@@ -429,14 +427,11 @@ impl<'c> TableCopy<'c> {
             Some(Triggers::Disable) => Ok(Some(format!(
                 "these triggers or rules do not fire for the restored rows: {names}"
             ))),
-            None => Err(DumpError::new(
-                ErrorKind::Conflict,
-                format!(
-                    "{} has triggers or rules that may change the restored rows or other tables: {names}; add `--triggers disable` \
+            None => Err(DumpError::conflict(format!(
+                "{} has triggers or rules that may change the restored rows or other tables: {names}; add `--triggers disable` \
                      to restore the rows exactly, or `--triggers fire` to treat them as new writes",
-                    self.destination.quoted()
-                ),
-            )),
+                self.destination.quoted()
+            ))),
         }
     }
 

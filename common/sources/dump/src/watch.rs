@@ -74,7 +74,7 @@ pub(crate) fn stream(
         if has_blocked_session && yield_to_locks {
             let message =
                 "the dump was aborted because another session waited for one of its locks (yield_to_locks)";
-            return Err(DumpError::new(ErrorKind::Unavailable, message));
+            return Err(DumpError::unavailable(message));
         }
         Ok(())
     };

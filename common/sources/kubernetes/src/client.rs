@@ -79,8 +79,7 @@ use connection::open;
 
 #[cfg(not(feature = "client"))]
 fn open(_: &ClusterConfig, _: Arc<AtomicBool>) -> Result<Box<dyn Transport>> {
-    Err(KubeError::new(
-        ErrorKind::Unsupported,
+    Err(KubeError::unsupported(
         "this program was built without Kubernetes support; use a build with the cargo feature `kubernetes`",
     ))
 }

@@ -39,6 +39,16 @@ impl KubeError {
         }
     }
 
+    /// An error for a request, a server or a format that is not supported.
+    pub fn unsupported(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::Unsupported, message)
+    }
+
+    /// An error for a request that conflicts with the current state.
+    pub fn conflict(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::Conflict, message)
+    }
+
     /// The operation was cancelled.
     #[must_use]
     pub fn cancelled() -> Self {

@@ -1,7 +1,6 @@
 //! The multi-part append-only file (AOF): its manifest and the framing of its commands.
 
 use crate::{Connection, RedisError, Result, info::BUILT_IN_MODULES};
-use holdfast_core::ErrorKind;
 use redis::{Value, cmd};
 use std::{
     collections::BTreeSet,
@@ -133,7 +132,7 @@ fn not_replayable(description: &str) -> RedisError {
     let message = format!(
         "the AOF contains {description}, which a restore cannot replay; use the default `method: replication`, or run BGREWRITEAOF on the server"
     );
-    RedisError::new(ErrorKind::Unsupported, message)
+    RedisError::unsupported(message)
 }
 
 /// The file name of a part in snapshots and restored directories. Part 0 is the base.

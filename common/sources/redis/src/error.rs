@@ -38,6 +38,21 @@ impl RedisError {
         Self::Other(kind, message.into())
     }
 
+    /// An error for a request, a server or a format that is not supported.
+    pub fn unsupported(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::Unsupported, message)
+    }
+
+    /// An error for a request that conflicts with the current state.
+    pub fn conflict(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::Conflict, message)
+    }
+
+    /// An error for an object that does not exist.
+    pub fn not_found(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::NotFound, message)
+    }
+
     /// The error of a cancelled operation.
     #[must_use]
     pub fn cancelled() -> Self {

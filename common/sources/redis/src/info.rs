@@ -1,7 +1,6 @@
 //! Parses the reply to `INFO`.
 
 use crate::{Product, RedisError, Result, ServerVersion};
-use holdfast_core::ErrorKind;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Modules that are part of the server's executable.
@@ -62,7 +61,7 @@ impl Info {
             .ok_or_else(|| {
                 let message =
                     "this server version is not supported; Redis or Valkey 7.0 or later is required";
-                RedisError::new(ErrorKind::Unsupported, message)
+                RedisError::unsupported(message)
             })
     }
 

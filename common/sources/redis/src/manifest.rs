@@ -13,7 +13,7 @@ use crate::{
     cluster::SlotRange,
     topology::{Mode, SHARDS_MAX},
 };
-use holdfast_core::{ErrorKind, StreamId, StreamPosition};
+use holdfast_core::{StreamId, StreamPosition};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -140,8 +140,7 @@ impl Manifest {
         let malformed = || RedisError::corrupt(format!("{PATH} is missing or malformed"));
         let header: Header = serde_json::from_slice(bytes).map_err(|_| malformed())?;
         if header.format != FORMAT {
-            return Err(RedisError::new(
-                ErrorKind::Unsupported,
+            return Err(RedisError::unsupported(
                 "this Redis snapshot requires a newer version of Holdfast",
             ));
         }

@@ -2,7 +2,6 @@
 
 use crate::{RedisError, Result};
 use crc::{CRC_64_REDIS, Crc, Digest, Table};
-use holdfast_core::ErrorKind;
 use std::io::{self, Read};
 
 /// A message followed by its own checksum has the checksum 0.
@@ -94,8 +93,7 @@ impl<R> VerifyingReader<R> {
             ));
         }
         if self.trailer[1..].iter().all(|byte| *byte == 0) {
-            return Err(RedisError::new(
-                ErrorKind::Unsupported,
+            return Err(RedisError::unsupported(
                 "the RDB has no checksum and cannot be verified; set `rdbchecksum yes` on the server",
             ));
         }

@@ -273,8 +273,7 @@ fn cluster_shards(client: &Client, seed: &mut Connection) -> Result<Vec<Shard>> 
 }
 
 fn resharding_error() -> RedisError {
-    RedisError::new(
-        ErrorKind::Conflict,
+    RedisError::conflict(
         "hash slots are moving between cluster nodes; try again when resharding has finished",
     )
 }

@@ -37,8 +37,7 @@ impl Upstream {
     pub fn select(client: &Client, from: ReadFrom) -> Result<Self> {
         let topology = Topology::discover(client)?;
         if topology.mode == Mode::Cluster {
-            return Err(RedisError::new(
-                ErrorKind::Unsupported,
+            return Err(RedisError::unsupported(
                 "`continuous` does not support Redis Cluster; remove it from the source",
             ));
         }

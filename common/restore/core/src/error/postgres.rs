@@ -349,6 +349,12 @@ impl PostgresError {
         Self::Bad(reason.into())
     }
 
+    /// The error for a file that cannot be parsed. `what` names the file.
+    pub fn file(what: impl Into<String>, source: PgError) -> Self {
+        let what = what.into();
+        Self::File { what, source }
+    }
+
     /// Returns the error message without the path of the server's log, for use when the log is deleted or on another
     /// host.
     #[must_use]

@@ -237,11 +237,7 @@ impl Target {
     ) -> Result<Arc<Self>> {
         let in_place = options.in_place;
         let display_path = destination.path.display().to_string();
-        let failed = |doing, source| RestoreError::Io {
-            doing,
-            what: display_path.clone(),
-            source,
-        };
+        let failed = |doing, source| RestoreError::io(doing, display_path.clone(), source);
         if in_place {
             // Two concurrent restores would treat each other's temporary files as leftovers.
             let locked = fs::flock(&root, fs::FlockOperation::NonBlockingLockExclusive);

@@ -156,31 +156,24 @@ impl Journal {
         if let Some(file) = self.streamed_file(name) {
             return Ok(Some(file.streamed.complete_at));
         }
-        let (page, path) = (self.page(name)?, format!("/{name}"));
-        let tree = page
-            .root()
-            .sealed
-            .trees
-            .iter()
-            .find(|tree| tree.path == path.as_bytes());
-        let tree_and_file = tree.zip(self.files.get(name));
-        Ok(tree_and_file.map(|(tree, file)| tree.entry.mtime.unix_millis().min(file.kept_at)))
+        let times = self.file_times(name)?;
+        Ok(times.map(|(modified_at, kept_at)| modified_at.min(kept_at)))
     }
 
     /// By how many milliseconds a file's modification time is later than its arrival, which shows how far the source's
     /// clock is ahead. Blocks the thread.
     pub fn clock_lead(&self, name: &str) -> Result<u64> {
+        let times = self.file_times(name)?;
+        Ok(times.map_or(0, |(modified_at, kept_at)| modified_at.saturating_sub(kept_at)))
+    }
+
+    /// A file's modification time and the time of its arrival.
+    fn file_times(&self, name: &str) -> Result<Option<(UnixMillis, UnixMillis)>> {
         let (page, path) = (self.page(name)?, format!("/{name}"));
-        let tree = page
-            .root()
-            .sealed
-            .trees
-            .iter()
-            .find(|tree| tree.path == path.as_bytes());
+        let trees = &page.root().sealed.trees;
+        let tree = trees.iter().find(|tree| tree.path == path.as_bytes());
         let tree_and_file = tree.zip(self.files.get(name));
-        Ok(tree_and_file.map_or(0, |(tree, file)| {
-            tree.entry.mtime.unix_millis().saturating_sub(file.kept_at)
-        }))
+        Ok(tree_and_file.map(|(tree, file)| (tree.entry.mtime.unix_millis(), file.kept_at)))
     }
 
     /// Fails unless the page that lists a file can be decrypted. No content is read. Blocks the thread.

@@ -209,11 +209,7 @@ impl CommandOutput {
 }
 
 fn temp_file_error<E: Into<io::Error>>(doing: &'static str) -> impl FnOnce(E) -> RestoreError {
-    move |source| RestoreError::Io {
-        doing,
-        what: "a temporary file".into(),
-        source: source.into(),
-    }
+    move |source| RestoreError::io(doing, "a temporary file", source)
 }
 
 /// Counts the bytes written and stops when the restore is cancelled.

@@ -137,7 +137,7 @@ impl DumpRestorer {
                 let restored = archive.restore_database(name, false)?;
                 // The dump may be intact, but this host cannot verify it without the extension.
                 if let Some(error) = restored.skipped_extension {
-                    return Err(DumpError::new(ErrorKind::Unsupported, error.to_string()));
+                    return Err(DumpError::unsupported(error.to_string()));
                 }
                 notes.extend(
                     restored

@@ -7,7 +7,7 @@ use crate::{
     manifest::{Database, Manifest},
     sql::{identifier, list, literal},
 };
-use holdfast_core::{ErrorKind, count_of};
+use holdfast_core::count_of;
 use std::{fs::File, os::unix::fs::OpenOptionsExt as _, path::Path};
 
 /// Maximum number of names that a message lists.
@@ -47,7 +47,7 @@ impl Recovered {
                  select another time with --at or --before",
                 list(names)
             );
-            return Err(DumpError::new(ErrorKind::NotFound, message));
+            return Err(DumpError::not_found(message));
         };
         let mut notes = Vec::new();
         if !is_open {
@@ -75,7 +75,7 @@ impl Recovered {
         let plan = Plan::new(scratch.clone(), &settings)?;
         if let Some(problem) = plan.problems.iter().find(|problem| problem.is_fatal) {
             let message = format!("{}: {}", problem.subject, problem.description);
-            return Err(DumpError::new(ErrorKind::Conflict, message));
+            return Err(DumpError::conflict(message));
         }
         let mut manifest = plan.manifest().clone();
         manifest.notes.extend(notes);

@@ -4,7 +4,6 @@ use crate::{
     Client, DumpError, Result,
     sql::{literal, quoted},
 };
-use holdfast_core::ErrorKind;
 use serde::Deserialize;
 
 /// A table's name, and its description if it exists.
@@ -116,7 +115,7 @@ impl Table {
             .filter(|table| matches!(table.kind, 'r' | 'p'));
         table.ok_or_else(|| {
             let message = format!("the backup has no table {name:?} at that time; check its schema and --database, or select an earlier time with --at");
-            DumpError::new(ErrorKind::NotFound, message)
+            DumpError::not_found(message)
         })
     }
 

@@ -126,12 +126,8 @@ fn compare(copy: &TableCopy<'_>, script: &mut impl Write, output: &mut impl BufR
     script.flush()?;
     let mut line = String::new();
     output.by_ref().take(LINE_PART_MAX).read_line(&mut line)?;
-    serde_json::from_str(&line).map_err(|_| {
-        DumpError::new(
-            ErrorKind::Unavailable,
-            "the target did not compare the rows; nothing was changed",
-        )
-    })
+    serde_json::from_str(&line)
+        .map_err(|_| DumpError::unavailable("the target did not compare the rows; nothing was changed"))
 }
 
 /// Writes the `COPY` of the selected rows into the table `into`.
@@ -161,7 +157,7 @@ fn refuse_reused_keys(copies: &[TableCopy<'_>], results: &[Transferred]) -> Resu
                 count_of(found.differing, "row"),
                 child.destination.quoted()
             );
-            return Err(DumpError::new(ErrorKind::Conflict, message));
+            return Err(DumpError::conflict(message));
         }
     }
     Ok(())

@@ -5,7 +5,6 @@ use crate::{
     Client, DumpError, Result,
     sql::{list, literal},
 };
-use holdfast_core::ErrorKind;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -121,5 +120,5 @@ impl Table {
 
 /// The error for a table whose changes cannot be undone exactly.
 pub(super) fn refusal(table: &str, reason: &str) -> DumpError {
-    DumpError::new(ErrorKind::Unsupported, format!("{table}: {reason}"))
+    DumpError::unsupported(format!("{table}: {reason}"))
 }

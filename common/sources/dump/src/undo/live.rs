@@ -207,11 +207,8 @@ impl Changes {
                     is_committed: false,
                 })
             }
-            Ok(Report::Refused { refusal }) => Err(DumpError::new(ErrorKind::Unsupported, refusal)),
-            Err(_) => Err(DumpError::new(
-                ErrorKind::Unavailable,
-                "the target did not report the result",
-            )),
+            Ok(Report::Refused { refusal }) => Err(DumpError::unsupported(refusal)),
+            Err(_) => Err(DumpError::unavailable("the target did not report the result")),
         }
     }
 }
@@ -229,7 +226,7 @@ fn check_consumers(target: &Client, warnings: &[String]) -> Result<()> {
          command with --republish",
         warnings.join("; ")
     );
-    Err(DumpError::new(ErrorKind::Unsupported, message))
+    Err(DumpError::unsupported(message))
 }
 
 /// Sends the changes that a conflicts file lists. The null row states that there is such a file.
@@ -262,10 +259,7 @@ fn save_lines(input: &mut impl BufRead, count: u64, path: &Path) -> Result<()> {
         line.clear();
         input.read_until(b'\n', &mut line)?;
         if !line.ends_with(b"\n") {
-            return Err(DumpError::new(
-                ErrorKind::Unavailable,
-                "the target did not send all conflicts",
-            ));
+            return Err(DumpError::unavailable("the target did not send all conflicts"));
         }
         output.write_all(&line)?;
     }

@@ -15,7 +15,6 @@ use crate::{
     Client, DumpError, Result, side_effects,
     sql::{list, literal},
 };
-use holdfast_core::ErrorKind;
 use object::{Key, Object};
 use plan::{DETAILS, Phase, Plan, STRUCTURAL, Step, VIEW_DATA};
 use std::{
@@ -93,7 +92,7 @@ impl Lost {
             };
             let table = table_of(&before, object).map_or_else(String::new, |table| format!("{table}: "));
             let message = format!("{table}the incident {change}, which cannot be undone");
-            return Err(DumpError::new(ErrorKind::Unsupported, message));
+            return Err(DumpError::unsupported(message));
         }
         Ok(Self {
             before,

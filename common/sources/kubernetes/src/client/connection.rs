@@ -196,10 +196,7 @@ fn explain(error: &kube::Error) -> KubeError {
             KubeError::new(ErrorKind::Unavailable, message)
         }
         kube::Error::ProxyProtocolDisabled { .. } | kube::Error::ProxyProtocolUnsupported { .. } => {
-            KubeError::new(
-                ErrorKind::Unsupported,
-                "a proxy to the Kubernetes API server is not supported",
-            )
+            KubeError::unsupported("a proxy to the Kubernetes API server is not supported")
         }
         _ => KubeError::invalid("the kubeconfig's certificates, client key or TLS settings are unusable"),
     }

@@ -205,7 +205,7 @@ impl RestoreRun<'_> {
                     "{id} already exists, so nothing was restored; use --existing skip or replace{}",
                     self.audience.plan_advice()
                 );
-                return Err(KubeError::new(ErrorKind::Conflict, message));
+                return Err(KubeError::conflict(message));
             }
         }
         Ok(())

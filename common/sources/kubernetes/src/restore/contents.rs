@@ -127,7 +127,7 @@ impl<'f> Filler<'f> {
                                 escape(namespace(id)),
                                 escape(&id.name)
                             );
-                            reserved.map_err(|error| conflict(format!(
+                            reserved.map_err(|error| KubeError::conflict(format!(
                                 "the retained volume {volume} of {id} still exists, and may have newer files than the \
                                  snapshot; to use it, restore the claim alone with {options}, and then repeat this \
                                  restore; the snapshot's files cannot be restored, because {error}"
@@ -142,7 +142,7 @@ impl<'f> Filler<'f> {
                     }
                 }
                 Some(live) if object::is_terminating(&live) => {
-                    return Err(conflict(format!(
+                    return Err(KubeError::conflict(format!(
                         "{id} is being deleted; stop its Pods, and wait until it is gone"
                     )));
                 }
@@ -150,7 +150,7 @@ impl<'f> Filler<'f> {
                     check_state(id, &live, files)?;
                     let class = |claim: &Value| claim["spec"]["storageClassName"].as_str().map(String::from);
                     if class(&item.load(files, options)?).is_some_and(|wanted| Some(wanted) != class(&live)) {
-                        return Err(conflict(format!(
+                        return Err(KubeError::conflict(format!(
                             "an earlier restore created {id} with another storage class; delete the claim"
                         )));
                     }
@@ -163,7 +163,7 @@ impl<'f> Filler<'f> {
                     continue;
                 }
                 Some(_) if options.existing == Existing::Replace => {
-                    return Err(conflict(format!(
+                    return Err(KubeError::conflict(format!(
                         "{id} exists, and a restore never overwrites a volume; delete the claim to restore its contents, \
                          or keep them with --no-claim-contents"
                     )));
@@ -278,7 +278,8 @@ impl<'f> Filler<'f> {
     ) -> Result<()> {
         let id = target.id;
         let live = self.read(id)?.filter(|live| state(live).is_some());
-        let live = live.ok_or_else(|| conflict("another program has created or changed the claim"))?;
+        let live =
+            live.ok_or_else(|| KubeError::conflict("another program has created or changed the claim"))?;
         check_state(id, &live, files)?;
         self.check_unused(id)?;
         if is_unchecked(&live) {
@@ -336,7 +337,7 @@ impl<'f> Filler<'f> {
                 "set the reclaim policy of the unfilled volumes to Retain before you delete their claims"
             }
         };
-        conflict(format!(
+        KubeError::conflict(format!(
             "its new volume is not empty, and may be the original's storage; {advice}, and provide empty volumes"
         ))
     }
@@ -374,7 +375,7 @@ impl<'f> Filler<'f> {
     /// A Pod that waits for the claim would start on the empty volume.
     fn check_unused(&self, claim: &Identity) -> Result<()> {
         match self.users(claim)?.iter().find(|pod| !is_helper(pod)) {
-            Some(pod) => Err(conflict(format!(
+            Some(pod) => Err(KubeError::conflict(format!(
                 "Pod {} would use {claim} before it is filled; stop its workload until the restore has finished, but do not scale down a StatefulSet that has `whenScaled: Delete`",
                 escape(text(pod, "/metadata/name"))
             ))),
@@ -395,7 +396,7 @@ impl<'f> Filler<'f> {
     fn check_node(&self, record: &Record) -> Result<()> {
         match self.options.map_nodes.get(&record.node) {
             Some(node) if self.read(&Identity::cluster_scoped("nodes", node))?.is_none() => {
-                Err(conflict(format!(
+                Err(KubeError::conflict(format!(
                     "the target has no node {}; correct the mapping of nodes",
                     escape(node)
                 )))
@@ -411,7 +412,7 @@ impl<'f> Filler<'f> {
         if self.options.with_sources.contains(source) {
             self.awaited.push(id);
         } else if !self.is_complete(id)? {
-            return Err(conflict(format!(
+            return Err(KubeError::conflict(format!(
                 "the contents of {id} are in the snapshots of {source}; restore the group of both sources, or restore \
                  that source first, and if it lacks the claim, continue with --no-claim-contents"
             )));
@@ -428,7 +429,7 @@ impl<'f> Filler<'f> {
                 self.client
                     .list(PODS, None, &query, &mut |_| active_at = Instant::now())?;
                 if active_at.elapsed() > IDLE_TIMEOUT || started.elapsed() > WAIT_TIMEOUT {
-                    return Err(conflict(format!(
+                    return Err(KubeError::conflict(format!(
                         "the restore of another node's snapshot has not filled {id}"
                     )));
                 }
@@ -451,7 +452,7 @@ fn state(claim: &Value) -> Option<&str> {
 /// A volume that has part of another snapshot would end up with the files of both.
 fn check_state(id: &Identity, live: &Value, files: &dyn Files) -> Result<()> {
     match state(live) {
-        Some(other) if other != NEW && other != files.snapshot_id() => Err(conflict(format!(
+        Some(other) if other != NEW && other != files.snapshot_id() => Err(KubeError::conflict(format!(
             "{id} has part of snapshot {}; restore that snapshot again, or delete the claim",
             escape(other)
         ))),
@@ -465,8 +466,4 @@ fn is_helper(pod: &Value) -> bool {
 
 fn namespace(id: &Identity) -> &str {
     id.namespace.as_deref().unwrap_or_default()
-}
-
-fn conflict(message: impl Into<String>) -> KubeError {
-    KubeError::new(ErrorKind::Conflict, message)
 }

@@ -6,7 +6,7 @@ use crate::{
     object::Identity,
     yaml,
 };
-use holdfast_core::{ErrorKind, escape};
+use holdfast_core::escape;
 use serde_json::Value;
 use std::io::Write;
 
@@ -53,10 +53,7 @@ pub trait Files {
 }
 
 fn no_trees() -> KubeError {
-    KubeError::new(
-        ErrorKind::Unsupported,
-        "this program cannot read the contents of claims",
-    )
+    KubeError::unsupported("this program cannot read the contents of claims")
 }
 
 pub(super) fn read_manifest(files: &mut dyn Files) -> Result<Manifest> {
@@ -69,7 +66,7 @@ pub(super) fn read_manifest(files: &mut dyn Files) -> Result<Manifest> {
     let manifest: Value = serde_json::from_slice(&files.read(index)?).map_err(|_| invalid())?;
     if manifest["format"].as_u64().ok_or_else(invalid)? > u64::from(FORMAT_WITH_CLAIMS) {
         let message = "the snapshot was written by a newer version; upgrade this program";
-        return Err(KubeError::new(ErrorKind::Unsupported, message));
+        return Err(KubeError::unsupported(message));
     }
     let manifest: Manifest = serde_json::from_value(manifest).map_err(|_| invalid())?;
     let objects = files

@@ -161,7 +161,7 @@ impl<'h> Helper<'h> {
                     self.id.namespace.as_deref().unwrap_or_default()
                 )
             };
-            return Err(KubeError::new(ErrorKind::Conflict, problem));
+            return Err(KubeError::conflict(problem));
         }
     }
 

@@ -445,7 +445,7 @@ fn adapt(options: &Options, id: &Identity, mut object: Value) -> Result<(Identit
         .ok_or_else(|| {
             let message =
                 format!("the Helm release record {id} cannot be decoded, so its namespace cannot be changed");
-            KubeError::new(ErrorKind::Unsupported, message)
+            KubeError::unsupported(message)
         })?;
     Ok((id, object))
 }

@@ -136,7 +136,7 @@ impl Drill {
             let message = format!(
                 "namespace {name} exists, but was not created by this drill; delete it or rename the plan"
             );
-            return Err(KubeError::new(ErrorKind::Conflict, message));
+            return Err(KubeError::conflict(message));
         }
         let (inside, dns) = (
             json!([{"podSelector": {}}]),

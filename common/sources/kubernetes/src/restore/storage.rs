@@ -5,7 +5,7 @@ use crate::{
     Client, KubeError, Result,
     object::{Identity, VOLUMES, text},
 };
-use holdfast_core::{ErrorKind, escape};
+use holdfast_core::escape;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
@@ -80,7 +80,7 @@ impl Supply {
              empty volume",
             escape(class)
         );
-        Err(KubeError::new(ErrorKind::Conflict, message))
+        Err(KubeError::conflict(message))
     }
 }
 

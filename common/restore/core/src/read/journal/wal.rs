@@ -160,11 +160,7 @@ impl Journal {
         out: &mut dyn Write,
     ) -> Result<u64> {
         let segment = streamed.segment;
-        let write_error = |source| RestoreError::Io {
-            doing: "write",
-            what: segment.to_string(),
-            source,
-        };
+        let write_error = |source| RestoreError::io("write", segment.to_string(), source);
         let mut head = Vec::with_capacity(WAL_HEADER_LEN);
         read_exactly(
             opener,

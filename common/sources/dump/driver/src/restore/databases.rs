@@ -1,7 +1,7 @@
 //! Restores one or all databases of a logical PostgreSQL dump into a running server, the *target*.
 
 use super::{Dump, DumpRestorer, Options};
-use holdfast_core::{ErrorKind, HasKind as _, count_of};
+use holdfast_core::{HasKind as _, count_of};
 use holdfast_dump::{
     Client, Content, DumpError,
     database::{self, MANUAL_RESTORE, Restored},
@@ -177,7 +177,7 @@ fn replacement_problem(sessions: Option<u64>, options: &Options) -> Option<&'sta
 
 fn refuse(name: &str, problem: Option<&str>) -> Result<()> {
     problem.map_or(Ok(()), |problem| {
-        Err(DumpError::new(ErrorKind::Conflict, format!("database {name:?} {problem}")).into())
+        Err(DumpError::conflict(format!("database {name:?} {problem}")).into())
     })
 }
 
@@ -255,7 +255,7 @@ fn check_extensions(client: &Client, source: &Database) -> Result<()> {
         source.name,
         format_list(&missing)
     );
-    Err(DumpError::new(ErrorKind::Unsupported, message).into())
+    Err(DumpError::unsupported(message).into())
 }
 
 /// Selects the databases to restore and checks all of them, so that a conflict is found before the first one is

@@ -1,7 +1,6 @@
 //! Loads a dump into a scratch server that keeps running, so that a drill can use it.
 
 use super::{Dump, DumpRestorer, databases};
-use holdfast_core::ErrorKind;
 use holdfast_driver_postgres::restore::{self as postgres, Network, ScratchServer};
 use holdfast_dump::{Content, DumpError};
 use holdfast_engine::driver::Loader;
@@ -35,7 +34,7 @@ pub(crate) fn loader(mut restorer: DumpRestorer) -> Loader {
         let dump = Dump::read(job)?;
         let manifest = &dump.manifest;
         if manifest.content == Content::Data {
-            return Err(DumpError::new(ErrorKind::Unsupported, "the dump contains rows only").into());
+            return Err(DumpError::unsupported("the dump contains rows only").into());
         }
         let rename = restorer.options.rename.clone();
         let named: Vec<_> = (manifest.databases.iter())

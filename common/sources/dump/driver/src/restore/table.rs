@@ -2,7 +2,7 @@
 //! server, and the rows are copied from there to the target server.
 
 use super::{Dump, DumpRestorer, LogicalRestorer, Physical};
-use holdfast_core::{ErrorKind, count_of};
+use holdfast_core::count_of;
 use holdfast_driver_postgres::restore::{Backup, RecoverTo};
 use holdfast_dump::{
     Client, Content, DumpError,
@@ -73,7 +73,7 @@ pub(super) fn from_backup(
             let message = format!(
                 "physical backups contain no rows of unlogged tables; restore {name:?} from a dump of the primary (source kind postgres_dump)"
             );
-            return Err(DumpError::new(ErrorKind::Unsupported, message).into());
+            return Err(DumpError::unsupported(message).into());
         }
     }
     let copied = copy_tables(logical, job, &source, &target, &names);
@@ -118,12 +118,9 @@ pub(super) fn from_dump(
             .quoted_names()
             .find(|name| database.omitted_tables.contains(name))
         {
-            return Err(DumpError::new(
-                ErrorKind::NotFound,
-                format!(
-                    "the rows of {omitted} were excluded from the dump; select another snapshot or source"
-                ),
-            )
+            return Err(DumpError::not_found(format!(
+                "the rows of {omitted} were excluded from the dump; select another snapshot or source"
+            ))
             .into());
         }
     }

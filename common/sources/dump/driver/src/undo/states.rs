@@ -98,7 +98,7 @@ impl<'s, 'j> States<'s, 'j> {
             let message = format!(
                 "the incident alternates so often with other work that it needs more than {RECOVERIES_MAX} recoveries"
             );
-            return Err(DumpError::new(ErrorKind::Unsupported, message).into());
+            return Err(DumpError::unsupported(message).into());
         }
         let dir = TempDir::with_prefix_in("", &self.parent)
             .map_err(io_error("create a directory in", &self.parent))?;
@@ -122,10 +122,7 @@ impl<'s, 'j> States<'s, 'j> {
         let Target { incident, client, .. } = self.target;
         let databases = incident.database.iter().chain([&client.database]);
         let users = self.target.superusers()?;
-        let mut error = DumpError::new(
-            ErrorKind::Unsupported,
-            "no superuser can log in to the incident's database",
-        );
+        let mut error = DumpError::unsupported("no superuser can log in to the incident's database");
         for (database, user) in databases.flat_map(|database| users.iter().map(move |user| (database, user)))
         {
             let mut server = scratch.server(user, true);

@@ -80,7 +80,7 @@ impl Target {
     }
 
     pub(super) fn verify(&self) -> holdfast_dump::Result<()> {
-        let refuse = |message: String| Err(DumpError::new(ErrorKind::Conflict, message));
+        let refuse = |message: String| Err(DumpError::conflict(message));
         let found: Identity = self.client.query(&format!(
             "SELECT json_build_object('system_id', (pg_control_system()).system_identifier, \
              'database', (SELECT datname FROM pg_database WHERE oid = {}), \
@@ -113,8 +113,7 @@ impl Target {
             ));
         }
         match found.database {
-            None => Err(DumpError::new(
-                ErrorKind::NotFound,
+            None => Err(DumpError::not_found(
                 "the database of the event no longer exists on the server",
             )),
             Some(name) if name != self.client.database => refuse(format!(
@@ -137,7 +136,7 @@ impl Target {
         );
         match self.client.query::<String>(&query) {
             Ok(text) => TimelineHistory::parse(timeline, text.as_bytes())
-                .map_err(|error| DumpError::new(ErrorKind::Conflict, error.to_string())),
+                .map_err(|error| DumpError::conflict(error.to_string())),
             // Only superusers can read the file. The timeline of the incident itself is accepted without it.
             Err(error) if error.kind() != ErrorKind::Interrupted && timeline == self.history.timeline() => {
                 Ok(self.history.clone())

@@ -3,7 +3,6 @@
 //! `pg_restore --list` omits the statements, and a script does not show reliably where each object starts.
 
 use crate::{DumpError, Result};
-use holdfast_core::ErrorKind;
 
 /// The signature and the major version of the format.
 const MAGIC: &[u8] = b"PGDMP\x01";
@@ -40,10 +39,7 @@ pub(super) struct Entry {
 /// Returns the entries in the order in which they can be created.
 pub(super) fn entries(archive: &[u8]) -> Result<Vec<Entry>> {
     parse(archive).ok_or_else(|| {
-        DumpError::new(
-            ErrorKind::Unsupported,
-            "the archive format of this version of pg_dump is not supported",
-        )
+        DumpError::unsupported("the archive format of this version of pg_dump is not supported")
     })
 }
 

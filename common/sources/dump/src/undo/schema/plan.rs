@@ -5,7 +5,6 @@ use super::{
     state::State,
 };
 use crate::{DumpError, Result};
-use holdfast_core::ErrorKind;
 use std::collections::{HashMap, HashSet};
 
 /// The kinds that the rows depend on. Their definitions must be the same in all states.
@@ -105,7 +104,7 @@ impl<'s> Plan<'s> {
                         _ => "dropped".into(),
                     };
                 let message = format!("{key} needs {need}, which has since been {change}");
-                return Err(DumpError::new(ErrorKind::Conflict, message));
+                return Err(DumpError::conflict(message));
             }
             let (mut phase, mut is_optional) = phase_of(object, has_new_parent);
             for &(needed, may_fail) in object.needs.iter().filter_map(|need| planned.get(need)) {
@@ -168,7 +167,7 @@ impl<'s> Plan<'s> {
         if key.is_any(&STRUCTURAL) {
             let message =
                 format!("{key} has been created again with another definition; rename or drop it first");
-            return Err(DumpError::new(ErrorKind::Conflict, message));
+            return Err(DumpError::conflict(message));
         }
         if !after.is_some_and(|after| after.equals(live)) {
             self.kept.push(key);
@@ -181,12 +180,9 @@ impl<'s> Plan<'s> {
             "DEFAULT" | "COMMENT" | "SETTING" | "SEQUENCE OWNED BY" | VIEW_DATA => {
                 Ok(Some(object.create.clone()))
             }
-            _ => Err(DumpError::new(
-                ErrorKind::Unsupported,
-                format!(
-                    "the incident changed the definition of {key}; if you drop it first, the undo recreates it"
-                ),
-            )),
+            _ => Err(DumpError::unsupported(format!(
+                "the incident changed the definition of {key}; if you drop it first, the undo recreates it"
+            ))),
         }
     }
 }

@@ -9,7 +9,6 @@ use crate::{
     client::{MONETARY_LOCALE, QUERY_TIMEOUT},
     sql::{identifier, literal},
 };
-use holdfast_core::ErrorKind;
 use serde::Deserialize;
 use std::{
     collections::{HashMap, HashSet},
@@ -94,10 +93,7 @@ impl State {
         let output = client.execute(&format!("SET DateStyle = ISO; SET jit = off;\n{query}"))?;
         let parts = serde_json::Deserializer::from_str(&output).into_iter::<Part>();
         let parts = parts.collect::<Result<Vec<_>, _>>().map_err(|_| {
-            DumpError::new(
-                ErrorKind::Unsupported,
-                "the server's description of its schema is not understood",
-            )
+            DumpError::unsupported("the server's description of its schema is not understood")
         })?;
         Ok(Self::new(entries, parts))
     }

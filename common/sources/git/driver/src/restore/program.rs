@@ -92,11 +92,7 @@ impl Git {
         output: Option<&File>,
     ) -> Result<Vec<u8>> {
         let name = format!("git {}", arguments.first().unwrap_or(&""));
-        let failed = |source| RestoreError::Io {
-            doing: "run",
-            what: name.clone(),
-            source,
-        };
+        let failed = |source| RestoreError::io("run", name.clone(), source);
         let (stdout, stderr) = (
             memory_file(b"").map_err(failed)?,
             memory_file(b"").map_err(failed)?,

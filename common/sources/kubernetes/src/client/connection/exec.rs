@@ -50,7 +50,7 @@ pub(super) fn run(
     let socket = connection.executor.run(connecting)?;
     if input.is_some() && !socket.supports_stream_close() {
         let message = "the cluster cannot pass input to a Pod; Kubernetes 1.30 or later is required";
-        return Err(KubeError::new(ErrorKind::Unsupported, message));
+        return Err(KubeError::unsupported(message));
     }
     let (sink, stream) = socket.into_stream().split();
     let mut session = Session {
@@ -185,17 +185,13 @@ fn refusal(error: &kube::Error) -> KubeError {
             ErrorKind::Denied,
             "the cluster refused the command; the verbs `get` and `create` on pods/exec are required",
         ),
-        kube::Error::Api(status) => KubeError::new(
-            ErrorKind::Conflict,
-            format!(
-                "the cluster did not start it ({}); check that the container is running",
-                Refusal::of(status.code, &[]).summary
-            ),
-        ),
-        kube::Error::UpgradeConnection(_) => KubeError::new(
-            ErrorKind::Unsupported,
-            "the API server or a proxy did not accept a WebSocket",
-        ),
+        kube::Error::Api(status) => KubeError::conflict(format!(
+            "the cluster did not start it ({}); check that the container is running",
+            Refusal::of(status.code, &[]).summary
+        )),
+        kube::Error::UpgradeConnection(_) => {
+            KubeError::unsupported("the API server or a proxy did not accept a WebSocket")
+        }
         other => explain(other),
     }
 }

@@ -27,7 +27,7 @@ use super::{
 };
 use holdfast_core::UnixMillis;
 use holdfast_fs::open_dir;
-use holdfast_postgres::{ControlFile, MadeTablespace, StandbyLimits, WalSurvey};
+use holdfast_postgres::{MadeTablespace, StandbyLimits, WalSurvey};
 use holdfast_restore_core::{
     BlobOpener, Layout, Owners, Renumbered, RestoreOptions, RestoreReport, Result, Snapshot,
     error::{check_cancelled, postgres::PostgresError},
@@ -376,10 +376,7 @@ impl ClusterRestore<'_> {
         }
         self.notes.extend(break_note?);
         let wal_tablespaces = wal_tablespaces?;
-        let control = ControlFile::decode(&self.backup.control).map_err(|source| PostgresError::File {
-            what: "the backup's pg_control".into(),
-            source,
-        })?;
+        let control = self.backup.control_file()?;
         // Empty the locations of the tablespaces that replay will create, before the data directory is restored. That
         // deletes their links in `pg_tblspc`, without which a resumed restore cannot recognise them as this cluster's.
         wal_tablespaces.clear(&control.version.tablespace_directory())?;

@@ -50,6 +50,11 @@ impl Backup {
             .await
     }
 
+    /// The decoded `global/pg_control`.
+    pub(super) fn control_file(&self) -> Result<ControlFile, PostgresError> {
+        decode_control(&self.control)
+    }
+
     /// When the backup's last checkpoint began on the primary, or 0 if unknown. The backup contains all earlier commits.
     pub(super) fn checkpoint_at(&self) -> UnixMillis {
         let seconds = ControlFile::decode(&self.control).map_or(0, |control| control.checkpoint.unix_secs);
@@ -59,15 +64,13 @@ impl Backup {
     /// A transaction ID, with its epoch, that was not yet assigned when the backup's last checkpoint began.
     #[must_use]
     pub fn next_xid(&self) -> Option<u64> {
-        let control = ControlFile::decode(&self.control).ok()?;
-        Some(control.checkpoint.next_xid)
+        Some(self.control_file().ok()?.checkpoint.next_xid)
     }
 
     /// The settings that a server replaying this WAL must set at least as high as the original server did.
     #[must_use]
     pub fn standby_limits(&self) -> Option<StandbyLimits> {
-        let control = ControlFile::decode(&self.control).ok()?;
-        Some(control.limits)
+        Some(self.control_file().ok()?.limits)
     }
 
     fn read(opener: &mut BlobOpener, snapshot: &Snapshot) -> Result<Option<Self>> {
@@ -138,11 +141,8 @@ fn has_tree(snapshot: &Snapshot, path: &str) -> bool {
 /// Checks that the label, which determines where replay starts, belongs to this backup. Returns whether it is from a
 /// standby.
 fn check_label(bytes: &[u8], manifest: &Manifest) -> Result<bool, PostgresError> {
-    let label =
-        BackupLabel::parse(bytes, manifest.wal_segment_size).map_err(|source| PostgresError::File {
-            what: "the backup's backup_label".into(),
-            source,
-        })?;
+    let label = BackupLabel::parse(bytes, manifest.wal_segment_size)
+        .map_err(|source| PostgresError::file("the backup's backup_label", source))?;
     if label.incremental.is_some() {
         return Err(PostgresError::bad("it is an incremental backup"));
     }
@@ -155,12 +155,13 @@ fn check_label(bytes: &[u8], manifest: &Manifest) -> Result<bool, PostgresError>
     Ok(label.from_standby)
 }
 
+fn decode_control(bytes: &[u8]) -> Result<ControlFile, PostgresError> {
+    ControlFile::decode(bytes).map_err(|source| PostgresError::file("the backup's pg_control", source))
+}
+
 /// Checks that the control file, which determines how a server interprets all other files, belongs to this backup.
 fn check_control(bytes: &[u8], manifest: &Manifest) -> Result<(), PostgresError> {
-    let control = ControlFile::decode(bytes).map_err(|source| PostgresError::File {
-        what: "the backup's pg_control".into(),
-        source,
-    })?;
+    let control = decode_control(bytes)?;
     if control.system_id != manifest.system_id {
         return Err(PostgresError::bad(format!(
             "its pg_control belongs to cluster {}, but its backup.json to {}",

@@ -95,11 +95,7 @@ pub(super) fn write(dir: BorrowedFd<'_>, name: &[u8], bytes: &[u8], owner: Owner
     written.map_err(|source| {
         // Best effort: the name is random, so a leftover is harmless.
         let _ = fs::unlinkat(dir, &temporary[..], AtFlags::empty());
-        RestoreError::Io {
-            doing: "write",
-            what: shown(name),
-            source,
-        }
+        RestoreError::io("write", shown(name), source)
     })
 }
 
@@ -111,11 +107,7 @@ pub(super) fn read(dir: BorrowedFd<'_>, name: &[u8], max: usize) -> Result<Optio
         Err(Errno::NOENT | Errno::LOOP | Errno::NOTDIR) => return Ok(None),
         Err(errno) => return Err(failed("open", name)(errno)),
     };
-    let read_error = |source| RestoreError::Io {
-        doing: "read",
-        what: shown(name),
-        source,
-    };
+    let read_error = |source| RestoreError::io("read", shown(name), source);
     if !file.metadata().map_err(read_error)?.is_file() {
         return Ok(None);
     }

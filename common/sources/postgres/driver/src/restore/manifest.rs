@@ -140,10 +140,7 @@ impl TryFrom<RawManifest> for Manifest {
             damaged_count,
             unreadable_count,
         } = raw;
-        let bad = |error| PostgresError::File {
-            what: "backup.json".into(),
-            source: error,
-        };
+        let bad = |error| PostgresError::file("backup.json", error);
         if tablespaces.len() > TABLESPACES_MAX {
             return Err(PostgresError::bad(format!(
                 "it lists more than {TABLESPACES_MAX} tablespaces"

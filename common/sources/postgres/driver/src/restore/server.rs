@@ -314,11 +314,7 @@ fn control_file(dir: &DataDir) -> Result<ControlFile> {
             Ok(control) => return Ok(control),
             Err(_) if attempts_left > 1 => attempts_left -= 1,
             Err(source) => {
-                return Err(PostgresError::File {
-                    what: dir.display_path(CONTROL_FILE),
-                    source,
-                }
-                .into());
+                return Err(PostgresError::file(dir.display_path(CONTROL_FILE), source).into());
             }
         }
         thread::park_timeout(POLL_INTERVAL / 2);
@@ -369,10 +365,8 @@ fn timelines_with_history(dir: &DataDir) -> Result<BTreeSet<TimelineId>> {
 fn branch_point(dir: &DataDir, timeline: TimelineId) -> Result<Option<Branch>> {
     let (dir, name) = (dir.wal()?, format!("{:08X}.history", timeline.get()));
     let bytes = dir.read(&name, PG_HISTORY_MAX + 1)?.unwrap_or_default();
-    let history = TimelineHistory::parse(timeline, &bytes).map_err(|source| PostgresError::File {
-        what: dir.display_path(&name),
-        source,
-    })?;
+    let history = TimelineHistory::parse(timeline, &bytes)
+        .map_err(|source| PostgresError::file(dir.display_path(&name), source))?;
     Ok(history.branches().last().cloned())
 }
 

@@ -304,8 +304,5 @@ fn is_same_path(one: &Path, other: &Path) -> bool {
 }
 
 fn invalid_settings(source: PgError) -> PostgresError {
-    PostgresError::File {
-        what: "its settings".into(),
-        source,
-    }
+    PostgresError::file("its settings", source)
 }

@@ -11,7 +11,7 @@ use super::{
     settings::SourceSettings,
     trial,
 };
-use holdfast_core::{ErrorKind, RequestId, format_size};
+use holdfast_core::{RequestId, format_size};
 use holdfast_process::RunAs;
 use holdfast_redis::{
     RedisError, aof, cluster,
@@ -465,7 +465,7 @@ fn running_server(dir: &Dir) -> Option<u32> {
 }
 
 fn conflict(target: &Dir, reason: &str) -> RestoreError {
-    RedisError::new(ErrorKind::Conflict, format!("{} {reason}", target.path.display())).into()
+    RedisError::conflict(format!("{} {reason}", target.path.display())).into()
 }
 
 #[cfg(test)]

@@ -122,7 +122,7 @@ impl Increment {
         }
         let message =
             format!("cannot replay commands: {reason}; use --accept-loss to restore only the snapshot");
-        Err(RedisError::new(ErrorKind::NotFound, message).into())
+        Err(RedisError::not_found(message).into())
     }
 
     /// The number of databases that the commands require, once they have been written.
@@ -229,7 +229,7 @@ impl Increment {
         }
         let message = "the snapshot is not on the history of the stored replication stream; restore it alone, or replay from \
                        an earlier snapshot";
-        Err(RedisError::new(ErrorKind::Conflict, message).into())
+        Err(RedisError::conflict(message).into())
     }
 
     /// Fails if replay did not reach the target time, unless `accept_loss` is set. The error names the nearest times
@@ -275,7 +275,7 @@ impl Increment {
         let message = format!(
             "{reason}; the nearest recoverable {nearest}; use --accept-loss to restore what had arrived by the target"
         );
-        Err(RedisError::new(ErrorKind::NotFound, message).into())
+        Err(RedisError::not_found(message).into())
     }
 
     /// Adds the result of [`Self::write`] to a report.

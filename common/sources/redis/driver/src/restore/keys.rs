@@ -7,7 +7,7 @@ use super::{
     program::{Program, list},
     written::WrittenKeys,
 };
-use holdfast_core::{ErrorKind, HasKind as _, format_size};
+use holdfast_core::{HasKind as _, format_size};
 use holdfast_redis::{
     Client, Connection, InstanceConfig, ReadFrom, RedisError, cluster::slot_of, cmd, scan::KeyScan,
     topology::Topology,
@@ -97,7 +97,7 @@ pub(super) fn restore(
             0 => "no key matches the pattern".to_owned(),
             _ => format!("no key matches the pattern; {expired} keys of the snapshot have expired"),
         };
-        return Err(RedisError::new(ErrorKind::NotFound, message).into());
+        return Err(RedisError::not_found(message).into());
     }
 
     // Build the report.
@@ -208,10 +208,7 @@ pub(super) fn select_program(client: &Client, backup: &Backup, programs: &[PathB
                 connection.address(),
                 list(&producers)
             );
-            return Err(RestoreError::from(RedisError::new(
-                ErrorKind::Unsupported,
-                message,
-            )));
+            return Err(RestoreError::from(RedisError::unsupported(message)));
         }
         consumers.push(version);
     }

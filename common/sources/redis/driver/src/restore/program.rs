@@ -1,6 +1,6 @@
 //! Selects a server executable that can load a snapshot, and the account that runs it.
 
-use holdfast_core::{Accounts, ErrorKind};
+use holdfast_core::Accounts;
 use holdfast_process::RunAs;
 use holdfast_redis::{Product, RedisError, ServerVersion};
 use holdfast_restore_core::Result;
@@ -70,7 +70,7 @@ impl Program {
             list(producers),
             list(&found)
         );
-        Err(RedisError::new(ErrorKind::Unsupported, message).into())
+        Err(RedisError::unsupported(message).into())
     }
 }
 

@@ -142,11 +142,7 @@ impl Server {
 }
 
 fn start_error(program: &Program) -> impl FnOnce(std::io::Error) -> RestoreError {
-    |source| RestoreError::Io {
-        doing: "start",
-        what: program.path.display().to_string(),
-        source,
-    }
+    |source| RestoreError::io("start", program.path.display().to_string(), source)
 }
 
 fn command(program: &Program, shard: &ShardManifest, databases: u32, purpose: Purpose<'_>) -> Command {

@@ -5,7 +5,6 @@ use super::{
     program::{Program, list},
     server::{Purpose, Server},
 };
-use holdfast_core::ErrorKind;
 use holdfast_redis::{RedisError, isolation};
 use holdfast_restore_core::{
     RestoreError, Result,
@@ -61,7 +60,7 @@ pub(super) fn try_start(
 
 /// Fails if the server could not listen on its ports. Removes the settings that were tested.
 fn check_ports(settings: &mut BTreeMap<String, Vec<String>>) -> Result<()> {
-    let conflict = |text: String| Err(RestoreError::from(RedisError::new(ErrorKind::Conflict, text)));
+    let conflict = |text: String| Err(RestoreError::from(RedisError::conflict(text)));
     let hosts = settings
         .remove("bind")
         .unwrap_or_else(|| vec!["127.0.0.1".into()]);

@@ -125,11 +125,7 @@ pub async fn run(base: &Snapshot, dir: PathBuf, options: RestoreOptions, request
 }
 
 fn no_flush() -> RestoreError {
-    RedisError::new(
-        ErrorKind::NotFound,
-        "the stored replication stream has no such flush",
-    )
-    .into()
+    RedisError::not_found("the stored replication stream has no such flush").into()
 }
 
 struct Undo<'u> {
@@ -199,7 +195,7 @@ impl Undo<'_> {
         }
         let message = "the target is not the event's server, or it was restarted and its agent has not reconnected: its \
                        replication ID is not in the backups";
-        Err(RedisError::new(ErrorKind::Conflict, message).into())
+        Err(RedisError::conflict(message).into())
     }
 
     /// Returns the flushes of the incident, oldest first, and their database unless they affect all.

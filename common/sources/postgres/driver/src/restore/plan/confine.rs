@@ -22,10 +22,8 @@ pub(crate) fn check(
     for target in tablespaces {
         check_dir(allowed, &format!("tablespace {}", target.name), &target.dir)?;
     }
-    let map = TablespaceMap::parse(map.unwrap_or_default()).map_err(|source| PostgresError::File {
-        what: "the backup's tablespace_map".into(),
-        source,
-    })?;
+    let map = TablespaceMap::parse(map.unwrap_or_default())
+        .map_err(|source| PostgresError::file("the backup's tablespace_map", source))?;
     for mapped in map.tablespaces() {
         let dir = Path::new(OsStr::from_bytes(&mapped.path));
         check_dir(allowed, &format!("tablespace {}", mapped.oid), dir)?;

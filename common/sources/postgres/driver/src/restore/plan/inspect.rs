@@ -132,9 +132,8 @@ fn classify_content(dir: BorrowedFd<'_>, path: &Path) -> Result<(DirContent, Opt
     if let Some(bytes) = control {
         let content = match ControlFile::decode(&bytes) {
             Ok(control) => DirContent::Cluster(control.system_id),
-            Err(source) => identify_by_wal(dir).ok_or_else(|| PostgresError::File {
-                what: path.join("global/pg_control").display().to_string(),
-                source,
+            Err(source) => identify_by_wal(dir).ok_or_else(|| {
+                PostgresError::file(path.join("global/pg_control").display().to_string(), source)
             })?,
         };
         return Ok((content, Some(bytes)));

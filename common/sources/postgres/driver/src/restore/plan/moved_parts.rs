@@ -5,7 +5,7 @@
 
 use crate::restore::{Backup, DATA, backup::tablespace_tree};
 use holdfast_core::ChunkId;
-use holdfast_postgres::{ControlFile, Layout, Place};
+use holdfast_postgres::{Layout, Place};
 use holdfast_repo::{Entry, EntryKind};
 use holdfast_restore_core::{
     BlobOpener, RestoreError, Result, Snapshot,
@@ -25,10 +25,7 @@ pub(crate) fn refuse_symlinked_parts(
     backup: &Backup,
     cancel: &AtomicBool,
 ) -> Result<()> {
-    let control = ControlFile::decode(&backup.control).map_err(|source| PostgresError::File {
-        what: "the backup's pg_control".into(),
-        source,
-    })?;
+    let control = backup.control_file()?;
     let outside = backup.manifest.tablespaces.iter().filter(|t| t.is_outside());
     let mut places = vec![(DATA.to_owned(), Place::DataDirectory)];
     places.extend(outside.map(|tablespace| (tablespace_tree(tablespace.oid), Place::Tablespace)));

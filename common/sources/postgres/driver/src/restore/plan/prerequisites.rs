@@ -110,10 +110,7 @@ impl BackedUpSettings {
             FlatConfig::read(&Path::new(DATA).join(MAIN_CONF), ConfigSyntax::Settings, &files).text
         });
         let parse = |text: &[u8]| {
-            SettingsFile::parse(text).map_err(|source| PostgresError::File {
-                what: "its settings".into(),
-                source,
-            })
+            SettingsFile::parse(text).map_err(|source| PostgresError::file("its settings", source))
         };
         Ok(Self {
             auto: parse(&auto.unwrap_or_default())?,

@@ -15,10 +15,7 @@ pub(crate) fn relocate(
     map: Option<&[u8]>,
     tablespaces: &[TablespaceTarget],
 ) -> Result<Option<Vec<u8>>, PostgresError> {
-    let bad = |source| PostgresError::File {
-        what: "the backup's tablespace_map".into(),
-        source,
-    };
+    let bad = |source| PostgresError::file("the backup's tablespace_map", source);
     let moved: Vec<&TablespaceTarget> = tablespaces.iter().filter(|target| target.moved).collect();
     if moved.is_empty() {
         return Ok(map.map(<[u8]>::to_vec));

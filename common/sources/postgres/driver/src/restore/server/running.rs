@@ -93,10 +93,7 @@ pub(crate) fn check_configuration(dir: BorrowedFd<'_>, start: &Start) -> Result<
 /// them.
 pub(super) fn forget_target(dir: &DataDir, bin: &Path, path: &Path) -> Result<()> {
     const AUTO_CONF: &str = "postgresql.auto.conf";
-    let invalid = |source| PostgresError::File {
-        what: dir.display_path(AUTO_CONF),
-        source,
-    };
+    let invalid = |source| PostgresError::file(dir.display_path(AUTO_CONF), source);
     let text = dir.read(AUTO_CONF, PG_SETTINGS_MAX + 1)?.unwrap_or_default();
     let mut auto = SettingsFile::parse(&text).map_err(invalid)?;
     if end_recovery(&mut auto, NO_ARCHIVE).map_err(invalid)? {

@@ -134,7 +134,7 @@ impl ScratchServer {
         accept_loss: bool,
         stop: Option<Stop>,
     ) -> Result<(Self, Vec<String>)> {
-        let refuse = |message: &str| Err(DumpError::new(ErrorKind::Conflict, message).into());
+        let refuse = |message: &str| Err(DumpError::conflict(message).into());
         let manifest = &backup.manifest;
         if manifest.lacks_files(job.snapshot.root().clear.partial) {
             return refuse(
@@ -403,15 +403,12 @@ impl ScratchServer {
 fn find_programs(major: u32) -> Result<PathBuf> {
     programs(major, NOBODY).ok_or_else(|| {
         let message = format!("this operation starts a scratch server; install the server programs of PostgreSQL {major} on this host, or add their directory to PATH (bin_dir selects only client programs)");
-        DumpError::new(ErrorKind::Unsupported, message).into()
+        DumpError::unsupported(message).into()
     })
 }
 
 fn invalid_settings(source: PgError) -> PostgresError {
-    PostgresError::File {
-        what: "the scratch server's settings".into(),
-        source,
-    }
+    PostgresError::file("the scratch server's settings", source)
 }
 
 fn set_mode(path: &Path, mode: u32) -> Result<()> {

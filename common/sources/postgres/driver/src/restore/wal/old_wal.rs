@@ -25,8 +25,8 @@ use compare::{FileComparer, is_zero_padded_prefix};
 use holdfast_core::{UnixMillis, limits::PG_HISTORY_MAX};
 use holdfast_fs::{open_below, open_dir};
 use holdfast_postgres::{
-    Cluster, ControlFile, Segment, SegmentSize, Switch, TimelineHistory, TimelineId, WAL_HEADER_LEN, WalFile,
-    WalHeader, WalSurvey,
+    Cluster, Segment, SegmentSize, Switch, TimelineHistory, TimelineId, WAL_HEADER_LEN, WalFile, WalHeader,
+    WalSurvey,
 };
 use holdfast_restore_core::{
     AllowedTargets, BlobOpener, RestoreError, Result, error::postgres::PostgresError, read::journal::Journal,
@@ -76,10 +76,7 @@ impl OldWal {
         backup: &Backup,
         allowed: Option<&AllowedTargets>,
     ) -> Result<Option<Self>> {
-        let control = ControlFile::decode(&backup.control).map_err(|source| PostgresError::File {
-            what: "the backup's pg_control".into(),
-            source,
-        })?;
+        let control = backup.control_file()?;
         let cluster = Cluster {
             system_id: control.system_id,
             version: control.version,
