@@ -12,16 +12,10 @@ pub(crate) mod snapshot;
 use crate::{
     cluster::{Cluster, Control, job_id, request_id, wire_source},
     error::Result,
-    output::{self, Format},
+    output::Format,
 };
 use holdfast_core::{ErrorKind, JobId, Name, SourceRef, message};
 use holdfast_proto::{job_state, v1};
-use serde::Serialize;
-
-#[derive(Serialize)]
-struct Started {
-    job: JobId,
-}
 
 /// The source to back up, and the agent to use if one was specified.
 pub(crate) struct BackupTarget {
@@ -89,12 +83,5 @@ pub(crate) async fn run(cluster: &Cluster, target: &BackupTarget, wait: bool, fo
         run_notes::print(cluster, &finished).await;
         return job::finish(finished, format);
     }
-    match format {
-        Format::Json | Format::Yaml => output::report(&output::value(&Started { job }, format)?),
-        Format::Table | Format::Wide | Format::Name => {
-            output::report(&format!("{job}\n"));
-            message!("Next: holdfastctl job watch {job}");
-        }
-    }
-    Ok(())
+    job::report_started(job, format)
 }

@@ -7,7 +7,7 @@ use super::{
 };
 use crate::{
     cluster::{Cluster, Control},
-    commands::status,
+    commands::{get, status},
     error::Result,
     rows::{AgentRow, TaskRow},
 };
@@ -45,12 +45,9 @@ pub(super) async fn show(page: Page, Query(selection): Query<Selection>) -> Repl
 
 /// All agents, the disconnected ones first.
 async fn agents(cluster: &Cluster) -> Result<Vec<AgentRow>> {
-    let request = |after| v1::ListRequest { after, limit: 0 };
-    let mut found = cluster
-        .list(Control::list_agents, request, |page| (page.agents, page.next))
-        .await?;
-    found.sort_by_key(|agent| agent.connected);
-    found.into_iter().map(AgentRow::try_from).collect()
+    let mut agents = get::agents(cluster).await?;
+    agents.sort_by_key(|agent| agent.connected);
+    Ok(agents)
 }
 
 async fn tasks(cluster: &Cluster) -> Result<Vec<TaskRow>> {

@@ -28,6 +28,15 @@ struct Cancelled {
     state: &'static str,
 }
 
+/// Reports the ID of a job that the command does not wait for.
+pub(crate) fn report_started(job: JobId, format: Format) -> Result<()> {
+    output::report_as(&serde_json::json!({"job": job}), format, || format!("{job}\n"))?;
+    if !matches!(format, Format::Json | Format::Yaml) {
+        message!("Next: holdfastctl job watch {job}");
+    }
+    Ok(())
+}
+
 pub(crate) async fn cancel(cluster: &Cluster, job: &str, format: Format) -> Result<()> {
     let job = parse_job_id(job)?;
     let request = v1::CancelJobRequest {

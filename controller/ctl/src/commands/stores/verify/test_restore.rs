@@ -13,14 +13,8 @@ use holdfast_client::{
     latest::Purpose,
     restore::{RecoveryOptions, choose_to, recovery_spec},
 };
-use holdfast_core::{JobId, Name, message};
+use holdfast_core::{Name, message};
 use holdfast_proto::v1;
-use serde::Serialize;
-
-#[derive(Serialize)]
-struct StartedJob {
-    job: JobId,
-}
 
 pub(crate) async fn run(
     cluster: &Cluster,
@@ -48,14 +42,7 @@ pub(crate) async fn run(
     if wait {
         return finish(job::follow(cluster, job).await?, format);
     }
-    match format {
-        Format::Json | Format::Yaml => output::report(&output::value(&StartedJob { job }, format)?),
-        Format::Table | Format::Wide | Format::Name => {
-            output::report(&format!("{job}\n"));
-            message!("Next: holdfastctl job watch {job}");
-        }
-    }
-    Ok(())
+    job::report_started(job, format)
 }
 
 /// Prints the result of a test restore, and converts it to the command's outcome.
