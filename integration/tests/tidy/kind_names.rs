@@ -1,0 +1,241 @@
+//! Shared code never compares a source kind's name. It asks the kind's descriptor or driver.
+//!
+//! Shared code is the product outside `common/sources/`, without `compat.rs` files and test code.
+
+use crate::{
+    assert_none, collect_files,
+    tokens::{after_item, is_test_attribute, tokens_of},
+    workspace,
+};
+use proc_macro2::{TokenStream, TokenTree};
+use std::{
+    collections::BTreeSet,
+    fs,
+    path::{Path, PathBuf},
+};
+
+/// The kinds that have typed records in the protocol and the catalog. Shared code may name them.
+const TYPED_KINDS: [&str; 2] = ["files", "postgres"];
+
+/// Permitted strings that equal a kind's name. Each line has a file, its strings and what they denote there.
+const EXCEPTIONS: &str = "\
+common/engine/src/config.rs bucket command git kubernetes postgres_dump redis volumes: released fields of `Config`
+common/engine/src/config/drop_in.rs redis volumes: released fields of `Config`
+common/engine/src/config/git.rs git: a URL scheme
+common/engine/src/selection/git.rs logs: a directory of a Git repository
+common/engine/src/selection/git/stages.rs logs: a directory of a Git repository
+common/engine/src/sources/hooks.rs command: the subject of a hook's error
+common/recovery/src/task.rs command: a type of step in a plan
+common/restore/core/src/events/id.rs redis: the prefix of the event IDs that hold a Redis stream position
+common/version/src/lib.rs git: the program
+controller/ctl/src/cli/groups.rs logs: a subcommand
+controller/ctl/src/lib.rs command: a tracing span
+controller/src/storage/store_maintenance.rs bucket: the label of a primary store";
+
+/// Reads the `KIND` constant of every spec crate, and omits the typed kinds.
+fn kind_names(root: &Path) -> Vec<String> {
+    let mut names = Vec::new();
+    for dir in fs::read_dir(root.join("common/sources")).unwrap() {
+        let library = dir.unwrap().path().join("spec/src/lib.rs");
+        if let Ok(text) = fs::read_to_string(&library) {
+            let Some((_, rest)) = text.split_once("pub const KIND: &str = \"") else {
+                panic!("{}: `KIND` is missing", library.display());
+            };
+            names.extend(rest.split('"').next().map(str::to_owned));
+        }
+    }
+    names.retain(|name| !TYPED_KINDS.contains(&name.as_str()));
+    assert!(!names.is_empty(), "the spec crates were not found");
+    names
+}
+
+/// Collects the kind names and the `KIND` paths in shared code.
+struct Search {
+    names: Vec<String>,
+    /// Each file, with a name or path that it contains.
+    found: BTreeSet<(PathBuf, String)>,
+}
+
+impl Search {
+    /// Scans `tokens` of `file`, and the modules that they declare, whose files are in `dir`.
+    fn scan(&mut self, tokens: TokenStream, file: &Path, dir: &Path) {
+        let tokens: Vec<TokenTree> = tokens.into_iter().collect();
+        let mut rest = &tokens[..];
+        while let [first, tail @ ..] = rest {
+            let before = &tokens[..tokens.len() - rest.len()];
+            rest = tail;
+            match (first, tail) {
+                (TokenTree::Group(group), _) if is_test_attribute(group.stream()) => rest = after_item(tail),
+                (TokenTree::Group(group), _) => self.scan(group.stream(), file, dir),
+                (TokenTree::Ident(word), [TokenTree::Ident(name), body, ..]) if word == "mod" => {
+                    rest = &tail[2..];
+                    let dir = dir.join(name.to_string());
+                    let child = dir.with_extension("rs");
+                    match body {
+                        TokenTree::Group(body) => self.scan(body.stream(), file, &dir),
+                        _ if name == "compat" => {}
+                        _ => self.scan(tokens_of(&child), &child, &dir),
+                    }
+                }
+                (TokenTree::Ident(word), _) if word == "KIND" && !is_permitted_constant(before) => {
+                    self.found.insert((file.into(), word.to_string()));
+                }
+                (TokenTree::Literal(literal), _) => {
+                    let literal = literal.to_string();
+                    let text = literal
+                        .trim_end_matches('#')
+                        .strip_suffix('"')
+                        .and_then(|text| text.split_once('"'));
+                    if let Some((_, text)) =
+                        text.filter(|(_, text)| self.names.iter().any(|name| name == text))
+                    {
+                        self.found.insert((file.into(), text.into()));
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Scans the statements and expressions of a template, but not its HTML.
+    fn scan_template(&mut self, file: &Path) {
+        let template = fs::read_to_string(file).unwrap().replace('\'', "\"");
+        let text: String = [("{%", "%}"), ("{{", "}}")]
+            .into_iter()
+            .flat_map(|(open, close)| {
+                template
+                    .split(open)
+                    .skip(1)
+                    .filter_map(move |rest| rest.split(close).next())
+            })
+            .collect();
+        let names = self
+            .names
+            .iter()
+            .filter(|name| text.contains(&format!("\"{name}\"")));
+        self.found.extend(names.map(|name| (file.into(), name.clone())));
+        if text.contains("::KIND") {
+            self.found.insert((file.into(), "KIND".into()));
+        }
+    }
+}
+
+/// Whether the `KIND` that follows `before` is a definition, an associated constant, or that of a typed kind.
+fn is_permitted_constant(before: &[TokenTree]) -> bool {
+    match before {
+        [.., TokenTree::Ident(word)] => word == "const",
+        [
+            ..,
+            TokenTree::Ident(owner),
+            TokenTree::Punct(_),
+            TokenTree::Punct(colon),
+        ] if colon.as_char() == ':' => {
+            let owner = owner.to_string();
+            let kind = owner.trim_end_matches("_spec").rsplit('_').next().unwrap();
+            owner.starts_with(char::is_uppercase) || TYPED_KINDS.contains(&kind)
+        }
+        _ => false,
+    }
+}
+
+/// Checks the workspace in `root`, and reports unused exceptions too.
+fn violations(root: &Path, exceptions: &str) -> Vec<String> {
+    let mut search = Search {
+        names: kind_names(root),
+        found: BTreeSet::new(),
+    };
+    let mut files = Vec::new();
+    collect_files(root, "", &mut files);
+    for file in &files {
+        let path = file.strip_prefix(root).unwrap();
+        if path.starts_with("common/sources") || path.starts_with("integration") {
+            continue;
+        }
+        if path.ends_with("src/lib.rs") || path.ends_with("src/main.rs") {
+            search.scan(tokens_of(file), file, file.parent().unwrap());
+        } else if path.iter().any(|part| part == "templates") {
+            search.scan_template(file);
+        }
+    }
+    let mut problems = Vec::new();
+    for line in exceptions.lines() {
+        let (file, names) = line.split_once(": ").unwrap().0.split_once(' ').unwrap();
+        for name in names.split(' ') {
+            if !search.found.remove(&(root.join(file), name.to_owned())) {
+                problems.push(format!("{file}: the exception for `{name}` is unused"));
+            }
+        }
+    }
+    for (file, name) in search.found {
+        let file = file.strip_prefix(root).unwrap().display();
+        problems.push(format!(
+            "{file}: `{name}` names a source kind; ask its descriptor or driver"
+        ));
+    }
+    problems
+}
+
+#[test]
+fn shared_code_does_not_name_a_source_kind() {
+    assert_none(&violations(&workspace(), EXCEPTIONS));
+}
+
+#[test]
+fn planted_kind_names_are_found() {
+    let count = |file: &str, text: &str, exceptions: &str| {
+        let root = tempfile::tempdir().unwrap();
+        for (file, text) in [
+            (
+                "common/sources/mysql/spec/src/lib.rs",
+                r#"pub const KIND: &str = "mysql";"#,
+            ),
+            (
+                "agent/src/lib.rs",
+                "mod jobs; mod compat; #[cfg(test)] mod tests;",
+            ),
+            ("agent/src/jobs.rs", ""),
+            (file, text),
+        ] {
+            let path = root.path().join(file);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+        }
+        violations(root.path(), exceptions).len()
+    };
+    let (jobs, template) = ("agent/src/jobs.rs", "ctl/src/templates/source.html");
+    let comparison = r#"fn run() { matches!(kind, "mysql"); }"#;
+    for (file, text, expected) in [
+        (jobs, comparison, 1),
+        (jobs, r#"const NAME: &[u8] = br"mysql";"#, 1),
+        (jobs, "fn run() { kind == holdfast_mysql_spec::KIND; }", 1),
+        (jobs, "use holdfast_driver_mysql::{Driver, KIND};", 1),
+        (jobs, "use holdfast_postgres_dump::KIND;", 1),
+        (
+            jobs,
+            r#"#[cfg(test)] mod tests {} const NAME: &str = "mysql";"#,
+            1,
+        ),
+        (template, r#"{% if kind == "mysql" %}"#, 1),
+        (template, "{% if kind == 'mysql' %}", 1),
+        (template, "{% if kind == holdfast_mysql::KIND %}", 1),
+        (template, r#"<p class="mysql">{{ name }}</p>"#, 0),
+        (
+            jobs,
+            "/// Such as \"mysql\".\nfn run() { T::KIND; holdfast_postgres_spec::KIND; }",
+            0,
+        ),
+        (
+            jobs,
+            r#"#[cfg(test)] mod tests { const NAME: &str = "mysql"; }"#,
+            0,
+        ),
+        ("agent/src/tests.rs", comparison, 0),
+        ("agent/src/compat.rs", comparison, 0),
+        ("common/sources/mysql/driver/src/lib.rs", comparison, 0),
+    ] {
+        assert_eq!(count(file, text, ""), expected, "{file}: {text}");
+    }
+    let exception = "agent/src/jobs.rs mysql: a program";
+    assert_eq!(count(jobs, comparison, exception), 0);
+    assert_eq!(count(jobs, "", exception), 1);
+}
