@@ -28,7 +28,7 @@ use std::{
 const AUDIT_SEARCHED: usize = 32;
 
 /// The content of a catalog backup. The offline restore reads some of the fields by name
-/// (`common/restore/src/offline/inventory.rs`). Format version 1 has only the fields up to `snapshots`.
+/// (`common/restore/core/src/offline/inventory.rs`). Format version 1 has only the fields up to `snapshots`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CatalogCopy {
