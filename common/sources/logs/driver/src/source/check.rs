@@ -71,15 +71,11 @@ pub(super) fn namespaces(settings: &JournaldSettings, config: &JournaldConfig) -
 /// Returns a finding if the agent cannot read the systemd journal.
 pub(super) async fn journal(settings: &JournaldSettings, config: &JournaldConfig) -> Option<CheckFinding> {
     if !config.allow {
-        return Some(finding(
-            "journald",
-            NOT_ALLOWED.into(),
-            "[journald]\nallow = true",
-        ));
+        return Some(finding("journald", NOT_ALLOWED, "[journald]\nallow = true"));
     }
     let mut command = match journald::command(config, settings) {
         Ok(command) => tokio::process::Command::from(command),
-        Err(why) => return Some(finding("journald", why.into(), "remove one of the two settings")),
+        Err(why) => return Some(finding("journald", why, "remove one of the two settings")),
     };
     command
         .args(["--lines=1", "--output-fields=PRIORITY"])

@@ -37,7 +37,7 @@ pub(super) fn run(
     let (method, mut module_sets) = (backup.settings.method, BTreeSet::new());
     if let Some(rule) = topology.missing_migration_rule() {
         let fix = format!("ACL SETUSER NAME {rule}");
-        findings.push(finding("permissions", UNKNOWN_MIGRATION.into(), &fix));
+        findings.push(finding("permissions", UNKNOWN_MIGRATION, fix));
     }
     for shard in &topology.shards {
         let mut connection = topology.connect(&backup.client, shard, backup.settings.read_from)?;
@@ -53,7 +53,7 @@ pub(super) fn run(
         }
         if method == Method::Aof && info.has_field_expiry() {
             let fix = "set `method: replication` in the source";
-            findings.push(finding("method", AOF_FIELD_EXPIRY_WARNING.into(), fix));
+            findings.push(finding("method", AOF_FIELD_EXPIRY_WARNING, fix));
         }
         // Check each distinct set of modules only once.
         if module_sets.insert(info.modules())
