@@ -153,7 +153,7 @@ fn a_listed_kind_is_configured_and_restored_in_the_console() {
     let to = ("to", to.to_str().unwrap());
     for (fields, expected) in [
         (&[to, ("until", "backup")][..], "one\n"),
-        (&[to, ("until", "time"), ("at", &at)], "one\ntwo\n"),
+        (&[to, ("until", "time"), ("at", at.as_str())], "one\ntwo\n"),
         (&[to, ("agent", "web1")], "one\ntwo\nthree\n"),
     ] {
         let preview = console.submit(&form, fields).expect(303);
