@@ -75,14 +75,13 @@ pub(crate) fn of_source(old: Coverage<'_>, new: Coverage<'_>) -> Vec<String> {
     effects
 }
 
-/// Returns the settings of a kind. A request from a later version can have an unknown kind, whose keys are assumed to
-/// mean what they mean for the known kinds.
+/// Returns the settings of a kind. A request from a later version can have an unknown kind or key. Such keys are
+/// assumed to mean what they mean for the other kinds.
 fn settings_of(kind: &str) -> Vec<Setting> {
-    if let Some(kind) = holdfast_specs::find(kind) {
-        return kind.document.settings.to_vec();
-    }
     let mut names = BTreeSet::new();
-    holdfast_specs::all()
+    holdfast_specs::find(kind)
+        .into_iter()
+        .chain(holdfast_specs::all())
         .flat_map(|kind| kind.document.settings)
         .filter(|setting| setting.narrowing != Narrowing::None && names.insert(setting.name))
         .copied()

@@ -223,8 +223,13 @@ async fn snapshots_if_continuous(
     Ok(kind.map(|kind| (kind, rows)))
 }
 
-/// Reads the kind of a deleted source from its newest intact snapshot, preferably one with a position.
+/// The kind of a deleted source that had a stream. If several kinds replay streams, it is read from the newest snapshot
+/// that can be opened, preferably one with a position.
 async fn recorded_kind(cluster: &Cluster, rows: &[SnapshotRow]) -> Result<Option<String>> {
+    let mut kinds = holdfast_specs::all().filter(|kind| kind.restore.replays_stream);
+    if let (Some(only), None) = (kinds.next(), kinds.next()) {
+        return Ok(Some(only.name.into()));
+    }
     let opener = Opener::new(cluster).await?;
     let mut outcome = Ok(None);
     let mut rows: Vec<&SnapshotRow> = rows.iter().collect();
@@ -232,10 +237,8 @@ async fn recorded_kind(cluster: &Cluster, rows: &[SnapshotRow]) -> Result<Option
     for row in rows {
         match opener.open(row).await {
             Ok(snapshot) => return Ok(snapshot.root().sealed.source_kind().map(ToString::to_string)),
-            Err(fault) if matches!(fault.kind, ErrorKind::Corrupt | ErrorKind::NotFound) => {
-                outcome = Err(fault)
-            }
-            Err(fault) => return Err(fault),
+            Err(fault) if fault.kind.is_transient() => return Err(fault),
+            Err(fault) => outcome = Err(fault),
         }
     }
     outcome

@@ -114,6 +114,7 @@ pub struct Repo {
 }
 
 impl Repo {
+    #[allow(clippy::new_without_default, reason = "it generates a signing key")]
     pub fn new() -> Self {
         let keys = Arc::new(VaultKeys::from_secrets(VAULT, [1; 32], [2; 32]));
         Self {

@@ -5,12 +5,12 @@
 
 mod objects;
 mod record;
-mod restore;
+mod restorer;
 mod upload;
 
 pub use holdfast_bucket_spec::{BucketConfig, KIND, Settings};
 pub use record::Record;
-pub use restore::{BucketRestorer, Existing, Options};
+pub use restorer::{BucketRestorer, Existing, Options};
 
 use holdfast_core::ErrorKind;
 use holdfast_store::objects::ObjectError;
