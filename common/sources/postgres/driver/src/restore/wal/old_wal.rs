@@ -29,8 +29,7 @@ use holdfast_postgres::{
     WalSurvey,
 };
 use holdfast_restore_core::{
-    AllowedTargets, BlobOpener, RestoreError, Result, error::postgres::PostgresError, read::journal::Journal,
-    target_dir,
+    AllowedTargets, BlobOpener, RestoreError, Result, read::journal::Journal, target_dir,
 };
 use rustix::fs::{self, Mode, OFlags};
 use std::{
