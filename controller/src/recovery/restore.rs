@@ -125,7 +125,7 @@ pub(crate) fn resolve_with_tails(
     now: UnixMillis,
     known_until: UnixMillis,
 ) -> Result<ResolvedRestore> {
-    step.validate().map_err(|reason| Error::invalid(reason))?;
+    step.validate().map_err(Error::invalid)?;
     let target = goal.at;
     let bounds = Bounds { target, known_until };
     let settings_per_source = step.targets();
