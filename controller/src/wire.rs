@@ -19,7 +19,7 @@ mod test_restore;
 pub use action::wire_action;
 pub use cluster_restore::{cluster_report, cluster_restore_spec, wire_cluster_report, wire_cluster_restore};
 pub use drill::wire_drill_restore;
-pub(crate) use fields::convert;
+pub(crate) use fields::{Convert, convert};
 pub use opaque::{opaque_spec, source_restore_spec, wire_opaque_spec, wire_source_restore};
 pub use peer::{peer, wire_peer};
 pub(crate) use registration::new_source;
@@ -35,7 +35,7 @@ use crate::{
         PostgresMethod, PostgresSpec, Problem, RunStats, Snapshot, SnapshotState, Source, Streaming,
     },
     error::{Error, Result},
-    wire::{fields::Convert as _, journal::journal_to_wire},
+    wire::journal::journal_to_wire,
 };
 use holdfast_core::{HostLimits, IdError, NameError, SourceRef, count_of, limits};
 use holdfast_net::host_limits;
@@ -346,7 +346,7 @@ pub fn wire_source(source: &Source, policy: Option<holdfast_core::Name>) -> v1::
         limits: (!source.limits.is_none()).then(|| host_limits::to_wire(&source.limits)),
         journal: source.journal.as_ref().map(journal_to_wire),
         last_test: source.last_test.as_ref().map(wire_test_summary),
-        policy: policy.map(|name| name.to_string()).unwrap_or_default(),
+        policy: policy.convert(),
         // Depends on retention, so callers that need it fill it in.
         kept_until: 0,
     }

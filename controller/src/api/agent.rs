@@ -17,7 +17,7 @@ use crate::{
     jobs::{Hub, Registration},
     raft::Catalog,
     startup::certificate::Certificates,
-    wire::{limits_in_force, peer, wire_limits_in_force, wire_peer},
+    wire::{Convert as _, limits_in_force, peer, wire_limits_in_force, wire_peer},
 };
 use futures::{StreamExt as _, stream::BoxStream};
 use holdfast_core::{ErrorKind, JobId, Name, SnapshotId, limits};
@@ -190,13 +190,10 @@ impl Agents {
             peers: peers.into_iter().map(wire_peer).collect(),
             chain_der,
             wrapped_vault: token.wrapped_vault.into(),
-            vault: token
-                .vault
-                .map(|id| id.as_bytes().to_vec().into())
-                .unwrap_or_default(),
+            vault: token.vault.convert(),
             vault_name: vault.map(|vault| vault.name.to_string()).unwrap_or_default(),
             incarnation,
-            cluster: meta.cluster.as_bytes().to_vec().into(),
+            cluster: meta.cluster.convert(),
         })
     }
 
@@ -285,10 +282,7 @@ impl Agents {
     fn send_welcome(&self, messages: &mpsc::Sender<ControllerMessage>) -> Result<(), Status> {
         let meta = self.catalog.view().meta().map_err(|error| to_status(&error))?;
         let welcome = Welcome {
-            cluster: meta
-                .as_ref()
-                .map(|meta| meta.cluster.as_bytes().to_vec().into())
-                .unwrap_or_default(),
+            cluster: meta.as_ref().map(|meta| meta.cluster).convert(),
             now: self.catalog.now(),
             addresses: meta.map(|meta| meta.addresses).unwrap_or_default(),
         };

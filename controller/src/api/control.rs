@@ -307,6 +307,11 @@ fn name_of(text: &str) -> Result<Name> {
     text.parse().map_err(|error: NameError| invalid(error))
 }
 
+/// Parses a name that a request may leave empty.
+fn optional_name_of(text: &str) -> Result<Option<Name>> {
+    (!text.is_empty()).then(|| name_of(text)).transpose()
+}
+
 /// Builds the error for a catalog reply of the wrong type. The text is truncated, because a reply may hold a large
 /// record.
 fn unexpected(reply: &Reply) -> Error {

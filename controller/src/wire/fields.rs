@@ -2,7 +2,7 @@
 
 use crate::catalog::model::{Recovered, RecoverySpec, RestoreOptions, TableRows, TestCheck, Verdict};
 use bytes::Bytes;
-use holdfast_core::{JobId, Name, SnapshotId, VaultId};
+use holdfast_core::{ClusterId, JobId, Name, SnapshotId, VaultId};
 use holdfast_proto::v1;
 
 /// Builds one struct from another: `convert!(value, Source { others } => Target { same; computed })`.
@@ -66,8 +66,9 @@ conversions! {
     String: Option<String> => |text| text.clone().unwrap_or_default();
     String: Verdict => |verdict| verdict.as_str().into();
     Bytes: Vec<u8>, [u8; 32] => |bytes| Bytes::copy_from_slice(bytes);
-    Bytes: JobId, SnapshotId, VaultId => |id| Bytes::copy_from_slice(id.as_bytes());
-    Bytes: Option<JobId>, Option<SnapshotId> => |id| id.as_ref().map(Convert::convert).unwrap_or_default();
+    Bytes: ClusterId, JobId, SnapshotId, VaultId => |id| Bytes::copy_from_slice(id.as_bytes());
+    Bytes: Option<ClusterId>, Option<JobId>, Option<SnapshotId>, Option<VaultId> =>
+        |id| id.as_ref().map(Convert::convert).unwrap_or_default();
     v1::Recovered: Recovered => |record| record.clone().into();
     v1::RecoverySpec: RecoverySpec => |record| record.clone().into();
     v1::RestoreOptions: RestoreOptions => |record| record.clone().into();

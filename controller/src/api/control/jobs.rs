@@ -9,7 +9,10 @@ use crate::{
     error::{Error, Result},
     fleet::CLONED_AGENT_HINT,
     scheduling::{connected_agent, serving_agent},
-    wire::{cluster_restore_spec, id, restore_spec, source_restore_spec, test_restore_spec, wire_job},
+    wire::{
+        Convert as _, cluster_restore_spec, id, restore_spec, source_restore_spec, test_restore_spec,
+        wire_job,
+    },
 };
 use futures::{StreamExt as _, stream::BoxStream};
 use holdfast_core::{JobId, Name, SourceRef};
@@ -48,7 +51,7 @@ impl Control {
             }
         }
         Ok(v1::RunBackupResponse {
-            job: job.id.as_bytes().to_vec().into(),
+            job: job.id.convert(),
             agent: job.agent.to_string(),
         })
     }
@@ -83,7 +86,7 @@ impl Control {
         let command = new_job(JobWork::Check, source, agent);
         let job = self.create_job(actor, &request.request_id, command).await?;
         Ok(v1::RunCheckResponse {
-            job: job.id.as_bytes().to_vec().into(),
+            job: job.id.convert(),
         })
     }
 
@@ -113,7 +116,7 @@ impl Control {
         let command = new_job(work, snapshot.source, agent);
         let job = self.create_job(actor, &request_id, command).await?;
         Ok(v1::RunRestoreResponse {
-            job: job.id.as_bytes().to_vec().into(),
+            job: job.id.convert(),
         })
     }
 
@@ -134,7 +137,7 @@ impl Control {
         let command = new_job(JobWork::RestoreCluster(spec), snapshot.source, agent);
         let job = self.create_job(actor, &request.request_id, command).await?;
         Ok(v1::RunClusterRestoreResponse {
-            job: job.id.as_bytes().to_vec().into(),
+            job: job.id.convert(),
         })
     }
 
@@ -158,7 +161,7 @@ impl Control {
         let command = new_job(JobWork::TestRestore(spec), snapshot.source, agent);
         let job = self.create_job(actor, &request.request_id, command).await?;
         Ok(v1::RunTestRestoreResponse {
-            job: job.id.as_bytes().to_vec().into(),
+            job: job.id.convert(),
         })
     }
 

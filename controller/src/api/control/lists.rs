@@ -12,7 +12,7 @@ use crate::{
     retention::retired,
     scope::visible_page,
     selection::SnapshotFacts,
-    wire::{invalid, wire_agent, wire_job, wire_snapshot, wire_source},
+    wire::{Convert as _, invalid, wire_agent, wire_job, wire_snapshot, wire_source},
 };
 use holdfast_core::limits;
 use holdfast_proto::v1;
@@ -245,10 +245,7 @@ fn lost_item(loss: &Loss, is_refilled: bool) -> v1::LostItem {
             size.count.max(u64::from(size.bytes > 0))
         }),
         is_refilled,
-        last_copy: loss
-            .last_copy
-            .map(|id| id.as_bytes().to_vec().into())
-            .unwrap_or_default(),
+        last_copy: loss.last_copy.convert(),
     }
 }
 

@@ -1,6 +1,6 @@
 //! The calls behind `holdfastctl site`.
 
-use super::{Control, name_of};
+use super::{Control, name_of, optional_name_of};
 use crate::{
     catalog::{Actor, model::SiteChange},
     cluster::SiteStatus,
@@ -83,9 +83,7 @@ impl Control {
         actor: Actor,
         request: v1::FailOverSiteRequest,
     ) -> Result<v1::FailOverSiteResponse> {
-        let site = (!request.site.is_empty())
-            .then(|| name_of(&request.site))
-            .transpose()?;
+        let site = optional_name_of(&request.site)?;
         let site = self.health.member.fail_over(&self.catalog, actor, site).await?;
         Ok(v1::FailOverSiteResponse {
             site: site.to_string(),

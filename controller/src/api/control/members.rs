@@ -1,6 +1,6 @@
 //! The calls behind `holdfastctl cluster`.
 
-use super::{Control, name_of};
+use super::{Control, name_of, optional_name_of};
 use crate::{
     catalog::{Actor, Queries as _, level},
     cluster::MemberStatus,
@@ -99,9 +99,7 @@ impl Control {
             )));
         }
         let (this, name) = (self.clone(), name_of(&request.name)?);
-        let site = (!request.site.is_empty())
-            .then(|| name_of(&request.site))
-            .transpose()?;
+        let site = optional_name_of(&request.site)?;
         // Run in a separate task, so that a client that disconnects cannot leave a half-formed cluster.
         let added = tokio::spawn(async move {
             this.health
@@ -155,9 +153,7 @@ impl Control {
         actor: Actor,
         request: v1::TransferLeaderRequest,
     ) -> Result<v1::TransferLeaderResponse> {
-        let name = (!request.name.is_empty())
-            .then(|| name_of(&request.name))
-            .transpose()?;
+        let name = optional_name_of(&request.name)?;
         let name = self
             .health
             .member

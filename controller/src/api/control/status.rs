@@ -12,6 +12,7 @@ use crate::{
         proof::{Proof, TestState},
     },
     scope::Scope,
+    wire::Convert as _,
 };
 use holdfast_proto::v1;
 
@@ -80,10 +81,7 @@ impl Control {
         let (oldest_source, oldest_at) = oldest.unwrap_or_default();
         Ok(v1::StatusResponse {
             lacks_channels: self.channels.current()?.is_empty(),
-            cluster: meta
-                .as_ref()
-                .map(|meta| meta.cluster.as_bytes().to_vec().into())
-                .unwrap_or_default(),
+            cluster: meta.as_ref().map(|meta| meta.cluster).convert(),
             name: meta.as_ref().map(|meta| meta.name.clone()).unwrap_or_default(),
             version: env!("CARGO_PKG_VERSION").into(),
             now: self.catalog.now(),

@@ -2,25 +2,29 @@
 
 use crate::{
     error::{Result, findings},
-    output::{self, count_of},
+    output::count_of,
 };
+use holdfast_client::row;
 use holdfast_proto::v1;
 use serde::Serialize;
 
-#[derive(Serialize)]
-pub(super) struct Report {
-    audit_records: u64,
-    drill_reports: u64,
-    /// Users who need new credentials.
-    suspended_users: Vec<String>,
-    /// Users whose credentials this takeover revoked.
-    revoked_users: Vec<String>,
-    /// The time of the store's list of users; `None` if it has none from an earlier controller.
-    users_as_of: Option<String>,
-    /// Whether this takeover enabled an approval rule.
-    approvals_enabled: bool,
-    #[serde(skip)]
-    skipped: Vec<String>,
+row! {
+    #[derive(Serialize)]
+    pub(super) struct Report {
+        audit_records: u64,
+        drill_reports: u64,
+        /// Users who need new credentials.
+        suspended_users: Vec<String>,
+        /// Users whose credentials this takeover revoked.
+        revoked_users: Vec<String>,
+        /// The time of the store's list of users; `None` if it has none from an earlier controller.
+        users_as_of: Option<String>,
+        /// Whether this takeover enabled an approval rule.
+        approvals_enabled: bool,
+        #[serde(skip)]
+        skipped: Vec<String>,
+    }
+    from v1::ImportedAccess
 }
 
 impl Report {
@@ -32,15 +36,7 @@ impl Report {
             ),
             ..Default::default()
         });
-        Self {
-            audit_records: imported.audit_records,
-            drill_reports: imported.drill_reports,
-            suspended_users: imported.suspended_users,
-            revoked_users: imported.revoked_users,
-            users_as_of: output::time(imported.users_as_of),
-            approvals_enabled: imported.approvals_enabled,
-            skipped: imported.skipped,
-        }
+        imported.into()
     }
 
     pub(super) fn require_complete(&self) -> Result<()> {
