@@ -1,9 +1,0 @@
-//! What the snapshots contain.
-
-use holdfast_kind::snapshots::{DataKind, Role, Snapshots};
-
-pub(crate) const SNAPSHOTS: Snapshots = Snapshots {
-    data_kind: DataKind::Dump,
-    role: |_| Role::Database,
-    ..Snapshots::DEFAULT
-};
