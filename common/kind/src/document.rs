@@ -213,15 +213,3 @@ pub fn check_on_change(delay: Option<&str>) -> Result<(), String> {
     }
     Err("`on_change` must be a duration from 1s to 1h, for example 10s".into())
 }
-
-/// The reason why settings are invalid.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct InvalidSettings(pub String);
-
-impl std::fmt::Display for InvalidSettings {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for InvalidSettings {}

@@ -25,8 +25,8 @@ kind: core policy
 SPEC: core kind policy
 specs: kind SPEC
 logs: SPEC
-kubernetes: core kind SPEC
-LIBRARY: core kind net process SPEC
+kubernetes: core SPEC
+LIBRARY: core net process SPEC
 restore-core: core fs kind net policy process proto repo store specs LIBRARY
 engine: core fs kind net policy process proto repo store specs SPEC LIBRARY restore-core
 DRIVER: core fs kind net policy process proto repo store SPEC LIBRARY restore-core engine DRIVER

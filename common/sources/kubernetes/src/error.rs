@@ -1,6 +1,7 @@
 //! Errors. Their text reaches the controllers, so it contains no field values, addresses or credentials.
 
-use holdfast_core::{ErrorKind, HasKind, escape};
+use holdfast_core::{ErrorKind, escape};
+pub use holdfast_kubernetes_spec::KubeError;
 use serde_json::Value;
 
 /// Result with [`KubeError`].
@@ -15,60 +16,6 @@ const FIELDS_MAX: usize = 3;
 const MESSAGE_LEN_MAX: usize = 400;
 /// Maximum number of characters that are reported of a name within a server's message.
 const NAME_LEN_MAX: usize = 100;
-
-/// A failed backup or restore.
-#[derive(Debug, Clone, thiserror::Error)]
-#[error("{message}")]
-pub struct KubeError {
-    kind: ErrorKind,
-    message: String,
-}
-
-impl From<holdfast_kind::document::InvalidSettings> for KubeError {
-    fn from(error: holdfast_kind::document::InvalidSettings) -> Self {
-        Self::invalid(error.0)
-    }
-}
-
-impl KubeError {
-    /// An error of the given kind.
-    pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self {
-            kind,
-            message: message.into(),
-        }
-    }
-
-    /// An error for a request, a server or a format that is not supported.
-    pub fn unsupported(message: impl Into<String>) -> Self {
-        Self::new(ErrorKind::Unsupported, message)
-    }
-
-    /// An error for a request that conflicts with the current state.
-    pub fn conflict(message: impl Into<String>) -> Self {
-        Self::new(ErrorKind::Conflict, message)
-    }
-
-    /// The operation was cancelled.
-    #[must_use]
-    pub fn cancelled() -> Self {
-        Self::new(ErrorKind::Interrupted, "the operation was cancelled")
-    }
-
-    pub(crate) fn invalid(message: impl Into<String>) -> Self {
-        Self::new(ErrorKind::Invalid, message)
-    }
-
-    pub(crate) fn corrupt(message: impl Into<String>) -> Self {
-        Self::new(ErrorKind::Corrupt, message)
-    }
-}
-
-impl HasKind for KubeError {
-    fn kind(&self) -> ErrorKind {
-        self.kind
-    }
-}
 
 pub(crate) enum Failure {
     /// Only this request failed; others may still succeed.

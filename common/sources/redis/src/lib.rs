@@ -11,7 +11,6 @@ mod compat;
 mod config;
 mod connection;
 mod databases;
-mod error;
 pub mod flushes;
 pub mod history;
 mod info;
@@ -31,8 +30,10 @@ mod version;
 
 pub use config::{Address, InstanceConfig};
 pub use connection::{Client, Connection};
-pub use error::{RedisError, Result};
-pub use holdfast_redis_spec::{KIND, Method, ReadFrom, Settings};
+pub use holdfast_redis_spec::{
+    KIND, Method, ReadFrom, Settings,
+    error::{RedisError, Result},
+};
 pub use info::Info;
 pub use redis::cmd;
 pub use version::{Product, ServerVersion};

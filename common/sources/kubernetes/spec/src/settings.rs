@@ -2,8 +2,9 @@
 
 mod other_nodes;
 
+use crate::KubeError;
 use holdfast_core::{Name, SourceRef};
-use holdfast_kind::document::{Document, Input, InvalidSettings, Narrowing, Setting, SourceSettings};
+use holdfast_kind::document::{Document, Input, Narrowing, Setting, SourceSettings};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -67,7 +68,7 @@ pub struct Settings {
 
 impl SourceSettings for Settings {
     fn validate(&self) -> Result<(), String> {
-        self.check().map_err(|error| error.0)
+        self.check().map_err(|error| error.to_string())
     }
 }
 
@@ -88,7 +89,7 @@ impl Settings {
     ///
     /// # Errors
     /// A message that names the malformed namespace or pattern.
-    pub fn check(&self) -> Result<(), InvalidSettings> {
+    pub fn check(&self) -> Result<(), KubeError> {
         for namespace in self.namespaces.iter().chain(&self.exclude_namespaces) {
             check_namespace(namespace)?;
         }
@@ -97,7 +98,7 @@ impl Settings {
             if matches_any(&self.exclude_resources, CLAIMS)
                 || !(self.resources.is_empty() || matches_any(&self.resources, CLAIMS))
             {
-                return Err(InvalidSettings(format!(
+                return Err(KubeError::invalid(format!(
                     "`claims` needs the resource {CLAIMS}, which the source omits"
                 )));
             }
@@ -139,13 +140,13 @@ pub struct ClaimSettings {
 }
 
 impl ClaimSettings {
-    fn check(&self) -> Result<(), InvalidSettings> {
+    fn check(&self) -> Result<(), KubeError> {
         match self
             .exclude
             .iter()
             .find(|pattern| pattern.split('/').count() != 2)
         {
-            Some(pattern) => Err(InvalidSettings(format!(
+            Some(pattern) => Err(KubeError::invalid(format!(
                 "`claims.exclude` takes NAMESPACE/NAME, not {pattern:?}"
             ))),
             None => Ok(()),
@@ -168,18 +169,20 @@ impl ClaimSettings {
 ///
 /// # Errors
 /// A message that quotes the name.
-pub fn check_namespace(name: &str) -> Result<(), InvalidSettings> {
+pub fn check_namespace(name: &str) -> Result<(), KubeError> {
     if name.len() <= NAMESPACE_LEN_MAX && is_label(name) {
         return Ok(());
     }
-    Err(InvalidSettings(format!("{name:?} is not a valid namespace name")))
+    Err(KubeError::invalid(format!(
+        "{name:?} is not a valid namespace name"
+    )))
 }
 
 /// Validates a pattern of resources.
 ///
 /// # Errors
 /// A message that quotes the pattern.
-pub fn check_pattern(pattern: &str) -> Result<(), InvalidSettings> {
+pub fn check_pattern(pattern: &str) -> Result<(), KubeError> {
     if pattern
         .strip_prefix("*.")
         .unwrap_or(pattern)
@@ -188,7 +191,7 @@ pub fn check_pattern(pattern: &str) -> Result<(), InvalidSettings> {
     {
         return Ok(());
     }
-    Err(InvalidSettings(format!(
+    Err(KubeError::invalid(format!(
         "{pattern:?} is not a valid resource; use a lower-case plural such as secrets, deployments.apps or *.example.com"
     )))
 }

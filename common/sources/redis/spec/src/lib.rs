@@ -2,6 +2,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod error;
 mod settings;
 
 pub use settings::{Method, ReadFrom, Settings};

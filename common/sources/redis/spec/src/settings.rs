@@ -1,7 +1,8 @@
 //! The `redis` section of a Source document. `holdfastctl` and the agent validate it with this type.
 
+use crate::error::RedisError;
 use holdfast_core::Name;
-use holdfast_kind::document::{Document, Input, InvalidSettings, Narrowing, Setting, SourceSettings};
+use holdfast_kind::document::{Document, Input, Narrowing, Setting, SourceSettings};
 use serde::{Deserialize, Serialize};
 
 pub(crate) const DOCUMENT: Document = Document {
@@ -41,7 +42,7 @@ pub struct Settings {
 
 impl SourceSettings for Settings {
     fn validate(&self) -> Result<(), String> {
-        self.check().map_err(|error| error.0)
+        self.check().map_err(|error| error.to_string())
     }
 
     fn journal(&self) -> &'static str {
@@ -54,9 +55,9 @@ impl Settings {
     ///
     /// # Errors
     /// A message that names the settings.
-    pub fn check(&self) -> Result<(), InvalidSettings> {
+    pub fn check(&self) -> Result<(), RedisError> {
         if self.continuous && self.method != Method::Replication {
-            return Err(InvalidSettings(
+            return Err(RedisError::invalid(
                 "`continuous` requires `method: replication`, because other snapshots have no position in the replication stream".into(),
             ));
         }

@@ -1,4 +1,4 @@
-//! The crate's error type. Error messages reach the controllers, so they never contain keys, values or passwords.
+//! The error type of all Redis code. Error messages reach the controllers, so they never contain keys, values or passwords.
 
 use holdfast_core::{ErrorKind, HasKind};
 use std::io;
@@ -24,12 +24,6 @@ pub enum RedisError {
     /// Any other failure.
     #[error("{1}")]
     Other(ErrorKind, String),
-}
-
-impl From<holdfast_kind::document::InvalidSettings> for RedisError {
-    fn from(error: holdfast_kind::document::InvalidSettings) -> Self {
-        Self::invalid(error.0)
-    }
 }
 
 impl RedisError {
@@ -59,15 +53,19 @@ impl RedisError {
         Self::new(ErrorKind::Interrupted, "the operation was cancelled")
     }
 
-    pub(crate) fn invalid(message: impl Into<String>) -> Self {
+    /// An error for invalid settings or arguments.
+    pub fn invalid(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::Invalid, message)
     }
 
-    pub(crate) fn corrupt(message: impl Into<String>) -> Self {
+    /// An error for damaged data.
+    pub fn corrupt(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::Corrupt, message)
     }
 
-    pub(crate) fn rejected(server: &str, command: &str, code: &str, detail: &str) -> Self {
+    /// The error for a server's error reply, without the arguments that the reply quotes.
+    #[must_use]
+    pub fn rejected(server: &str, command: &str, code: &str, detail: &str) -> Self {
         let detail = match code {
             _ if command == "AUTH" => "(check the user name and the password file)",
             "NOAUTH" => "(the server requires a password; specify a password file)",
