@@ -19,10 +19,9 @@ use crate::{
         StreamPosition, TokenRole, WalRange, is_zero,
     },
 };
-use holdfast_core::Generation;
 use holdfast_core::{
-    HostLimits, JobId, Name, PackId, RequestId, SessionId, SnapshotId, SourceRef, StoreId, UnixMillis,
-    VaultId,
+    Generation, HostLimits, JobId, Name, PackId, RequestId, SessionId, SnapshotId, SourceRef, StoreId,
+    UnixMillis, VaultId,
 };
 use serde::{Deserialize, Serialize};
 

@@ -9,9 +9,9 @@
     reason = "a key function is named after its record, a constant after its table"
 )]
 
-use holdfast_core::Generation;
 use holdfast_core::{
-    JobId, Name, PackId, RequestId, SessionId, SnapshotId, SourceRef, StoreId, UnixMillis, VaultId,
+    Generation, JobId, Name, PackId, RequestId, SessionId, SnapshotId, SourceRef, StoreId, UnixMillis,
+    VaultId,
 };
 
 /// Identifies a table: the first byte of its keys. Bytes below 0x10 are reserved for `CatalogStore`.
@@ -122,121 +122,107 @@ fn inverted(id: &[u8; 16]) -> [u8; 16] {
     id.map(|byte| !byte)
 }
 
-#[must_use]
-pub fn vault(id: VaultId) -> Vec<u8> {
-    key(VAULT, &[id.as_bytes()])
+/// Defines one function per line: `NAME(ARGUMENTS) => TABLE, [PARTS];` returns [`key`] of the table and the parts.
+macro_rules! layouts {
+    ($($(#[$doc:meta])* $name:ident($($argument:ident: $type:ty),+) => $table:ident, [$($part:expr),+];)+) => {$(
+        $(#[$doc])*
+        #[must_use]
+        pub fn $name($($argument: $type),+) -> Vec<u8> {
+            key($table, &[$($part),+])
+        }
+    )+};
 }
 
-#[must_use]
-pub fn vault_key(id: VaultId, number: u32) -> Vec<u8> {
-    key(VAULT_KEY, &[id.as_bytes(), &number.to_be_bytes()])
-}
+layouts! {
+    vault(id: VaultId) => VAULT, [id.as_bytes()];
+    vault_key(id: VaultId, number: u32) => VAULT_KEY, [id.as_bytes(), &number.to_be_bytes()];
+    vault_name(name: &Name) => VAULT_NAME, [name.as_str().as_bytes()];
+    vault_use(id: VaultId) => VAULT_USE, [id.as_bytes()];
 
-#[must_use]
-pub fn vault_name(name: &Name) -> Vec<u8> {
-    key(VAULT_NAME, &[name.as_str().as_bytes()])
-}
+    agent(name: &Name) => AGENT, [name.as_str().as_bytes()];
+    protect_permission(agent: &Name) => PROTECT_PERMISSION, [agent.as_str().as_bytes()];
+    protect_token(auth_hash: &[u8; 32]) => PROTECT_TOKEN, [auth_hash];
+    registration(source: &SourceRef) => REGISTRATION, [source.to_string().as_bytes()];
+    agent_deleted(name: &Name) => AGENT_DELETED, [name.as_str().as_bytes()];
+    retirement(name: &Name) => RETIREMENT, [name.as_str().as_bytes()];
+    admin(name: &Name) => ADMIN, [name.as_str().as_bytes()];
+    user(name: &Name) => USER, [name.as_str().as_bytes()];
+    approval(id: u64) => APPROVAL, [&id.to_be_bytes()];
+    token(auth_hash: &[u8; 32]) => TOKEN, [auth_hash];
+    reusable_token(auth_hash: &[u8; 32]) => REUSABLE_TOKEN, [auth_hash];
 
-#[must_use]
-pub fn vault_use(id: VaultId) -> Vec<u8> {
-    key(VAULT_USE, &[id.as_bytes()])
-}
+    source(source: &SourceRef) => SOURCE, [source.to_string().as_bytes()];
+    sources_prefix(agent: &Name) => SOURCE, [agent.as_str().as_bytes(), b"/"];
+    policy(name: &Name) => POLICY, [name.as_str().as_bytes()];
+    /// The key of a sent alert. `concern` identifies the problem, and is hashed because it can have any length.
+    told(concern: &str) => TOLD, [&blake3::hash(concern.as_bytes()).as_bytes()[..16]];
+    source_plan(source: &SourceRef) => SOURCE_PLAN, [source.to_string().as_bytes()];
+    shortfall(source: &SourceRef) => SHORTFALL, [source.to_string().as_bytes()];
 
-#[must_use]
-pub fn agent(name: &Name) -> Vec<u8> {
-    key(AGENT, &[name.as_str().as_bytes()])
-}
+    group(name: &Name) => GROUP, [name.as_str().as_bytes()];
+    /// Prefix of one group's runs, which sort newest first.
+    group_run_prefix(group: &Name) => GROUP_RUN, [group.as_str().as_bytes(), &[0]];
+    /// The key that maps a source to the name of its group.
+    group_member(source: &SourceRef) => GROUP_MEMBER, [source.to_string().as_bytes()];
+    /// The key that maps a snapshot to its group run.
+    group_snapshot(id: SnapshotId) => GROUP_SNAPSHOT, [id.as_bytes()];
 
-#[must_use]
-pub fn protect_permission(agent: &Name) -> Vec<u8> {
-    key(PROTECT_PERMISSION, &[agent.as_str().as_bytes()])
-}
+    job(id: JobId) => JOB, [&inverted(id.as_bytes())];
+    /// Prefix of one agent's active jobs, which sort oldest first.
+    // Names contain no NUL, so one agent's prefix never matches another agent's keys.
+    job_active_prefix(agent: &Name) => JOB_ACTIVE, [agent.as_str().as_bytes(), &[0]];
+    job_active(agent: &Name, id: JobId) => JOB_ACTIVE, [agent.as_str().as_bytes(), &[0], id.as_bytes()];
+    /// The key of the job that last backed up a PostgreSQL cluster. The job's own record shows whether it is still running.
+    cluster_job(system_id: u64) => CLUSTER_JOB, [&system_id.to_be_bytes()];
 
-#[must_use]
-pub fn protect_token(auth_hash: &[u8; 32]) -> Vec<u8> {
-    key(PROTECT_TOKEN, &[auth_hash])
-}
+    session(id: SessionId) => SESSION, [id.as_bytes()];
+    session_open(id: SessionId) => SESSION_OPEN, [id.as_bytes()];
 
-#[must_use]
-pub fn registration(source: &SourceRef) -> Vec<u8> {
-    key(REGISTRATION, &[source.to_string().as_bytes()])
-}
+    snapshot(id: SnapshotId) => SNAPSHOT, [&inverted(id.as_bytes())];
+    /// Prefix of one source's snapshots, which sort newest first.
+    snapshot_by_source_prefix(source: &SourceRef)
+        => SNAPSHOT_BY_SOURCE, [source.to_string().as_bytes(), &[0]];
+    snapshot_by_source(source: &SourceRef, sequence: u64)
+        => SNAPSHOT_BY_SOURCE, [source.to_string().as_bytes(), &[0], &(!sequence).to_be_bytes()];
 
-#[must_use]
-pub fn agent_deleted(name: &Name) -> Vec<u8> {
-    key(AGENT_DELETED, &[name.as_str().as_bytes()])
-}
+    journal_page(id: SnapshotId) => JOURNAL_PAGE, [id.as_bytes()];
+    /// The key of a root object whose record was removed and that has yet to be deleted from the store.
+    root_gone(vault: VaultId, id: SnapshotId) => ROOT_GONE, [vault.as_bytes(), id.as_bytes()];
+    /// Prefix of one source's closed journals, which sort oldest first.
+    journal_closed_prefix(source: &SourceRef) => JOURNAL_CLOSED, [source.to_string().as_bytes(), &[0]];
+    journal_closed(source: &SourceRef, generation: Generation)
+        => JOURNAL_CLOSED, [source.to_string().as_bytes(), &[0], &generation.0.to_be_bytes()];
 
-#[must_use]
-pub fn retirement(name: &Name) -> Vec<u8> {
-    key(RETIREMENT, &[name.as_str().as_bytes()])
-}
+    pack_prefix(vault: VaultId) => PACK, [vault.as_bytes()];
+    /// The key of the pack at position `ordinal` in the Raft entry `index` that registered it.
+    pack(vault: VaultId, index: u64, ordinal: u32)
+        => PACK, [vault.as_bytes(), &index.to_be_bytes(), &ordinal.to_be_bytes()];
+    /// The key that maps a pack ID to the location of the pack's record.
+    pack_place(id: PackId) => PACK_PLACE, [id.as_bytes()];
+    pack_deleted(id: PackId) => PACK_DELETED, [id.as_bytes()];
+    pack_damage_prefix(vault: VaultId) => PACK_DAMAGE, [vault.as_bytes()];
+    pack_damage(vault: VaultId, id: PackId) => PACK_DAMAGE, [vault.as_bytes(), id.as_bytes()];
+    root_damage_prefix(source: &SourceRef) => ROOT_DAMAGE, [source.to_string().as_bytes(), &[0]];
+    root_damage(source: &SourceRef, id: SnapshotId)
+        => ROOT_DAMAGE, [source.to_string().as_bytes(), &[0], id.as_bytes()];
+    /// The key that marks a pack which garbage collection is about to delete.
+    pack_condemned(id: PackId) => PACK_CONDEMNED, [id.as_bytes()];
 
-#[must_use]
-pub fn admin(name: &Name) -> Vec<u8> {
-    key(ADMIN, &[name.as_str().as_bytes()])
-}
+    store(id: StoreId) => STORE, [id.as_bytes()];
+    replica(name: &Name) => REPLICA, [name.as_str().as_bytes()];
+    replica_damage(store: StoreId, object: &str) => REPLICA_DAMAGE, [store.as_bytes(), object.as_bytes()];
+    protection(id: SnapshotId) => PROTECTION, [id.as_bytes()];
+    /// The key that records that a required site lacks acknowledged data of a source.
+    degraded(site: &Name, source: &SourceRef)
+        => DEGRADED, [site.as_str().as_bytes(), &[0], source.to_string().as_bytes()];
+    /// The key of a removed root object's tombstone, which allows its copies in secondary stores to be deleted.
+    root_forgotten(id: SnapshotId) => ROOT_FORGOTTEN, [id.as_bytes()];
+    /// The key of a committed root object that is not yet in enough stores.
+    pending_root(id: SnapshotId) => PENDING_ROOT, [id.as_bytes()];
 
-#[must_use]
-pub fn user(name: &Name) -> Vec<u8> {
-    key(USER, &[name.as_str().as_bytes()])
-}
-
-#[must_use]
-pub fn approval(id: u64) -> Vec<u8> {
-    key(APPROVAL, &[&id.to_be_bytes()])
-}
-
-#[must_use]
-pub fn token(auth_hash: &[u8; 32]) -> Vec<u8> {
-    key(TOKEN, &[auth_hash])
-}
-
-#[must_use]
-pub fn reusable_token(auth_hash: &[u8; 32]) -> Vec<u8> {
-    key(REUSABLE_TOKEN, &[auth_hash])
-}
-
-#[must_use]
-pub fn source(source: &SourceRef) -> Vec<u8> {
-    key(SOURCE, &[source.to_string().as_bytes()])
-}
-
-#[must_use]
-pub fn sources_prefix(agent: &Name) -> Vec<u8> {
-    key(SOURCE, &[agent.as_str().as_bytes(), b"/"])
-}
-
-#[must_use]
-pub fn policy(name: &Name) -> Vec<u8> {
-    key(POLICY, &[name.as_str().as_bytes()])
-}
-
-/// The key of a sent alert. `concern` identifies the problem, and is hashed because it can have any length.
-#[must_use]
-pub fn told(concern: &str) -> Vec<u8> {
-    key(TOLD, &[&blake3::hash(concern.as_bytes()).as_bytes()[..16]])
-}
-
-#[must_use]
-pub fn source_plan(source: &SourceRef) -> Vec<u8> {
-    key(SOURCE_PLAN, &[source.to_string().as_bytes()])
-}
-
-#[must_use]
-pub fn shortfall(source: &SourceRef) -> Vec<u8> {
-    key(SHORTFALL, &[source.to_string().as_bytes()])
-}
-
-#[must_use]
-pub fn group(name: &Name) -> Vec<u8> {
-    key(GROUP, &[name.as_str().as_bytes()])
-}
-
-/// Prefix of one group's runs, which sort newest first.
-#[must_use]
-pub fn group_run_prefix(group: &Name) -> Vec<u8> {
-    key(GROUP_RUN, &[group.as_str().as_bytes(), &[0]])
+    audit(sequence: u64) => AUDIT, [&(!sequence).to_be_bytes()];
+    request(id: RequestId) => REQUEST, [id.as_bytes()];
+    request_by_time(at: UnixMillis, id: RequestId) => REQUEST_BY_TIME, [&at.to_be_bytes(), id.as_bytes()];
 }
 
 #[must_use]
@@ -245,81 +231,6 @@ pub fn group_run(group: &Name, number: u64, created_at: UnixMillis) -> Vec<u8> {
     key.extend_from_slice(&(!number).to_be_bytes());
     key.extend_from_slice(&(!created_at).to_be_bytes());
     key
-}
-
-/// The key that maps a source to the name of its group.
-#[must_use]
-pub fn group_member(source: &SourceRef) -> Vec<u8> {
-    key(GROUP_MEMBER, &[source.to_string().as_bytes()])
-}
-
-/// The key that maps a snapshot to its group run.
-#[must_use]
-pub fn group_snapshot(id: SnapshotId) -> Vec<u8> {
-    key(GROUP_SNAPSHOT, &[id.as_bytes()])
-}
-
-#[must_use]
-pub fn job(id: JobId) -> Vec<u8> {
-    key(JOB, &[&inverted(id.as_bytes())])
-}
-
-/// Prefix of one agent's active jobs, which sort oldest first.
-#[must_use]
-pub fn job_active_prefix(agent: &Name) -> Vec<u8> {
-    // Names contain no NUL, so one agent's prefix never matches another agent's keys.
-    key(JOB_ACTIVE, &[agent.as_str().as_bytes(), &[0]])
-}
-
-#[must_use]
-pub fn job_active(agent: &Name, id: JobId) -> Vec<u8> {
-    key(JOB_ACTIVE, &[agent.as_str().as_bytes(), &[0], id.as_bytes()])
-}
-
-/// The key of the job that last backed up a PostgreSQL cluster. The job's own record shows whether it is still running.
-#[must_use]
-pub fn cluster_job(system_id: u64) -> Vec<u8> {
-    key(CLUSTER_JOB, &[&system_id.to_be_bytes()])
-}
-
-#[must_use]
-pub fn session(id: SessionId) -> Vec<u8> {
-    key(SESSION, &[id.as_bytes()])
-}
-
-#[must_use]
-pub fn session_open(id: SessionId) -> Vec<u8> {
-    key(SESSION_OPEN, &[id.as_bytes()])
-}
-
-#[must_use]
-pub fn snapshot(id: SnapshotId) -> Vec<u8> {
-    key(SNAPSHOT, &[&inverted(id.as_bytes())])
-}
-
-/// Prefix of one source's snapshots, which sort newest first.
-#[must_use]
-pub fn snapshot_by_source_prefix(source: &SourceRef) -> Vec<u8> {
-    key(SNAPSHOT_BY_SOURCE, &[source.to_string().as_bytes(), &[0]])
-}
-
-#[must_use]
-pub fn snapshot_by_source(source: &SourceRef, sequence: u64) -> Vec<u8> {
-    key(
-        SNAPSHOT_BY_SOURCE,
-        &[source.to_string().as_bytes(), &[0], &(!sequence).to_be_bytes()],
-    )
-}
-
-#[must_use]
-pub fn journal_page(id: SnapshotId) -> Vec<u8> {
-    key(JOURNAL_PAGE, &[id.as_bytes()])
-}
-
-/// The key of a root object whose record was removed and that has yet to be deleted from the store.
-#[must_use]
-pub fn root_gone(vault: VaultId, id: SnapshotId) -> Vec<u8> {
-    key(ROOT_GONE, &[vault.as_bytes(), id.as_bytes()])
 }
 
 /// Prefix of the files in one source's journal. They sort by name, and therefore by timeline and position.
@@ -344,125 +255,4 @@ pub fn journal_file(source: &SourceRef, generation: Generation, name: &str) -> V
             name.as_bytes(),
         ],
     )
-}
-
-/// Prefix of one source's closed journals, which sort oldest first.
-#[must_use]
-pub fn journal_closed_prefix(source: &SourceRef) -> Vec<u8> {
-    key(JOURNAL_CLOSED, &[source.to_string().as_bytes(), &[0]])
-}
-
-#[must_use]
-pub fn journal_closed(source: &SourceRef, generation: Generation) -> Vec<u8> {
-    key(
-        JOURNAL_CLOSED,
-        &[source.to_string().as_bytes(), &[0], &generation.0.to_be_bytes()],
-    )
-}
-
-#[must_use]
-pub fn pack_prefix(vault: VaultId) -> Vec<u8> {
-    key(PACK, &[vault.as_bytes()])
-}
-
-/// The key of the pack at position `ordinal` in the Raft entry `index` that registered it.
-#[must_use]
-pub fn pack(vault: VaultId, index: u64, ordinal: u32) -> Vec<u8> {
-    key(
-        PACK,
-        &[vault.as_bytes(), &index.to_be_bytes(), &ordinal.to_be_bytes()],
-    )
-}
-
-/// The key that maps a pack ID to the location of the pack's record.
-#[must_use]
-pub fn pack_place(id: PackId) -> Vec<u8> {
-    key(PACK_PLACE, &[id.as_bytes()])
-}
-
-#[must_use]
-pub fn pack_deleted(id: PackId) -> Vec<u8> {
-    key(PACK_DELETED, &[id.as_bytes()])
-}
-
-#[must_use]
-pub fn pack_damage_prefix(vault: VaultId) -> Vec<u8> {
-    key(PACK_DAMAGE, &[vault.as_bytes()])
-}
-
-#[must_use]
-pub fn pack_damage(vault: VaultId, id: PackId) -> Vec<u8> {
-    key(PACK_DAMAGE, &[vault.as_bytes(), id.as_bytes()])
-}
-
-#[must_use]
-pub fn root_damage_prefix(source: &SourceRef) -> Vec<u8> {
-    key(ROOT_DAMAGE, &[source.to_string().as_bytes(), &[0]])
-}
-
-#[must_use]
-pub fn root_damage(source: &SourceRef, id: SnapshotId) -> Vec<u8> {
-    key(ROOT_DAMAGE, &[source.to_string().as_bytes(), &[0], id.as_bytes()])
-}
-
-/// The key that marks a pack which garbage collection is about to delete.
-#[must_use]
-pub fn pack_condemned(id: PackId) -> Vec<u8> {
-    key(PACK_CONDEMNED, &[id.as_bytes()])
-}
-
-#[must_use]
-pub fn store(id: StoreId) -> Vec<u8> {
-    key(STORE, &[id.as_bytes()])
-}
-
-#[must_use]
-pub fn replica(name: &Name) -> Vec<u8> {
-    key(REPLICA, &[name.as_str().as_bytes()])
-}
-
-#[must_use]
-pub fn replica_damage(store: StoreId, object: &str) -> Vec<u8> {
-    key(REPLICA_DAMAGE, &[store.as_bytes(), object.as_bytes()])
-}
-
-#[must_use]
-pub fn protection(id: SnapshotId) -> Vec<u8> {
-    key(PROTECTION, &[id.as_bytes()])
-}
-
-/// The key that records that a required site lacks acknowledged data of a source.
-#[must_use]
-pub fn degraded(site: &Name, source: &SourceRef) -> Vec<u8> {
-    key(
-        DEGRADED,
-        &[site.as_str().as_bytes(), &[0], source.to_string().as_bytes()],
-    )
-}
-
-/// The key of a removed root object's tombstone, which allows its copies in secondary stores to be deleted.
-#[must_use]
-pub fn root_forgotten(id: SnapshotId) -> Vec<u8> {
-    key(ROOT_FORGOTTEN, &[id.as_bytes()])
-}
-
-/// The key of a committed root object that is not yet in enough stores.
-#[must_use]
-pub fn pending_root(id: SnapshotId) -> Vec<u8> {
-    key(PENDING_ROOT, &[id.as_bytes()])
-}
-
-#[must_use]
-pub fn audit(sequence: u64) -> Vec<u8> {
-    key(AUDIT, &[&(!sequence).to_be_bytes()])
-}
-
-#[must_use]
-pub fn request(id: RequestId) -> Vec<u8> {
-    key(REQUEST, &[id.as_bytes()])
-}
-
-#[must_use]
-pub fn request_by_time(at: UnixMillis, id: RequestId) -> Vec<u8> {
-    key(REQUEST_BY_TIME, &[&at.to_be_bytes(), id.as_bytes()])
 }

@@ -18,8 +18,7 @@ use crate::{
     },
     store::CatalogStore,
 };
-use holdfast_core::Generation;
-use holdfast_core::{JobId, Name, PackId, SessionId, SnapshotId, SourceRef, UnixMillis, VaultId};
+use holdfast_core::{Generation, JobId, Name, PackId, SessionId, SnapshotId, SourceRef, UnixMillis, VaultId};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::sync::Arc;
 

@@ -4,8 +4,7 @@
 //! file or a *range entry*, which holds a contiguous range of a stream such as Redis commands or log lines.
 
 use super::{ExpiredRanges, Now, WalRange, is_zero};
-use holdfast_core::Generation;
-use holdfast_core::{Name, SessionId, SnapshotId, SourceRef, StreamRange, UnixMillis, VaultId};
+use holdfast_core::{Generation, Name, SessionId, SnapshotId, SourceRef, StreamRange, UnixMillis, VaultId};
 use serde::{Deserialize, Serialize};
 
 /// The number of digits in a WAL segment's name, and in the timeline ID at its start.

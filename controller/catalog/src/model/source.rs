@@ -4,8 +4,7 @@ use super::{
     FilesSpec, Journal, JournalMode, Origin, PostgresSpec, SourceSpec, Streaming, Succession, TestSummary,
     is_zero,
 };
-use holdfast_core::Generation;
-use holdfast_core::{HostLimits, JobId, Name, SessionId, SnapshotId, SourceRef, UnixMillis};
+use holdfast_core::{Generation, HostLimits, JobId, Name, SessionId, SnapshotId, SourceRef, UnixMillis};
 use serde::{Deserialize, Serialize};
 
 /// A set of data to back up.

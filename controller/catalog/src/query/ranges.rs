@@ -8,8 +8,9 @@ use crate::{
     kv::{Read, decode},
     model::{ClosedJournal, ExpiredRanges, Journal, JournalFile, JournalPage, Source},
 };
-use holdfast_core::Generation;
-use holdfast_core::{RANGE_ENTRY_PREFIX, SnapshotId, SourceRef, StreamPosition, StreamRange, UnixMillis};
+use holdfast_core::{
+    Generation, RANGE_ENTRY_PREFIX, SnapshotId, SourceRef, StreamPosition, StreamRange, UnixMillis,
+};
 use std::collections::BTreeSet;
 
 /// A contiguous part of a stream.

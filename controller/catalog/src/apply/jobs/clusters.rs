@@ -12,8 +12,7 @@ use crate::{
     model::{JobState, Source},
     query::Queries,
 };
-use holdfast_core::Generation;
-use holdfast_core::{ErrorKind, JobId, SourceRef};
+use holdfast_core::{ErrorKind, Generation, JobId, SourceRef};
 
 /// Returns the system identifier of the source's cluster, if it is known.
 pub(crate) fn system_id_of(source: &Source) -> Option<u64> {

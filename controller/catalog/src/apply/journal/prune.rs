@@ -20,8 +20,7 @@ use crate::{
     model::ClosedJournal,
     query::Queries,
 };
-use holdfast_core::Generation;
-use holdfast_core::{SnapshotId, SourceRef, StreamRange, VaultId};
+use holdfast_core::{Generation, SnapshotId, SourceRef, StreamRange, VaultId};
 
 /// Removes files from one generation of a source's journal, and replies with the number removed.
 ///

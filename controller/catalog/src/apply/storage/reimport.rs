@@ -10,8 +10,7 @@ use crate::{
     model::{Session, SessionState, Snapshot},
     query::Queries,
 };
-use holdfast_core::Generation;
-use holdfast_core::{SessionId, SnapshotId};
+use holdfast_core::{Generation, SessionId, SnapshotId};
 
 pub(crate) fn import_packs<R: Read>(cx: &mut Context<'_, '_, R>, packs: &[RewrittenPack]) -> Outcome {
     gc::check_batch(packs.len())?;

@@ -20,8 +20,7 @@ use crate::{
     query::Queries,
     split::Split,
 };
-use holdfast_core::Generation;
-use holdfast_core::{Name, SourceRef, UnixMillis, VaultId, limits};
+use holdfast_core::{Generation, Name, SourceRef, UnixMillis, VaultId, limits};
 
 /// Imports a source and its agent. A source that already exists keeps its settings.
 ///
