@@ -7,18 +7,21 @@ mod layout;
 mod session;
 mod stores;
 
-use crate::restore::BucketRestorer;
+use crate::{Driver, restore::BucketRestorer};
 use async_trait::async_trait;
 use holdfast_bucket_spec::{BucketConfig, Settings};
 use holdfast_core::SourceRef;
 use holdfast_engine::{
     blocking::blocking,
     config::{Config, named},
+    driver::{AgentDriver, RestoreRequest},
     engine::Outcome,
     error::{AgentError, Result},
     job_context::JobContext,
     sources::{
+        Work,
         interface::{Capture, SourceKind},
+        parse,
         writer::SnapshotWriter,
     },
 };
@@ -28,7 +31,7 @@ use holdfast_store::objects::ObjectBucket;
 use session::Session;
 use std::sync::Arc;
 
-pub(super) struct Bucket(pub Settings);
+struct Bucket(Settings);
 
 impl Bucket {
     async fn session(&self, context: &JobContext, source: &SourceRef) -> Result<Session> {
@@ -84,29 +87,33 @@ impl Capture for BucketCapture {
     }
 }
 
-/// Builds the restorer for the bucket in the section `name` of `agent.toml`. Without a section, the snapshot is restored
-/// as files. The location and the credentials never come from the job.
-pub(super) fn restorer(
-    context: &JobContext,
-    source: &SourceRef,
-    name: Option<&str>,
-    options: &str,
-) -> Result<Option<Box<dyn Restorer>>> {
-    let Some(name) = name else { return Ok(None) };
-    let section = section(&context.config, name)?;
-    if !section.allow_restore {
-        return Err(AgentError::restore_not_allowed("bucket", name));
+impl AgentDriver for Driver {
+    fn open(&self, work: Work) -> Result<Box<dyn SourceKind>> {
+        Ok(Box::new(Bucket(work.settings()?)))
     }
-    // A bucket may be readable by others, so a controller must not be able to choose arbitrary snapshots.
-    if !context.accepts(section.restore_from.as_deref(), source) {
-        return Err(AgentError::NotAllowed(format!(
-            "[bucket.{name}] does not accept snapshots of {source}; add it to `restore_from` in agent.toml and reload the agent"
-        )));
+
+    /// Builds the restorer for the bucket in the section `name` of `agent.toml`. Without a section, the snapshot is restored
+    /// as files. The location and the credentials never come from the job.
+    fn restorer(&self, request: RestoreRequest<'_>) -> Result<Option<Box<dyn Restorer>>> {
+        let (context, source) = (request.context, request.source());
+        let Some(name) = request.server else {
+            return Ok(None);
+        };
+        let section = section(&context.config, name)?;
+        if !section.allow_restore {
+            return Err(AgentError::restore_not_allowed("bucket", name));
+        }
+        // A bucket may be readable by others, so a controller must not be able to choose arbitrary snapshots.
+        if !context.accepts(section.restore_from.as_deref(), source) {
+            return Err(AgentError::NotAllowed(format!(
+                "[bucket.{name}] does not accept snapshots of {source}; add it to `restore_from` in agent.toml and reload the agent"
+            )));
+        }
+        Ok(Some(Box::new(BucketRestorer {
+            options: parse(request.options)?,
+            into: section.clone(),
+        })))
     }
-    Ok(Some(Box::new(BucketRestorer {
-        options: holdfast_engine::sources::parse(options)?,
-        into: section.clone(),
-    })))
 }
 
 fn section<'c>(config: &'c Config, name: &str) -> Result<&'c BucketConfig> {

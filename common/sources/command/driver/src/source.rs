@@ -4,23 +4,28 @@
 
 mod output;
 
-use crate::restore::CommandRestorer;
+use crate::{Driver, restore::CommandRestorer};
 use async_trait::async_trait;
 use holdfast_command_spec::Settings;
 use holdfast_core::{ErrorKind, Name, SourceRef};
 use holdfast_engine::{
     config::commands::CommandConfig,
+    driver::{AgentDriver, RestoreRequest},
     engine::Outcome,
     error::{AgentError, Result},
     job_context::JobContext,
     sources::{
+        Work,
         hooks::finding,
         interface::{Capture, SourceKind},
         writer::SnapshotWriter,
     },
 };
 use holdfast_proto::v1::CheckFinding;
-use holdfast_restore_core::command::{CommandError, Invocation, Process};
+use holdfast_restore_core::{
+    command::{CommandError, Invocation, Process},
+    restorer::Restorer,
+};
 use output::Output;
 use std::{
     pin::pin,
@@ -32,13 +37,19 @@ use std::{
 /// Extra time after the timeout, in which a command that is still running is terminated and reports the timeout itself.
 const UPLOAD_GRACE: Duration = Duration::from_secs(4);
 
-pub(super) struct Command;
+impl AgentDriver for Driver {
+    fn open(&self, work: Work) -> Result<Box<dyn SourceKind>> {
+        let Settings {} = work.settings()?;
+        Ok(Box::new(Command))
+    }
 
-impl Command {
-    pub fn new(Settings {}: Settings) -> Self {
-        Self
+    fn restorer(&self, request: RestoreRequest<'_>) -> Result<Option<Box<dyn Restorer>>> {
+        let restorer = restorer(request.context, request.source(), request.server)?;
+        Ok(Some(Box::new(restorer)))
     }
 }
+
+struct Command;
 
 #[async_trait]
 impl SourceKind for Command {
@@ -146,11 +157,7 @@ impl Capture for Backup {
 
 /// The restorer for a snapshot of `source`. It runs the `restore` command of the section `into`.
 /// Without `into`, it can only test the snapshot.
-pub(super) fn restorer(
-    context: &JobContext,
-    source: &SourceRef,
-    into: Option<&str>,
-) -> Result<CommandRestorer> {
+fn restorer(context: &JobContext, source: &SourceRef, into: Option<&str>) -> Result<CommandRestorer> {
     let (sections, state_dir) = (&context.config.command, context.state.dir());
     // The command is usually a database client, which executes its input. A controller must therefore not be able to
     // feed it arbitrary snapshots.

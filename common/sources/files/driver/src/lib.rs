@@ -2,8 +2,6 @@
 
 #![forbid(unsafe_code)]
 
-mod agent;
-mod client;
 mod discovery;
 mod protect;
 mod setup;
@@ -13,3 +11,5 @@ pub use holdfast_files_spec::KIND;
 
 /// The driver of the kind.
 pub struct Driver;
+
+impl holdfast_restore_core::client::ClientDriver for Driver {}

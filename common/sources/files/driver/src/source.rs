@@ -5,25 +5,40 @@ mod lost;
 
 pub use lost::record_missing;
 
+use crate::Driver;
 use async_trait::async_trait;
 use holdfast_core::SourceRef;
 use holdfast_engine::{
     blocking::blocking,
+    driver::AgentDriver,
     engine::{self, Outcome},
     error::Result,
     job_context::JobContext,
     selection::Selection,
     sources::{
-        ancestors,
+        Work, ancestors,
         interface::{Capture, SourceKind},
-        items,
+        items, unsupported,
         writer::{Pass, SnapshotWriter},
     },
 };
 use holdfast_proto::v1::FilesSpec;
 use std::sync::{Arc, atomic::Ordering};
 
-pub(super) struct Files(pub FilesSpec);
+impl AgentDriver for Driver {
+    fn open(&self, work: Work) -> Result<Box<dyn SourceKind>> {
+        let Work::Files(spec) = work else {
+            return Err(unsupported(work.kind()));
+        };
+        Ok(Box::new(Files(spec)))
+    }
+
+    fn reads_trees(&self) -> bool {
+        true
+    }
+}
+
+struct Files(FilesSpec);
 
 #[async_trait]
 impl SourceKind for Files {

@@ -2,7 +2,6 @@
 
 #![forbid(unsafe_code)]
 
-mod agent;
 mod client;
 pub mod detect;
 mod protect;

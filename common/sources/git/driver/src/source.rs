@@ -6,18 +6,24 @@ mod discover;
 mod integrity;
 mod mirror;
 
-use crate::restore::{self as git, GitRestorer};
+use crate::{
+    Driver,
+    restore::{self as git, GitRestorer},
+};
 use async_trait::async_trait;
 use discover::Inventory;
 use holdfast_core::{Name, SourceRef, limits::LISTED_PROBLEMS_MAX};
 use holdfast_engine::{
     blocking::blocking,
-    config::{Config, git::RemoteConfig},
+    config::git::RemoteConfig,
+    driver::{AgentDriver, RestoreRequest},
     engine::Outcome,
     error::{AgentError, Result},
     job_context::JobContext,
     sources::{
+        Work,
         interface::{Capture, SourceKind},
+        parse,
         writer::SnapshotWriter,
     },
 };
@@ -30,7 +36,7 @@ use std::{
     sync::Arc,
 };
 
-pub(super) struct Git(pub Settings);
+struct Git(Settings);
 
 /// The backup of a Git source, whose remotes have been looked up in `agent.toml`.
 #[derive(Clone)]
@@ -133,16 +139,19 @@ impl Capture for GitCapture {
     }
 }
 
-pub(super) fn restorer(
-    config: &Config,
-    server: Option<&str>,
-    mut restorer: GitRestorer,
-) -> Result<Box<dyn Restorer>> {
-    restorer.temporary_dir.clone_from(&config.scratch);
-    match server {
-        Some(_) => Err(AgentError::Invalid(
-            "a Git snapshot can only be restored to a directory".into(),
-        )),
-        None => Ok(Box::new(restorer)),
+impl AgentDriver for Driver {
+    fn open(&self, work: Work) -> Result<Box<dyn SourceKind>> {
+        Ok(Box::new(Git(work.settings()?)))
+    }
+
+    fn restorer(&self, request: RestoreRequest<'_>) -> Result<Option<Box<dyn Restorer>>> {
+        let mut restorer: GitRestorer = parse(request.options)?;
+        restorer.temporary_dir.clone_from(&request.context.config.scratch);
+        match request.server {
+            Some(_) => Err(AgentError::Invalid(
+                "a Git snapshot can only be restored to a directory".into(),
+            )),
+            None => Ok(Some(Box::new(restorer))),
+        }
     }
 }

@@ -2,8 +2,6 @@
 
 #![forbid(unsafe_code)]
 
-mod agent;
-mod client;
 pub mod restore;
 pub mod source;
 
@@ -13,3 +11,5 @@ pub use holdfast_logs_spec::KIND;
 pub struct Driver;
 
 impl holdfast_engine::setup::SetupDriver for Driver {}
+
+impl holdfast_restore_core::client::ClientDriver for Driver {}

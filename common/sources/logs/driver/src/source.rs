@@ -9,28 +9,31 @@ mod journal_files;
 mod journald;
 mod scan;
 
+use crate::Driver;
 use async_trait::async_trait;
 use holdfast_core::SourceRef;
 use holdfast_engine::{
     blocking::blocking,
+    driver::AgentDriver,
     error::{AgentError, Result},
     job_context::JobContext,
     sources::{
-        Follower,
+        Follower, Work,
         interface::{Capture, SourceKind},
     },
 };
 use holdfast_logs::Settings;
 use holdfast_proto::v1::CheckFinding;
 
-pub(super) struct Logs(Settings);
-
-impl Logs {
-    pub fn new(settings: Settings) -> Result<Self> {
+impl AgentDriver for Driver {
+    fn open(&self, work: Work) -> Result<Box<dyn SourceKind>> {
+        let settings: Settings = work.settings()?;
         settings.check().map_err(AgentError::Invalid)?;
-        Ok(Self(settings))
+        Ok(Box::new(Logs(settings)))
     }
 }
+
+struct Logs(Settings);
 
 #[async_trait]
 impl SourceKind for Logs {

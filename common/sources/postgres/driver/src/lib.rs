@@ -2,7 +2,6 @@
 
 #![forbid(unsafe_code)]
 
-mod agent;
 mod client;
 mod compat;
 pub mod detect;

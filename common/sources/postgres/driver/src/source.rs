@@ -9,7 +9,7 @@
 mod backup;
 mod check;
 mod connection;
-pub(super) mod kind;
+mod kind;
 mod local;
 mod login;
 mod probe;

@@ -13,13 +13,16 @@ use async_trait::async_trait;
 use holdfast_core::SourceRef;
 use holdfast_engine::{
     config::{ServerFiles, postgres::uses_replication},
+    driver::AgentDriver,
     engine::Outcome,
     error::{AgentError, Result},
     follow::FollowerContext,
     job_context::{JobContext, Phase},
     selection::Selection,
     sources::{
+        Work,
         interface::{Capture, Follower, SourceKind},
+        unsupported,
         writer::{Pass, SnapshotWriter},
     },
 };
@@ -29,7 +32,16 @@ use std::{path::Path, sync::Arc};
 /// The account name that a snapshot records for the files of an isolated server, whose real name the agent cannot see.
 const ISOLATED_OWNER: &str = "postgres";
 
-pub struct Postgres(pub PostgresSpec);
+impl AgentDriver for crate::Driver {
+    fn open(&self, work: Work) -> Result<Box<dyn SourceKind>> {
+        let Work::Postgres(spec) = work else {
+            return Err(unsupported(work.kind()));
+        };
+        Ok(Box::new(Postgres(spec)))
+    }
+}
+
+struct Postgres(PostgresSpec);
 
 #[async_trait]
 impl SourceKind for Postgres {
