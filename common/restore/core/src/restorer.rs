@@ -8,7 +8,12 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, count_of};
 use serde::Serialize;
-use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    io::{self, Write},
+    path::PathBuf,
+    sync::{Arc, atomic::Ordering::Relaxed},
+};
 
 /// The name of a directory that does not exist. A dry run to it shows what a restore to an empty target would do.
 pub const ABSENT_DIR: &str = ".holdfast-dry-run";
@@ -79,6 +84,48 @@ impl RestoreJob<'_> {
             shown(&first.path),
             first.reason
         )))
+    }
+
+    /// Writes a file of the snapshot to `output`, and counts it as progress.
+    ///
+    /// # Errors
+    /// The result of `cancelled` if the restore is cancelled; otherwise errors from reading and writing.
+    pub fn copy_file<E: Into<RestoreError>>(
+        &mut self,
+        path: &[u8],
+        output: &mut dyn Write,
+        cancelled: impl FnOnce() -> E,
+    ) -> Result<()> {
+        let options = &self.options;
+        let mut output = ProgressWriter { output, options };
+        let written = self.snapshot.write_file(self.opener, path, &mut output);
+        if options.cancel.load(Relaxed) {
+            return Err(cancelled().into());
+        }
+        written?;
+        options.progress.add_files(1);
+        Ok(())
+    }
+}
+
+/// Counts the bytes written and stops when the restore is cancelled.
+struct ProgressWriter<'w> {
+    output: &'w mut dyn Write,
+    options: &'w RestoreOptions,
+}
+
+impl Write for ProgressWriter<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.options.cancel.load(Relaxed) {
+            return Err(io::Error::other("cancelled"));
+        }
+        let len = self.output.write(bytes)?;
+        self.options.progress.add_bytes(len as u64);
+        Ok(len)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.output.flush()
     }
 }
 

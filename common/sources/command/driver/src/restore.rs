@@ -6,7 +6,7 @@ pub use holdfast_command_spec::{KIND, Settings};
 
 use holdfast_core::{ErrorKind, format_size};
 use holdfast_restore_core::{
-    RestoreError, RestoreOptions, Result,
+    RestoreError, Result,
     files::disk_space_of,
     restorer::{Report, RestoreJob, Restorer},
     target_dir,
@@ -19,7 +19,6 @@ use std::{
         fd::{AsFd as _, OwnedFd},
         unix::{ffi::OsStrExt as _, fs::fchown},
     },
-    sync::atomic::Ordering,
 };
 
 /// Entries of the job's temporary directory.
@@ -195,40 +194,12 @@ impl CommandOutput {
     }
 
     fn copy(&self, job: &mut RestoreJob<'_>, output: &mut dyn Write) -> Result<()> {
-        let options = &job.options;
-        let mut output = ProgressWriter { output, options };
-        let written = job.snapshot.write_file(job.opener, &self.path, &mut output);
-        if options.cancel.load(Ordering::Relaxed) {
-            let message = "the restore was cancelled before the command was started";
-            return Err(CommandError::new(ErrorKind::Interrupted, message).into());
-        }
-        written?;
-        options.progress.add_files(1);
-        Ok(())
+        let message = "the restore was cancelled before the command was started";
+        let cancelled = || CommandError::new(ErrorKind::Interrupted, message);
+        job.copy_file(&self.path, output, cancelled)
     }
 }
 
 fn temp_file_error<E: Into<io::Error>>(doing: &'static str) -> impl FnOnce(E) -> RestoreError {
     move |source| RestoreError::io(doing, "a temporary file", source)
-}
-
-/// Counts the bytes written and stops when the restore is cancelled.
-struct ProgressWriter<'w> {
-    output: &'w mut dyn Write,
-    options: &'w RestoreOptions,
-}
-
-impl Write for ProgressWriter<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.options.cancel.load(Ordering::Relaxed) {
-            return Err(io::Error::other("cancelled"));
-        }
-        let len = self.output.write(bytes)?;
-        self.options.progress.add_bytes(len as u64);
-        Ok(len)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.output.flush()
-    }
 }

@@ -8,18 +8,14 @@ use holdfast_dump::{
     manifest::{self, Database, Manifest},
     roles,
 };
-use holdfast_restore_core::{
-    RestoreOptions, Result, error::io_error, files::disk_space_of, restorer::RestoreJob,
-};
+use holdfast_restore_core::{Result, error::io_error, files::disk_space_of, restorer::RestoreJob};
 use std::{
     fs::{self, File},
-    io::{self, Write},
     os::{
         fd::AsFd as _,
         unix::{ffi::OsStrExt as _, fs::OpenOptionsExt as _},
     },
     path::PathBuf,
-    sync::atomic::Ordering,
 };
 
 const ARCHIVE_NAME: &str = "archive.dump";
@@ -145,38 +141,7 @@ fn download(job: &mut RestoreJob<'_>, source: &str) -> Result<PathBuf> {
         .create_new(true)
         .mode(0o600)
         .open(&path);
-    let mut output = Download {
-        file: file.map_err(io_error("create", &path))?,
-        options: &job.options,
-    };
-    let written = job
-        .snapshot
-        .write_file(job.opener, source.as_bytes(), &mut output);
-    if job.options.cancel.load(Ordering::Relaxed) {
-        return Err(DumpError::cancelled().into());
-    }
-    written?;
-    job.options.progress.add_files(1);
+    let mut file = file.map_err(io_error("create", &path))?;
+    job.copy_file(source.as_bytes(), &mut file, DumpError::cancelled)?;
     Ok(path)
-}
-
-/// A file writer that reports progress and fails once the restore is cancelled.
-struct Download<'d> {
-    file: File,
-    options: &'d RestoreOptions,
-}
-
-impl Write for Download<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.options.cancel.load(Ordering::Relaxed) {
-            return Err(io::Error::other(DumpError::cancelled()));
-        }
-        let len = self.file.write(bytes)?;
-        self.options.progress.add_bytes(len as u64);
-        Ok(len)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.file.flush()
-    }
 }

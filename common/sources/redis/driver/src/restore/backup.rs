@@ -16,15 +16,11 @@ use holdfast_redis::{
     manifest::{self, CONFIG_FILE, Manifest, RDB_FILE, ShardManifest, USERS_FILE, shard_name},
 };
 use holdfast_restore_core::{
-    RestoreOptions, Result, StreamReader, files::disk_space_of, owned_dir::Dir, restorer::RestoreJob,
-    target_dir,
+    Result, StreamReader, files::disk_space_of, owned_dir::Dir, restorer::RestoreJob, target_dir,
 };
 use std::{
     cell::Cell,
-    fs::File,
-    io::{self, Write},
     os::{fd::AsFd as _, unix::ffi::OsStrExt as _},
-    sync::atomic::Ordering,
 };
 
 /// A Redis snapshot, and the commands to replay after it.
@@ -228,38 +224,7 @@ impl Backup {
 }
 
 fn copy(job: &mut RestoreJob<'_>, source: &str, dir: &Dir, name: &str, owner: Option<RunAs>) -> Result<()> {
-    let mut output = ProgressWriter {
-        file: dir.create_file(name, owner)?,
-        options: &job.options,
-    };
-    let written = job
-        .snapshot
-        .write_file(job.opener, source.as_bytes(), &mut output);
-    if job.options.cancel.load(Ordering::Relaxed) {
-        return Err(RedisError::cancelled().into());
-    }
-    written?;
-    job.options.progress.add_files(1);
-    output.file.sync_all().map_err(dir.error("sync", name))
-}
-
-/// Counts the bytes written and stops when the restore is cancelled.
-struct ProgressWriter<'w> {
-    file: File,
-    options: &'w RestoreOptions,
-}
-
-impl Write for ProgressWriter<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.options.cancel.load(Ordering::Relaxed) {
-            return Err(RedisError::cancelled().into());
-        }
-        let len = self.file.write(bytes)?;
-        self.options.progress.add_bytes(len as u64);
-        Ok(len)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.file.flush()
-    }
+    let mut file = dir.create_file(name, owner)?;
+    job.copy_file(source.as_bytes(), &mut file, RedisError::cancelled)?;
+    file.sync_all().map_err(dir.error("sync", name))
 }
