@@ -92,8 +92,8 @@ impl AgentDriver for Driver {
         Ok(Box::new(Bucket(work.settings()?)))
     }
 
-    /// Builds the restorer for the bucket in the section `name` of `agent.toml`. Without a section, the snapshot is restored
-    /// as files. The location and the credentials never come from the job.
+    /// Builds the restorer for the bucket in the requested section of `agent.toml`. Without a section, the snapshot is
+    /// restored as files. The location and the credentials never come from the job.
     fn restorer(&self, request: RestoreRequest<'_>) -> Result<Option<Box<dyn Restorer>>> {
         let (context, source) = (request.context, request.source());
         let Some(name) = request.server else {

@@ -162,11 +162,10 @@ impl Server {
         let overview = ServerOverview::query(session, files).await?;
         match overview.backup_blockers().into_iter().next() {
             None => overview.into_server(session).await,
-            Some(BackupBlocker { what, why, fix, kind }) => Err(AgentError::Server {
-                action: "back up the PostgreSQL server",
-                message: format!("{what}: {why}: {fix}"),
-                kind,
-            }),
+            Some(BackupBlocker { what, why, fix, kind }) => {
+                let message = format!("{what}: {why}: {fix}");
+                Err(AgentError::server(kind, "back up the PostgreSQL server", message))
+            }
         }
     }
 

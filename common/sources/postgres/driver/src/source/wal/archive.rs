@@ -412,15 +412,12 @@ pub(super) async fn find_source(
 
 /// The error for a file that is already archived with different content.
 fn divergent_error(source: &SourceRef, name: WalFile) -> AgentError {
-    AgentError::Server {
-        action: "archive WAL",
-        message: format!(
-            "{name} is already archived with different content, which is retained; this server was rolled back, \
-             or a copy of it is also archiving. If this is the correct server, stop any others and run \
-             `holdfastctl journal reset {source}`"
-        ),
-        kind: ErrorKind::Conflict,
-    }
+    let message = format!(
+        "{name} is already archived with different content, which is retained; this server was rolled back, \
+         or a copy of it is also archiving. If this is the correct server, stop any others and run \
+         `holdfastctl journal reset {source}`"
+    );
+    AgentError::server(ErrorKind::Conflict, "archive WAL", message)
 }
 
 async fn open_candidate(files: &Arc<ClusterFiles>, name: WalFile) -> Result<Candidate> {

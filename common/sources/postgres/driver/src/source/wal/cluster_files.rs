@@ -131,14 +131,11 @@ impl PageFile for Candidate {
 
     fn about(&self) -> Result<FileMetadata> {
         if !self.is_unchanged() {
-            return Err(AgentError::Server {
-                action: "archive WAL",
-                message: format!(
-                    "{} changed while it was being read; the server will retry",
-                    self.name
-                ),
-                kind: ErrorKind::Unavailable,
-            });
+            let message = format!(
+                "{} changed while it was being read; the server will retry",
+                self.name
+            );
+            return Err(AgentError::server(ErrorKind::Unavailable, "archive WAL", message));
         }
         FileMetadata::of(&self.file, &self.name.to_string())
     }
@@ -232,11 +229,10 @@ impl ClusterFiles {
         };
         self.check_content(&candidate).map_err(|error| match error {
             AgentError::Io { .. } => error,
-            error => AgentError::Server {
-                action: "archive WAL",
-                message: format!("{}: {error}", display_path.display()),
-                kind: error.kind(),
-            },
+            error => {
+                let message = format!("{}: {error}", display_path.display());
+                AgentError::server(error.kind(), "archive WAL", message)
+            }
         })?;
         Ok(candidate)
     }

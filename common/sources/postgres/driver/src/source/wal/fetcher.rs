@@ -376,15 +376,12 @@ impl Inner {
         if response.files.is_empty()
             && let Some(spool) = response.tails.first()
         {
-            return Err(AgentError::Server {
-                action: "fetch WAL",
-                message: format!(
-                    "{name} is not archived, but may be at agent {}: {}. Start that agent, or pass --accept-loss \
-                     to `wal fetch` to recover without its WAL",
-                    spool.agent, spool.why
-                ),
-                kind: ErrorKind::Unavailable,
-            });
+            let message = format!(
+                "{name} is not archived, but may be at agent {}: {}. Start that agent, or pass --accept-loss \
+                 to `wal fetch` to recover without its WAL",
+                spool.agent, spool.why
+            );
+            return Err(AgentError::server(ErrorKind::Unavailable, "fetch WAL", message));
         }
         match response.files.into_iter().next() {
             Some(file) if file.name != name => Err(AgentError::Internal(

@@ -214,14 +214,11 @@ impl Spool {
         if !self.is_broken.load(Ordering::Relaxed) {
             return Ok(());
         }
-        Err(AgentError::Server {
-            action: "spool WAL",
-            message: format!(
-                "syncing {} failed; the spool is disabled until the agent is restarted",
-                self.dir.display()
-            ),
-            kind: ErrorKind::NoSpace,
-        })
+        let message = format!(
+            "syncing {} failed; the spool is disabled until the agent is restarted",
+            self.dir.display()
+        );
+        Err(AgentError::server(ErrorKind::NoSpace, "spool WAL", message))
     }
 
     /// Checks that there is space for a file of `len` bytes, in addition to the files that are still being written.
@@ -244,11 +241,8 @@ impl Spool {
         } else {
             return Ok(());
         };
-        Err(AgentError::Server {
-            action: "spool WAL",
-            message: format!("{} is full: {reason}", self.dir.display()),
-            kind: ErrorKind::NoSpace,
-        })
+        let message = format!("{} is full: {reason}", self.dir.display());
+        Err(AgentError::server(ErrorKind::NoSpace, "spool WAL", message))
     }
 
     /// Returns the next files to upload, in name order: at most `max_files` of them, and at most `max_bytes` unless
@@ -413,14 +407,13 @@ impl Spool {
             .find(|file| is_match(&file.name))
         {
             None => Ok(()),
-            Some(ListedFile { path, .. }) => Err(AgentError::Server {
-                action: "fetch WAL",
-                message: format!(
+            Some(ListedFile { path, .. }) => {
+                let message = format!(
                     "{name} was spooled on this host and set aside as damaged or rejected: {}",
                     path.display()
-                ),
-                kind: ErrorKind::Corrupt,
-            }),
+                );
+                Err(AgentError::server(ErrorKind::Corrupt, "fetch WAL", message))
+            }
         }
     }
 

@@ -100,14 +100,11 @@ impl SpoolRegistration {
         }
         let failed = self.state.borrow().last_failure.clone();
         let reason = failed.map_or_else(String::new, |(reason, _)| format!(" ({reason})"));
-        Err(AgentError::Server {
-            action: "spool WAL",
-            message: format!(
-                "the controllers have not yet been notified that this spool may contain WAL{reason}; the server \
-                 will retry"
-            ),
-            kind: ErrorKind::Unavailable,
-        })
+        let message = format!(
+            "the controllers have not yet been notified that this spool may contain WAL{reason}; the server \
+             will retry"
+        );
+        Err(AgentError::server(ErrorKind::Unavailable, "spool WAL", message))
     }
 }
 

@@ -384,11 +384,8 @@ pub(super) fn is_damage(error: &AgentError) -> bool {
 }
 
 fn damaged(path: &Path, reason: &str) -> AgentError {
-    AgentError::Server {
-        action: "read the WAL spool",
-        message: format!("{} is damaged: {reason}", path.display()),
-        kind: ErrorKind::Corrupt,
-    }
+    let message = format!("{} is damaged: {reason}", path.display());
+    AgentError::server(ErrorKind::Corrupt, "read the WAL spool", message)
 }
 
 #[cfg(test)]

@@ -98,14 +98,11 @@ impl Streams<'_> {
         if let Some(problem) = problem
             && !accept_loss
         {
-            return Err(AgentError::Server {
-                action: "fetch WAL",
-                message: format!(
-                    "{problem}. Recover from a later snapshot, or pass --accept-loss to `wal fetch` to end the \
-                     recovery there"
-                ),
-                kind: ErrorKind::Corrupt,
-            });
+            let message = format!(
+                "{problem}. Recover from a later snapshot, or pass --accept-loss to `wal fetch` to end the \
+                 recovery there"
+            );
+            return Err(AgentError::server(ErrorKind::Corrupt, "fetch WAL", message));
         }
         // A new timeline's stream repeats its parent's bytes. Until it has passed the fork, the parent's segment holds
         // more WAL.

@@ -75,17 +75,14 @@ impl Archive {
             .filter(|configured| configured.system_id != pushed_id)
         {
             let (pushed_data_dir, _) = &files.data_dir_and_uid;
-            return Err(AgentError::Server {
-                action: "archive WAL",
-                message: format!(
-                    "source {} is the cluster in {}, not the one in {}, which needs its own source; correct \
-                     --source in its archive_command, or `connection` in agent.toml",
-                    self.source,
-                    configured.data_directory.display(),
-                    pushed_data_dir.display()
-                ),
-                kind: ErrorKind::Conflict,
-            });
+            let message = format!(
+                "source {} is the cluster in {}, not the one in {}, which needs its own source; correct \
+                 --source in its archive_command, or `connection` in agent.toml",
+                self.source,
+                configured.data_directory.display(),
+                pushed_data_dir.display()
+            );
+            return Err(AgentError::server(ErrorKind::Conflict, "archive WAL", message));
         }
         self.monitor.lock().admitted_cluster = Some(pushed_id);
         Ok(())

@@ -179,13 +179,10 @@ impl Archive {
             if !matches!(waited, Ok(Ok(()))) {
                 let reason = spooling.last_error.lock().clone();
                 let reason = reason.map_or_else(String::new, |reason| format!(" ({reason})"));
-                return Err(AgentError::Server {
-                    action: "archive WAL",
-                    message: format!(
-                        "{full_error}, and the controllers are not accepting WAL{reason}; the server will retry"
-                    ),
-                    kind: ErrorKind::Unavailable,
-                });
+                let message = format!(
+                    "{full_error}, and the controllers are not accepting WAL{reason}; the server will retry"
+                );
+                return Err(AgentError::server(ErrorKind::Unavailable, "archive WAL", message));
             }
         }
     }
@@ -370,14 +367,11 @@ impl SpoolWriter<'_> {
             return Ok(());
         }
         if record.id().is_some() && !spool.is_drained() {
-            return Err(AgentError::Server {
-                action: "spool WAL",
-                message: format!(
-                    "WAL of a cluster other than {system_id} is waiting in {}; a new cluster needs its own source",
-                    spool.dir().display()
-                ),
-                kind: ErrorKind::Conflict,
-            });
+            let message = format!(
+                "WAL of a cluster other than {system_id} is waiting in {}; a new cluster needs its own source",
+                spool.dir().display()
+            );
+            return Err(AgentError::server(ErrorKind::Conflict, "spool WAL", message));
         }
         record
             .register(system_id, self.files.data_dir_and_uid.clone())
