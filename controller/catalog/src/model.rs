@@ -8,6 +8,7 @@ mod cluster_restore;
 mod drill;
 mod group;
 mod journal;
+mod names;
 mod packs;
 mod policies;
 mod replica;
@@ -61,6 +62,7 @@ pub use test_restore::{TestReport, TestRestoreSpec, TestSummary, Verdict};
 use holdfast_core::{
     ClusterId, ErrorKind, HostLimits, JobId, Name, SessionId, SnapshotId, SourceRef, UnixMillis, VaultId,
 };
+use names::wire_names;
 use serde::{Deserialize, Serialize};
 
 pub(super) fn is_zero(number: &u64) -> bool {
@@ -273,39 +275,18 @@ impl JobState {
     pub fn is_over(self) -> bool {
         !matches!(self, Self::Queued | Self::Offered | Self::Running)
     }
-
-    /// Returns the name used in the protocol.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Queued => "queued",
-            Self::Offered => "offered",
-            Self::Running => "running",
-            Self::Succeeded => "succeeded",
-            Self::Partial => "partial",
-            Self::Failed => "failed",
-            Self::Interrupted => "interrupted",
-            Self::Cancelled => "cancelled",
-        }
-    }
-
-    /// Parses the name used in the protocol.
-    #[must_use]
-    pub fn from_wire(name: &str) -> Option<Self> {
-        [
-            Self::Queued,
-            Self::Offered,
-            Self::Running,
-            Self::Succeeded,
-            Self::Partial,
-            Self::Failed,
-            Self::Interrupted,
-            Self::Cancelled,
-        ]
-        .into_iter()
-        .find(|state| state.as_str() == name)
-    }
 }
+
+wire_names!(JobState {
+    Queued = "queued",
+    Offered = "offered",
+    Running = "running",
+    Succeeded = "succeeded",
+    Partial = "partial",
+    Failed = "failed",
+    Interrupted = "interrupted",
+    Cancelled = "cancelled",
+});
 
 /// The result of a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,6 +1,7 @@
 //! The settings and positions of journals that contain streams. These records may be stored only at cluster level 2 or
 //! higher, because controllers at level 1 do not support them.
 
+use super::names::wire_names;
 use holdfast_core::{StreamPosition, UnixMillis};
 use serde::{Deserialize, Serialize};
 
@@ -14,24 +15,8 @@ pub enum Streaming {
     Sync,
 }
 
-impl Streaming {
-    /// Returns the name used in the protocol and in documents.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Async => "async",
-            Self::Sync => "sync",
-        }
-    }
-
-    /// Parses the name used in the protocol.
-    #[must_use]
-    pub fn from_wire(name: &str) -> Option<Self> {
-        [Self::Async, Self::Sync]
-            .into_iter()
-            .find(|mode| mode.as_str() == name)
-    }
-}
+// Documents use the same names.
+wire_names!(Streaming { Async = "async", Sync = "sync" });
 
 /// The kind of journal of a source that is not PostgreSQL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,24 +28,7 @@ pub enum JournalMode {
     Only,
 }
 
-impl JournalMode {
-    /// Returns the name used in the protocol.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Continuous => "continuous",
-            Self::Only => "only",
-        }
-    }
-
-    /// Parses the name used in the protocol.
-    #[must_use]
-    pub fn from_wire(name: &str) -> Option<Self> {
-        [Self::Continuous, Self::Only]
-            .into_iter()
-            .find(|mode| mode.as_str() == name)
-    }
-}
+wire_names!(JournalMode { Continuous = "continuous", Only = "only" });
 
 /// The part of a journal's streams that retention has deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

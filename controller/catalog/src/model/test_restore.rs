@@ -1,6 +1,6 @@
 //! The parameters, reports and summaries of test restores.
 
-use super::{Job, JobWork, Recovered, RecoverySpec, Source, TableRows, TestCheck};
+use super::{Job, JobWork, Recovered, RecoverySpec, Source, TableRows, TestCheck, names::wire_names};
 use crate::actor::Actor;
 use holdfast_core::{JobId, Name, SnapshotId, UnixMillis};
 use serde::{Deserialize, Serialize};
@@ -46,25 +46,7 @@ pub enum Verdict {
     Failed,
 }
 
-impl Verdict {
-    /// Returns the name used in the protocol.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Ok => "ok",
-            Self::Findings => "findings",
-            Self::Failed => "failed",
-        }
-    }
-
-    /// Parses the name used in the protocol.
-    #[must_use]
-    pub fn from_wire(name: &str) -> Option<Self> {
-        [Self::Ok, Self::Findings, Self::Failed]
-            .into_iter()
-            .find(|verdict| verdict.as_str() == name)
-    }
-}
+wire_names!(Verdict { Ok = "ok", Findings = "findings", Failed = "failed" });
 
 /// The full report of a test restore; see `TestReport` in types.proto.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
