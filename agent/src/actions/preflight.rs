@@ -430,10 +430,7 @@ fn absent_target(dir: &Path) -> String {
 
 async fn check_server_programs(backup: &Backup) -> Result<()> {
     let major = backup.manifest.version;
-    let current_user = RunAs {
-        uid: rustix::process::geteuid().as_raw(),
-        gid: rustix::process::getegid().as_raw(),
-    };
+    let current_user = RunAs::current();
     blocking(move || promote::installed_programs_dir(major, current_user).map(drop)).await
 }
 

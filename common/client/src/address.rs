@@ -21,6 +21,14 @@ pub enum At {
     Time(UnixMillis),
 }
 
+impl Address {
+    /// Selects a snapshot of `source`.
+    #[must_use]
+    pub fn new(source: SourceRef, at: At) -> Self {
+        Self { source, at }
+    }
+}
+
 impl std::str::FromStr for Address {
     type Err = holdfast_net::Fault;
     fn from_str(text: &str) -> Result<Self> {

@@ -190,11 +190,7 @@ fn excerpt(response_body: &str, redactor: &Redactor) -> String {
         Err(_) if response_body.trim_start().starts_with('<') => String::new(),
         Err(_) => response_body.to_owned(),
     };
-    let budget = wording::TextBudget {
-        max: EXCERPT_MAX,
-        cost: |_| 1,
-        subjects_max: 0,
-    };
+    let budget = wording::TextBudget::of_chars(EXCERPT_MAX);
     budget.truncate(&wording::sanitize_line(&redactor.redact(&text)))
 }
 

@@ -234,11 +234,7 @@ impl Attempt {
 
     /// Builds an error that quotes the server's reply, with secrets redacted.
     fn smtp_error(&self, context: &str, error: &SmtpError) -> SendError {
-        let budget = TextBudget {
-            max: REPLY_MAX,
-            cost: |_| 1,
-            subjects_max: 0,
-        };
+        let budget = TextBudget::of_chars(REPLY_MAX);
         let reply = budget.truncate(&wording::sanitize_line(&self.redactor.redact(&error.to_string())));
         let reason = format!("mail server {}: {context}: {reply}", self.server);
         if error.is_permanent() || error.is_client() {

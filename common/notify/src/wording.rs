@@ -23,6 +23,19 @@ pub(crate) struct TextBudget {
 }
 
 impl TextBudget {
+    /// A limit on the number of characters of one text.
+    pub(crate) fn of_chars(max: usize) -> Self {
+        Self {
+            max,
+            cost: |_| 1,
+            subjects_max: 0,
+        }
+    }
+
+    fn with_max(self, max: usize) -> Self {
+        Self { max, ..self }
+    }
+
     fn cost_of(&self, text: &str) -> usize {
         text.chars().map(self.cost).sum()
     }
@@ -198,11 +211,7 @@ pub(crate) fn subject(message: &Message) -> String {
         name if name.is_empty() => "holdfast".to_owned(),
         name => name,
     };
-    let budget = TextBudget {
-        max: SUBJECT_LINE_MAX,
-        cost: |_| 1,
-        subjects_max: 1,
-    };
+    let budget = TextBudget::of_chars(SUBJECT_LINE_MAX);
     let severity = message
         .severity()
         .map(|severity| format!("{}: ", severity.as_str()));

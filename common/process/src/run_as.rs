@@ -34,6 +34,23 @@ pub enum Network {
 }
 
 impl RunAs {
+    /// The effective user and group of this process.
+    #[must_use]
+    pub fn current() -> Self {
+        let (uid, gid) = (
+            rustix::process::geteuid().as_raw(),
+            rustix::process::getegid().as_raw(),
+        );
+        Self { uid, gid }
+    }
+
+    /// The owner of a file.
+    #[must_use]
+    pub fn owner_of(stat: &rustix::fs::Stat) -> Self {
+        let (uid, gid) = (stat.st_uid, stat.st_gid);
+        Self { uid, gid }
+    }
+
     /// Builds a command that runs `program` as this user, if this process is permitted to switch users.
     #[must_use]
     pub fn command(self, program: &Path, network: Network) -> Command {

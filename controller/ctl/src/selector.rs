@@ -49,10 +49,7 @@ impl Selector {
                     // Not a full ID. Search all snapshots, including deleted ones (`true`).
                     Err(_) => find_by_prefix(cluster.snapshots(source.as_ref(), true).await?, &prefix)?,
                 };
-                Ok(Address {
-                    source: row.source,
-                    at: At::Snapshot(row.id),
-                })
+                Ok(Address::new(row.source, At::Snapshot(row.id)))
             }
         }
     }

@@ -50,10 +50,7 @@ impl Dir {
     /// The directory's owner, if this process is root and the owner is not.
     pub fn unprivileged_owner(&self) -> Option<RunAs> {
         let stat = fs::fstat(&self.fd).ok()?;
-        let owner = RunAs {
-            uid: stat.st_uid,
-            gid: stat.st_gid,
-        };
+        let owner = RunAs::owner_of(&stat);
         let gid = owner.login_group().unwrap_or(owner.gid);
         (rustix::process::geteuid().is_root() && owner.uid != 0).then_some(RunAs { gid, ..owner })
     }

@@ -245,10 +245,7 @@ async fn check_latest_snapshots(cluster: &Cluster, checks: &mut Checks) -> Resul
         by_source.entry(row.source.clone()).or_default().push(row);
     }
     for (source, rows) in by_source {
-        let latest = Address {
-            source,
-            at: At::Latest,
-        };
+        let latest = Address::new(source, At::Latest);
         // A source without a usable snapshot is reported by another check.
         let Ok(choice) = cluster.latest(&latest, false, &rows).await else {
             continue;

@@ -122,10 +122,7 @@ struct ClusterSnapshots {
 impl SnapshotList for ClusterSnapshots {
     fn list(&self) -> Result<Vec<ListedSnapshot>, RestoreError> {
         let rows = wait(self.cluster.snapshots(Some(&self.source), false))?;
-        let address = Address {
-            source: self.source.clone(),
-            at: At::Latest,
-        };
+        let address = Address::new(self.source.clone(), At::Latest);
         let latest = match rows[..] {
             [] => None,
             _ => Some(wait(self.cluster.latest(&address, false, &rows))?.snapshot.id),
@@ -180,10 +177,7 @@ impl StoreSnapshots {
 
 impl SnapshotList for StoreSnapshots {
     fn list(&self) -> Result<Vec<ListedSnapshot>, RestoreError> {
-        let address = Address {
-            source: self.source.clone(),
-            at: At::Latest,
-        };
+        let address = Address::new(self.source.clone(), At::Latest);
         let (latest, all) = (self.choose(&address).ok(), self.repository.snapshots());
         let own = all.into_iter().filter(|snapshot| snapshot.source == self.source);
         let listed = own.map(|snapshot| ListedSnapshot {

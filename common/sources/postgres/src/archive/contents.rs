@@ -84,14 +84,7 @@ pub fn contents<'a>(
     let deleted: BTreeMap<TimelineId, SegmentRun> = deleted
         .filter_map(|(first, last)| {
             let ((timeline, first), (_, last)) = number(first).zip(number(last))?;
-            Some((
-                timeline,
-                SegmentRun {
-                    timeline,
-                    first,
-                    last,
-                },
-            ))
+            Some((timeline, SegmentRun::new(timeline, first..=last)))
         })
         .collect();
     for gap in segments.gaps() {
@@ -112,13 +105,7 @@ fn split_gap(gap: SegmentRun, deleted: Option<&SegmentRun>) -> [Option<SegmentRu
     let Some(deleted) = deleted.filter(|run| run.first <= gap.last && gap.first <= run.last) else {
         return [Some(gap), None, None];
     };
-    let run = |first, last| {
-        (first <= last).then_some(SegmentRun {
-            timeline: gap.timeline,
-            first,
-            last,
-        })
-    };
+    let run = |first, last| (first <= last).then_some(SegmentRun::new(gap.timeline, first..=last));
     let before = deleted.first.checked_sub(1).and_then(|last| run(gap.first, last));
     let within_deleted = run(gap.first.max(deleted.first), gap.last.min(deleted.last));
     let after = deleted.last.checked_add(1).and_then(|first| run(first, gap.last));

@@ -23,6 +23,19 @@ pub struct SegmentRun {
     pub last: u64,
 }
 
+impl SegmentRun {
+    /// The segments `numbers` of a timeline.
+    #[must_use]
+    pub fn new(timeline: TimelineId, numbers: std::ops::RangeInclusive<u64>) -> Self {
+        let (first, last) = numbers.into_inner();
+        Self {
+            timeline,
+            first,
+            last,
+        }
+    }
+}
+
 /// The archived segments of a source, stored as coalesced runs. Segments may be inserted in any order and more than
 /// once.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,11 +69,10 @@ impl ArchivedSegments {
                      new cluster",
             });
         }
-        self.insert_run(SegmentRun {
-            timeline: segment.timeline(),
-            first: segment.number(),
-            last: segment.number(),
-        })
+        self.insert_run(SegmentRun::new(
+            segment.timeline(),
+            segment.number()..=segment.number(),
+        ))
     }
 
     /// Adds a run of consecutive segments.
@@ -151,21 +163,14 @@ impl ArchivedSegments {
 
     fn run_containing(&self, timeline: TimelineId, number: u64) -> Option<SegmentRun> {
         let (first, last) = self.timelines.get(&timeline)?.range(..=number).next_back()?;
-        (number <= *last).then_some(SegmentRun {
-            timeline,
-            first: *first,
-            last: *last,
-        })
+        (number <= *last).then_some(SegmentRun::new(timeline, *first..=*last))
     }
 
     /// All runs, ordered by timeline and number. Passing them to [`Self::insert_run`] rebuilds the set.
     pub fn runs(&self) -> impl Iterator<Item = SegmentRun> {
         self.timelines.iter().flat_map(|(timeline, runs)| {
-            runs.iter().map(|(first, last)| SegmentRun {
-                timeline: *timeline,
-                first: *first,
-                last: *last,
-            })
+            runs.iter()
+                .map(|(first, last)| SegmentRun::new(*timeline, *first..=*last))
         })
     }
 
@@ -174,11 +179,7 @@ impl ArchivedSegments {
         self.timelines.iter().flat_map(|(timeline, runs)| {
             runs.values()
                 .zip(runs.keys().skip(1))
-                .map(|(end, start)| SegmentRun {
-                    timeline: *timeline,
-                    first: end + 1,
-                    last: start - 1,
-                })
+                .map(|(end, start)| SegmentRun::new(*timeline, end + 1..=start - 1))
         })
     }
 
@@ -206,11 +207,7 @@ impl ArchivedSegments {
                     None => (newest, self.next_archived(need, number).min(last + 1) - 1),
                 };
                 if archived.is_none() {
-                    coverage.missing.push(SegmentRun {
-                        timeline,
-                        first: number,
-                        last: run_end,
-                    });
+                    coverage.missing.push(SegmentRun::new(timeline, number..=run_end));
                 } else if coverage.missing.is_empty() {
                     coverage.reaches = Segment::new(timeline, run_end, self.size);
                 }

@@ -111,11 +111,8 @@ pub fn plan_wal(
     // missing.
     if plan.is_whole() && plan.end().is_some_and(|end| end < backup.stop) {
         let number = size.number_at(last);
-        plan.missing.push(SegmentRun {
-            timeline: backup.timeline,
-            first: number,
-            last: number,
-        });
+        plan.missing
+            .push(SegmentRun::new(backup.timeline, number..=number));
     }
     Ok(plan)
 }

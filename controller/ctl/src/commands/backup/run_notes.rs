@@ -32,10 +32,7 @@ pub(super) async fn print(cluster: &Cluster, job: &JobRow) {
     for line in lines(&newest[index], newest.get(index + 1)) {
         message!("{}", holdfast_core::escape(&line));
     }
-    let latest = Address {
-        source: job.source.clone(),
-        at: At::Latest,
-    };
+    let latest = Address::new(job.source.clone(), At::Latest);
     // A restore that replays WAL or Redis commands always starts from the newest snapshot, so the warning below does
     // not apply to such sources.
     let restore_replays_journal = async || {

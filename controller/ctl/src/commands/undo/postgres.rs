@@ -98,10 +98,7 @@ pub(super) async fn locate(cluster: &Cluster, args: &UndoArgs) -> Result<Located
     };
 
     let started = Instant::now();
-    let address = Address {
-        source: args.source.clone(),
-        at: At::Latest,
-    };
+    let address = Address::new(args.source.clone(), At::Latest);
     let recovery = RecoveryOptions {
         lsn: Some(first.to_string()),
         exclusive: true,

@@ -71,10 +71,7 @@ impl Prepared {
     ) -> Result<Outcome> {
         let source = &self.source;
         let selection = RestoreRequest {
-            address: Address {
-                source: source.clone(),
-                at: At::Latest,
-            },
+            address: Address::new(source.clone(), At::Latest),
             agent: None,
             to: PathBuf::new(),
             delete: false,

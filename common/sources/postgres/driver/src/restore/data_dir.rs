@@ -45,10 +45,7 @@ impl DataDir {
         let dir = target_dir::open_existing(path, None)?;
         let dir = dir.ok_or_else(|| io_error("open", path)(Errno::NOENT.into()))?;
         let stat = fs::fstat(&dir).map_err(|errno| io_error("inspect", path)(errno.into()))?;
-        let owner = RunAs {
-            uid: stat.st_uid,
-            gid: stat.st_gid,
-        };
+        let owner = RunAs::owner_of(&stat);
         Ok(Self {
             dir,
             owner,

@@ -34,10 +34,7 @@ pub(super) fn count(
     owner: Option<RunAs>,
     cancel: &AtomicBool,
 ) -> Option<KeyCounts> {
-    let account = owner.or(program.account).unwrap_or(RunAs {
-        uid: rustix::process::geteuid().as_raw(),
-        gid: rustix::process::getegid().as_raw(),
-    });
+    let account = owner.or(program.account).unwrap_or(RunAs::current());
     let mut command = account.command(&checker(program)?, Network::Shared);
     let output = dir.create_file(OUTPUT_FILE, None).ok()?;
     dir.remove(OUTPUT_FILE).ok()?;

@@ -95,10 +95,7 @@ impl ConsistentPoint {
     ) -> Result<Self> {
         let (mut ages, mut files) = (Vec::new(), BTreeMap::new());
         for (source, &role) in &roles.0 {
-            let address = Address {
-                source: source.clone(),
-                at: limit.map_or(At::Latest, At::Time),
-            };
+            let address = Address::new(source.clone(), limit.map_or(At::Latest, At::Time));
             let until = match role {
                 Role::Other => continue,
                 Role::Database => newest_change(cluster, &address).await?,

@@ -230,10 +230,7 @@ impl Planner<'_> {
             Content::Replayable => "commands are replayed to the target",
             _ => return Ok((content, None)),
         };
-        let address = Address {
-            source: source.clone(),
-            at: At::Time(self.at),
-        };
+        let address = Address::new(source.clone(), At::Time(self.at));
         // This plan only selects the base. The options that concern the target directory are checked later.
         self.args.to = Some(directory_of(source, self.base_dir));
         (self.args.files.dry_run, self.args.files.in_place) = (false, false);

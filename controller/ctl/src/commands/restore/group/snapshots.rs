@@ -43,10 +43,7 @@ pub(super) async fn choose(
     overwrites: bool,
 ) -> Result<Member> {
     let source = &member.row.source;
-    let address = Address {
-        source: source.clone(),
-        at: At::Time(at),
-    };
+    let address = Address::new(source.clone(), At::Time(at));
     let all = cluster.snapshots(Some(source), false).await?;
     let latest::Choice {
         snapshot: earlier,

@@ -48,10 +48,7 @@ pub(crate) fn was_started_by_restore(dir: BorrowedFd<'_>) -> bool {
 /// The owner of the directory, and the directory with the programs of its version.
 fn owner_and_programs(dir: BorrowedFd<'_>, path: &Path, major: u32) -> Result<(RunAs, PathBuf)> {
     let stat = rustix::fs::fstat(dir).map_err(|errno| io_error("inspect", path)(errno.into()))?;
-    let owner = RunAs {
-        uid: stat.st_uid,
-        gid: stat.st_gid,
-    };
+    let owner = RunAs::owner_of(&stat);
     Ok((
         owner,
         programs(major, owner).ok_or(PostgresError::NoPrograms { major })?,

@@ -46,11 +46,10 @@ pub(super) fn adjust(
         (known_end(plan, available), journal.added_wal().end(plan.timeline))
         && let Some(last) = stream_end.checked_sub(1).filter(|last| *last >= reached)
     {
-        plan.missing.push(SegmentRun {
-            timeline: plan.timeline,
-            first: size.number_at(reached),
-            last: size.number_at(last),
-        });
+        plan.missing.push(SegmentRun::new(
+            plan.timeline,
+            size.number_at(reached)..=size.number_at(last),
+        ));
     }
 }
 

@@ -61,10 +61,7 @@ pub(super) async fn save(session: &Session, server: &Server, dirs: &ClusterDirs)
     if stat.st_uid == 0 {
         return Ok(Files::new());
     }
-    let owner = RunAs {
-        uid: stat.st_uid,
-        gid: stat.st_gid,
-    };
+    let owner = RunAs::owner_of(&stat);
     let Some(saved) = blocking(move || Ok(SavedConfig::collect(paths, owner))).await? else {
         return Ok(Files::new());
     };
