@@ -334,8 +334,7 @@ async fn run_control_stream(
             // A reachability report is not repeated, so it must not be dropped. Wait until the half of the outbox that
             // is not reserved for job results has space.
             Ok(()) = reachability_reports.changed(), if outbox.capacity() > OUTBOX_LEN / 2 => {
-                let body = Some(agent_message::Body::Reach(reachability_reports.borrow_and_update().clone()));
-                let _ = outbox.try_send(AgentMessage { body });
+                try_send(&outbox, agent_message::Body::Reach(reachability_reports.borrow_and_update().clone()));
                 continue;
             }
             _ = backup_request_ticks.tick() => {
@@ -352,6 +351,11 @@ async fn run_control_stream(
     }
 }
 
+/// Queues a message, unless the outbox is full or closed.
+fn try_send(outbox: &mpsc::Sender<AgentMessage>, body: agent_message::Body) {
+    let _ = outbox.try_send(AgentMessage { body: Some(body) });
+}
+
 /// Reports the state of this agent's WAL queues, standbys and follower tasks. `request_id` identifies the controller's
 /// request, or is [`UNSOLICITED`].
 ///
@@ -361,18 +365,14 @@ fn send_queue_report(components: Components<'_>, request_id: u64, outbox: &mpsc:
     report.standbys = components.jobs.standbys.current();
     report.followers = components.followers.reports();
     report.instant_restores = components.state.servers.instant_restores.borrow().clone();
-    let _ = outbox.try_send(AgentMessage {
-        body: Some(agent_message::Body::Queues(report)),
-    });
+    try_send(outbox, agent_message::Body::Queues(report));
 }
 
 /// Reports the watched sources that have changed. Half of the outbox is left for the results of jobs.
 fn request_backups(jobs: &Jobs, outbox: &mpsc::Sender<AgentMessage>) {
     let free = outbox.capacity().saturating_sub(OUTBOX_LEN / 2);
     for source in jobs.watches.changed().into_iter().take(free) {
-        let _ = outbox.try_send(AgentMessage {
-            body: Some(agent_message::Body::SourceChanged(source)),
-        });
+        try_send(outbox, agent_message::Body::SourceChanged(source));
     }
 }
 
@@ -383,9 +383,7 @@ fn report_unchanged(components: Components<'_>, outbox: &mpsc::Sender<AgentMessa
     let sources = components.jobs.watches.unchanged();
     if !sources.is_empty() && outbox.capacity() > OUTBOX_LEN / 2 {
         let report = holdfast_proto::v1::UnchangedReport { sources, sent_at };
-        let _ = outbox.try_send(AgentMessage {
-            body: Some(agent_message::Body::Unchanged(report)),
-        });
+        try_send(outbox, agent_message::Body::Unchanged(report));
     }
 }
 
@@ -421,9 +419,8 @@ fn handle_message(
         Some(Body::Follow(list)) => followers.configure(list),
         Some(Body::Keys(grant)) => {
             // If the outbox is full, the controllers repeat the grant.
-            let _ = outbox.try_send(AgentMessage {
-                body: Some(agent_message::Body::Keys(state.receive_keys(&grant.sealed_keys))),
-            });
+            let receipt = state.receive_keys(&grant.sealed_keys);
+            try_send(outbox, agent_message::Body::Keys(receipt));
         }
         Some(Body::Offer(offer)) => jobs.offered(offer),
         Some(Body::Start(start)) => jobs.started(&start.job, start.attempt),

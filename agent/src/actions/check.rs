@@ -11,13 +11,11 @@ use holdfast_engine::{
 };
 use holdfast_net::durable;
 use holdfast_redis::topology::Topology;
+use holdfast_restore_core::read::verify::CancelOnDrop;
 use reqwest::{Certificate, Url, redirect};
 use std::{
     error::Error,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, atomic::AtomicBool},
     time::Duration,
 };
 
@@ -104,8 +102,9 @@ fn resolve_target<'c>(
 
 /// Sends the check's request once, and compares the response with the section's expectations.
 async fn attempt(section: &CheckConfig, target: &Target) -> Attempt<()> {
-    let cancel = CancelOnDrop(Arc::default());
-    let flag = Arc::clone(&cancel.0);
+    let flag = Arc::<AtomicBool>::default();
+    // Stops a blocking attempt that is no longer awaited.
+    let _guard = CancelOnDrop(Some(Arc::clone(&flag)));
     let value = match target.clone() {
         Target::Tcp(address) => {
             let connect = async {
@@ -249,15 +248,6 @@ async fn with_attempt_timeout<T>(work: impl Future<Output = Attempt<T>>) -> Atte
 
 async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Attempt<T> {
     blocking(work).await.map_err(|error| error.to_string())
-}
-
-/// Stops a blocking attempt that is no longer awaited.
-struct CancelOnDrop(Arc<AtomicBool>);
-
-impl Drop for CancelOnDrop {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
 }
 
 #[cfg(test)]

@@ -37,15 +37,7 @@ pub(super) async fn run(options: Options, plan: Option<&Name>) -> Result<()> {
         ));
     }
     // This instance takes no lock, because each set-up opens its own, with the configuration that the last one left.
-    let dry_run = true;
-    let host = Host::open(
-        Options {
-            dry_run,
-            ..options.clone()
-        },
-        holdfast_drivers::setups(),
-    )
-    .await?;
+    let host = open_host(&options, true).await?;
     let mut items = host.registrar.list_recovered(plan).await?;
     if items.is_empty() {
         let text = "no recovery plan has restored data on this host, or its run was undone, dismissed or followed by another";
@@ -149,16 +141,15 @@ async fn show<'i>(
     Ok(set_up)
 }
 
+async fn open_host(options: &Options, dry_run: bool) -> Result<Host> {
+    let mut options = options.clone();
+    options.dry_run = dry_run;
+    Host::open(options, holdfast_drivers::setups()).await
+}
+
 impl SetUp<'_> {
     async fn open(&self, dry_run: bool) -> Result<Host> {
-        let mut host = Host::open(
-            Options {
-                dry_run,
-                ..self.options.clone()
-            },
-            holdfast_drivers::setups(),
-        )
-        .await?;
+        let mut host = open_host(&self.options, dry_run).await?;
         host.registrar.recovered.clone_from(&self.item.key);
         Ok(host)
     }

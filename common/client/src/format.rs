@@ -1,7 +1,7 @@
 //! Formats times, sizes and paths as text.
 
 pub use holdfast_core::{count_of, format_size as bytes};
-use holdfast_restore::shown;
+use holdfast_restore::{shown, timestamp};
 
 /// Returns the path in hex, for machine-readable output, if its displayed form differs from its bytes. That is the case
 /// if it is not UTF-8 or contains control characters.
@@ -11,16 +11,12 @@ pub fn path_hex(path: &[u8]) -> Option<String> {
 
 /// Formats a catalog time with milliseconds; `None` for 0, which means never.
 pub fn time(millis: u64) -> Option<String> {
-    let millis = i64::try_from(millis).ok().filter(|millis| *millis != 0)?;
-    jiff::Timestamp::from_millisecond(millis)
-        .ok()
-        .map(|time| format!("{time:.3}"))
+    let time = timestamp(millis).filter(|_| millis != 0);
+    time.map(|time| format!("{time:.3}"))
 }
 
 /// Formats a time for a table, to the second; `-` for 0, which means never.
 pub fn short_time(millis: u64) -> String {
-    let millis = i64::try_from(millis).ok().filter(|millis| *millis != 0);
-    millis
-        .and_then(|millis| jiff::Timestamp::from_millisecond(millis).ok())
-        .map_or_else(|| "-".into(), |time| format!("{time:.0}"))
+    let time = timestamp(millis).filter(|_| millis != 0);
+    time.map_or_else(|| "-".into(), |time| format!("{time:.0}"))
 }

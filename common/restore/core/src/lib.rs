@@ -67,7 +67,7 @@ pub use read::{
     verify::{Verifier, VerifyReport},
 };
 pub use report::{OwnerInDoubt, Problems, RestoreReport};
-pub use time::exact_time;
+pub use time::{exact_time, timestamp};
 
 /// Result with [`RestoreError`].
 pub type Result<T, E = RestoreError> = std::result::Result<T, E>;

@@ -367,20 +367,14 @@ fn check_complete(stored: &StoredLogs, gaps: u64) -> Result<()> {
     ))
 }
 
+fn parse_until(text: Option<&str>) -> Result<UnixMillis> {
+    text.map_or(Ok(UnixMillis::MAX), parse_time_or_age)
+}
+
 fn query_of(args: &LogsArgs) -> Result<Query> {
     let query = Query {
-        since: args
-            .since
-            .as_deref()
-            .map(parse_time_or_age)
-            .transpose()?
-            .unwrap_or(0),
-        until: args
-            .until
-            .as_deref()
-            .map(parse_time_or_age)
-            .transpose()?
-            .unwrap_or(UnixMillis::MAX),
+        since: args.since.as_deref().map_or(Ok(0), parse_time_or_age)?,
+        until: parse_until(args.until.as_deref())?,
         files: path_filter(&args.files),
     };
     if query.since > query.until {
@@ -405,11 +399,7 @@ fn restore_query(files: &FilesArgs, target: &TargetArgs) -> Result<Query> {
     }
     Ok(Query {
         since: 0,
-        until: until
-            .as_deref()
-            .map(parse_time_or_age)
-            .transpose()?
-            .unwrap_or(UnixMillis::MAX),
+        until: parse_until(until.as_deref())?,
         files: path_filter(&files.paths),
     })
 }

@@ -5,7 +5,8 @@ use crate::{
     error::{Result, invalid},
 };
 use holdfast_core::UnixMillis;
-use jiff::{Timestamp, civil::DateTime, tz::TimeZone};
+use holdfast_restore::timestamp;
+use jiff::{civil::DateTime, tz::TimeZone};
 
 pub(super) const COOKIE: &str = "holdfast_zone";
 /// Stands for the zone of the machine that runs the console.
@@ -34,10 +35,6 @@ pub(super) fn parse(name: &str) -> Option<TimeZone> {
 /// The name that [`parse`] accepts.
 pub(super) fn name(zone: &TimeZone) -> String {
     zone.iana_name().unwrap_or(SYSTEM).to_owned()
-}
-
-pub(super) fn timestamp(millis: UnixMillis) -> Option<Timestamp> {
-    Timestamp::from_millisecond(i64::try_from(millis).ok()?).ok()
 }
 
 /// Converts a time to milliseconds since 1970 on the local clock, on which every day has 24 hours.

@@ -29,9 +29,7 @@ pub enum StreamError {
 }
 
 fn format_time(time: UnixMillis) -> String {
-    let millis = i64::try_from(time).ok();
-    let parsed = millis.and_then(|millis| jiff::Timestamp::from_millisecond(millis).ok());
-    parsed.map_or_else(|| time.to_string(), |at| format!("{at:.0}"))
+    crate::time::timestamp(time).map_or_else(|| time.to_string(), |at| format!("{at:.0}"))
 }
 
 impl HasKind for StreamError {

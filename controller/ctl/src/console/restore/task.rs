@@ -10,11 +10,8 @@ use crate::{
 use holdfast_client::restore::{Prepared, Work};
 use holdfast_core::Name;
 use holdfast_proto::v1;
-use holdfast_restore::plan::Plan;
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering::Relaxed},
-};
+use holdfast_restore::{plan::Plan, read::verify::CancelOnDrop};
+use std::sync::{Arc, atomic::AtomicBool};
 
 pub(super) enum Task {
     /// Files or a PostgreSQL cluster, with the changes to a local target that the preview showed.
@@ -44,17 +41,9 @@ pub(super) async fn restore_logs(
     dry_run: bool,
     cancel: Arc<AtomicBool>,
 ) -> Result<Description> {
-    let _guard = CancelOnDrop(Arc::clone(&cancel));
+    let _guard = CancelOnDrop(Some(Arc::clone(&cancel)));
     let runtime = tokio::runtime::Handle::current();
     tokio::task::spawn_blocking(move || runtime.block_on(restore.run(dry_run, cancel)))
         .await
         .map_err(|error| internal(error.to_string()))?
-}
-
-struct CancelOnDrop(Arc<AtomicBool>);
-
-impl Drop for CancelOnDrop {
-    fn drop(&mut self) {
-        self.0.store(true, Relaxed);
-    }
 }

@@ -462,8 +462,7 @@ fn check_reachable(
     }
     // A target time after the end of the WAL is refused. `None` is less than any time, so other kinds of target pass.
     if target_time > written_at {
-        let newest =
-            written_at.and_then(|at| jiff::Timestamp::from_millisecond(i64::try_from(at).ok()?).ok());
+        let newest = written_at.and_then(holdfast_restore_core::timestamp);
         return Err(PostgresError::NotThatFar { newest }.into());
     }
     match lookup.location {

@@ -255,8 +255,6 @@ impl TimelineActivity for CommitReader<'_> {
 }
 
 fn format_time(at: UnixMillis) -> String {
-    let time = i64::try_from(at)
-        .ok()
-        .and_then(|at| jiff::Timestamp::from_millisecond(at).ok());
+    let time = holdfast_restore_core::timestamp(at);
     time.map_or_else(|| "an unknown time".into(), |time| time.to_string())
 }
