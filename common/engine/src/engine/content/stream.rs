@@ -16,7 +16,7 @@ use crate::{
     selection::{ROOTS_MAX, postgres::RelationPages},
 };
 use holdfast_core::{Clock as _, SystemClock, limits::SEGMENT_LEN};
-use holdfast_repo::{Content, Entry, EntryKind, RootTree, Strategy, Timestamp};
+use holdfast_repo::{Content, DirBuilder, Entry, EntryKind, RootTree, Strategy, Timestamp, VaultKeys};
 use std::{io::Read, path::Path, sync::Arc, time::Duration};
 
 /// How often a producer checks whether other workers have stored the last pieces of a file.
@@ -103,6 +103,29 @@ impl StreamWriter<'_> {
             relation: None,
         };
         self.read_into(&file, &options, file_entry(0), &mut input)
+    }
+
+    /// Adds an entry to a directory, and stores the nodes that this completes.
+    pub(crate) fn push_entry(&mut self, dir: &mut DirBuilder<Arc<VaultKeys>>, entry: &Entry) -> Result<()> {
+        dir.push(entry)?;
+        for node in dir.take_nodes() {
+            self.sink.store_node(self.shared, node)?;
+        }
+        Ok(())
+    }
+
+    /// Stores a directory's remaining nodes, and returns the kind of its entry.
+    pub(crate) fn finish_directory(&mut self, dir: DirBuilder<Arc<VaultKeys>>) -> Result<EntryKind> {
+        let built = dir.finish()?;
+        for node in built.nodes {
+            self.sink.store_node(self.shared, node)?;
+        }
+        add(&self.shared.stats.dirs, 1);
+        Ok(EntryKind::Dir {
+            node: built.id,
+            files: built.files,
+            bytes: built.bytes,
+        })
     }
 
     /// Reads a file of any size, and completes `entry` with its content.
@@ -254,6 +277,10 @@ fn fill(
     Ok(false)
 }
 
+pub(crate) fn whole_seconds(secs: i64) -> Timestamp {
+    Timestamp { secs, nanos: 0 }
+}
+
 /// Returns the entry of a generated file that only the agent's user can read. Its content is set later.
 pub(crate) fn file_entry(size: u64) -> Entry {
     Entry {
@@ -261,10 +288,7 @@ pub(crate) fn file_entry(size: u64) -> Entry {
         mode: 0o600,
         uid: rustix::process::geteuid().as_raw(),
         gid: rustix::process::getegid().as_raw(),
-        mtime: Timestamp {
-            secs: (SystemClock.wall() / 1000).cast_signed(),
-            nanos: 0,
-        },
+        mtime: whole_seconds((SystemClock.wall() / 1000).cast_signed()),
         ctime: Timestamp::default(),
         inode: 0,
         changed_while_read: false,

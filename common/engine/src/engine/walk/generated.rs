@@ -5,7 +5,7 @@ use crate::{
     engine::{
         content::{
             density::Method,
-            stream::{StreamWriter, file_entry},
+            stream::{StreamWriter, file_entry, whole_seconds},
         },
         stats::add,
     },
@@ -122,27 +122,12 @@ impl<'t, 'w> TreeWriter<'t, 'w> {
             };
             entry.name = group[0].component(depth).unwrap_or_default().into();
             newest_mtime = newest_mtime.max(entry.mtime.secs);
-            builder.push(&entry)?;
-            for node in builder.take_nodes() {
-                self.streams.sink.store_node(shared, node)?;
-            }
+            self.streams.push_entry(&mut builder, &entry)?;
         }
-        let built = builder.finish()?;
-        for node in built.nodes {
-            self.streams.sink.store_node(shared, node)?;
-        }
-        add(&shared.stats.dirs, 1);
         Ok(Entry {
             mode: 0o700,
-            mtime: Timestamp {
-                secs: newest_mtime,
-                nanos: 0,
-            },
-            kind: EntryKind::Dir {
-                node: built.id,
-                files: built.files,
-                bytes: built.bytes,
-            },
+            mtime: whole_seconds(newest_mtime),
+            kind: self.streams.finish_directory(builder)?,
             ..file_entry(0)
         })
     }

@@ -3,18 +3,15 @@
 
 use super::parent_entries::ParentEntries;
 use crate::{
-    engine::{
-        content::{
-            density::Method,
-            stream::{PendingFile, StreamOptions, StreamWriter, file_entry},
-        },
-        stats::add,
+    engine::content::{
+        density::Method,
+        stream::{PendingFile, StreamOptions, StreamWriter, file_entry, whole_seconds},
     },
     error::{AgentError, Result},
     selection::Rules,
 };
 use holdfast_core::{ChunkId, limits::CHUNK_MIN};
-use holdfast_repo::{ChunkRef, Content, DirBuilder, Entry, EntryKind, Timestamp};
+use holdfast_repo::{ChunkRef, Content, DirBuilder, Entry, EntryKind};
 use std::{collections::BTreeMap, ffi::OsStr, io::Read, os::unix::ffi::OsStrExt as _, path::Path, sync::Arc};
 
 /// Maximum number of entries in the directories that are open at once. Entries arrive unsorted, so those of a directory
@@ -216,8 +213,7 @@ impl ReceivedTree {
 impl OpenDirectory {
     /// Stores the directory's nodes, and returns its entry.
     fn store(self, streams: &mut StreamWriter<'_>) -> Result<Entry> {
-        let shared = streams.shared;
-        let mut builder = DirBuilder::new(Arc::clone(&shared.settings.keys));
+        let mut builder = DirBuilder::new(Arc::clone(&streams.shared.settings.keys));
         for child in self.entries.into_values() {
             let mut entry = match child {
                 Child::Stored(entry) => *entry,
@@ -226,22 +222,10 @@ impl OpenDirectory {
             if let EntryKind::File { content, .. } = &entry.kind {
                 entry.mtime.nanos = content_nanos(content);
             }
-            builder.push(&entry)?;
-            for node in builder.take_nodes() {
-                streams.sink.store_node(shared, node)?;
-            }
+            streams.push_entry(&mut builder, &entry)?;
         }
-        let built = builder.finish()?;
-        for node in built.nodes {
-            streams.sink.store_node(shared, node)?;
-        }
-        add(&shared.stats.dirs, 1);
         Ok(Entry {
-            kind: EntryKind::Dir {
-                node: built.id,
-                files: built.files,
-                bytes: built.bytes,
-            },
+            kind: streams.finish_directory(builder)?,
             ..self.metadata.entry(&self.name)
         })
     }
@@ -255,10 +239,7 @@ impl Metadata {
             mode: self.mode & 0o7777,
             uid: self.uid,
             gid: self.gid,
-            mtime: Timestamp {
-                secs: self.modified,
-                nanos: 0,
-            },
+            mtime: whole_seconds(self.modified),
             ..file_entry(0)
         }
     }

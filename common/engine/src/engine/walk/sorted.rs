@@ -9,7 +9,7 @@ use crate::{
     engine::{
         content::{
             density::Method,
-            stream::{StreamOptions, StreamWriter, file_entry},
+            stream::{StreamOptions, StreamWriter, file_entry, whole_seconds},
         },
         stats::add,
     },
@@ -261,32 +261,16 @@ impl OpenDirectory {
 
     fn push(&mut self, streams: &mut StreamWriter<'_>, entry: &Entry) -> Result<()> {
         self.modified = self.modified.max(entry.mtime.secs);
-        self.builder.push(entry)?;
-        for node in self.builder.take_nodes() {
-            streams.sink.store_node(streams.shared, node)?;
-        }
-        Ok(())
+        streams.push_entry(&mut self.builder, entry)
     }
 
     /// Stores the directory's remaining nodes, and returns its entry.
     fn store(self, streams: &mut StreamWriter<'_>) -> Result<Entry> {
-        let built = self.builder.finish()?;
-        for node in built.nodes {
-            streams.sink.store_node(streams.shared, node)?;
-        }
-        add(&streams.shared.stats.dirs, 1);
         Ok(Entry {
             name: self.name.into(),
             mode: 0o700,
-            mtime: Timestamp {
-                secs: self.modified,
-                nanos: 0,
-            },
-            kind: EntryKind::Dir {
-                node: built.id,
-                files: built.files,
-                bytes: built.bytes,
-            },
+            mtime: whole_seconds(self.modified),
+            kind: streams.finish_directory(self.builder)?,
             attributes: self.attributes,
             ..file_entry(0)
         })
