@@ -178,11 +178,8 @@ fn start_and_report(dir: &Path, server: Option<Start>) -> Result<(), RestoreErro
 
 /// The command of the background process, without its directory.
 pub(crate) fn serve_command(config: &Config) -> Result<Command, RestoreError> {
-    let program = std::env::current_exe().map_err(|source| RestoreError::Io {
-        doing: "find",
-        what: "this program".into(),
-        source,
-    })?;
+    let program =
+        std::env::current_exe().map_err(|source| RestoreError::io("find", "this program", source))?;
     let mut command = Command::new(program);
     command
         .args(["instant", "serve", "--state-dir"])

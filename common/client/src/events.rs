@@ -4,7 +4,7 @@
 use crate::{
     cluster::Cluster,
     data::Opener,
-    error::{Result, fault, invalid, lift, unsupported},
+    error::{self, Result, invalid, lift, unsupported},
     format::short_time,
     journal, latest,
     rows::SnapshotRow,
@@ -235,11 +235,8 @@ pub async fn database_of(
 
 /// The error for an event that belongs to another source, was mistyped, or has expired.
 pub(crate) fn not_found(source: &SourceRef, event: EventId) -> Fault {
-    fault(
-        ErrorKind::NotFound,
-        format!("the backups of {source} do not contain event {event}"),
-    )
-    .with_hint(format!("holdfastctl events {source}"))
+    error::not_found(format!("the backups of {source} do not contain event {event}"))
+        .with_hint(format!("holdfastctl events {source}"))
 }
 
 async fn visible_snapshots(cluster: &Cluster, source: &SourceRef) -> Result<Vec<SnapshotRow>> {
@@ -252,8 +249,9 @@ async fn visible_snapshots(cluster: &Cluster, source: &SourceRef) -> Result<Vec<
 async fn open_newest(opener: &Opener<'_>, source: &SourceRef, rows: &[SnapshotRow]) -> Result<Snapshot> {
     match rows.iter().find(|row| latest::is_base(row)).or(rows.first()) {
         Some(row) => opener.open(row).await,
-        None => Err(fault(ErrorKind::NotFound, format!("{source} has no snapshots"))
-            .with_hint("holdfastctl get sources")),
+        None => {
+            Err(error::not_found(format!("{source} has no snapshots")).with_hint("holdfastctl get sources"))
+        }
     }
 }
 

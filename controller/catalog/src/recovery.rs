@@ -26,12 +26,8 @@ impl PlanRecord {
     /// # Errors
     /// If a newer version wrote a document that this one does not understand.
     pub fn plan(&self) -> Result<RecoveryPlan> {
-        RecoveryPlan::from_json(&self.document).map_err(|reason| {
-            Error::refused(
-                holdfast_core::ErrorKind::Invalid,
-                format!("plan {} is invalid: {reason}", self.name),
-            )
-        })
+        RecoveryPlan::from_json(&self.document)
+            .map_err(|reason| Error::invalid(format!("plan {} is invalid: {reason}", self.name)))
     }
 }
 

@@ -14,10 +14,8 @@ impl SetupDriver for Driver {
             .sources_of::<Settings>(KIND)
             .into_iter()
             .filter_map(|(name, settings)| {
-                let section = host
-                    .config
-                    .postgres_dump
-                    .get(settings.instance.as_ref().unwrap_or(&name.source))?;
+                let instance = settings.instance.as_ref().unwrap_or(&name.source);
+                let section = host.config.postgres_dump.get(instance)?;
                 let filters = [
                     settings.databases,
                     settings.exclude_databases,

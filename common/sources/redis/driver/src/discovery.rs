@@ -17,10 +17,8 @@ pub(crate) fn add(host: &Host, servers: &[RedisServer], report: &mut DiscoveryRe
     }
     let mut items: Vec<_> = servers.iter().map(|server| item(host, server, servers)).collect();
     for (name, settings) in host.sources_of::<holdfast_redis::Settings>(holdfast_redis::KIND) {
-        let section = host
-            .config
-            .redis
-            .get(settings.instance.as_ref().unwrap_or(&name.source));
+        let instance = settings.instance.as_ref().unwrap_or(&name.source);
+        let section = host.config.redis.get(instance);
         let addresses = section.and_then(|section| section.addresses().ok());
         for (position, address) in addresses.into_iter().flatten().enumerate() {
             let candidates = servers.to_vec();

@@ -23,10 +23,8 @@ impl SetupDriver for Driver {
             .sources_of::<Settings>(KIND)
             .into_iter()
             .filter_map(|(name, settings)| {
-                let section = host
-                    .config
-                    .redis
-                    .get(settings.instance.as_ref().unwrap_or(&name.source))?;
+                let instance = settings.instance.as_ref().unwrap_or(&name.source);
+                let section = host.config.redis.get(instance)?;
                 Some((name, Covered::DataDirectory(section.data_directory.clone()?)))
             });
         dirs.collect()

@@ -84,10 +84,8 @@ fn add_bind_mounts(
     let volumes: Vec<_> = found.iter().map(|found| found.volume.clone()).collect();
     let mut binds = Vec::new();
     for (name, settings) in host.sources_of::<Settings>(KIND) {
-        let section = host
-            .config
-            .volumes
-            .get(settings.instance.as_ref().unwrap_or(&name.source));
+        let instance = settings.instance.as_ref().unwrap_or(&name.source);
+        let section = host.config.volumes.get(instance);
         if let Some(section) = section.filter(|section| is_same_socket(&section.socket, socket)) {
             let others = mounts::others(section, &volumes, containers).into_iter();
             binds.extend(others.filter(|mount| mount.volume.is_none()));
@@ -181,11 +179,8 @@ fn item(host: &Host, socket: &Path, found: &Found) -> DiscoveredItem {
         item.description += &format!(", no longer used by {container} or any other container");
     }
     for (name, settings) in host.sources_of::<Settings>(KIND) {
-        let Some(section) = host
-            .config
-            .volumes
-            .get(settings.instance.as_ref().unwrap_or(&name.source))
-        else {
+        let instance = settings.instance.as_ref().unwrap_or(&name.source);
+        let Some(section) = host.config.volumes.get(instance) else {
             continue;
         };
         let is_consistent = match &found.content {

@@ -8,7 +8,7 @@ use crate::{
     cluster::Cluster,
     context::{self, Context},
     drills,
-    error::{Result, fault, lift},
+    error::{Result, fault, findings, lift},
     output::{self, Format, columns},
 };
 use holdfast_core::{ClusterId, ErrorKind, escape, message};
@@ -151,10 +151,7 @@ pub(crate) fn verify(
     };
     let file = durable::read(path, FILE_MAX).map_err(lift)?;
     let invalid = |reason: &dyn std::fmt::Display| {
-        fault(
-            ErrorKind::Findings,
-            format!("{} is not an authentic report: {reason}", path.display()),
-        )
+        findings(format!("{} is not an authentic report: {reason}", path.display()))
     };
     let file = std::str::from_utf8(&file).map_err(|error| invalid(&error))?;
     let signer = signed_file::verify(file, Fingerprint::of(&root)).map_err(|error| invalid(&error))?;

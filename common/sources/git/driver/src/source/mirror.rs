@@ -123,11 +123,7 @@ impl Mirrors {
             self.dir.join(format!("{name}.git")),
             self.dir.join(format!("{name}.fetched")),
         );
-        let io_error = |source| RestoreError::Io {
-            doing: "update",
-            what: dir.display().to_string(),
-            source,
-        };
+        let io_error = |source: std::io::Error| RestoreError::io("update", dir.display().to_string(), source);
         // Compare the mirror's files with the fingerprint of the last fetch. Unchanged refs do not prove that the
         // mirror still has its objects.
         let fingerprint_file = self.dir.join(format!("{name}.files"));
@@ -315,11 +311,8 @@ fn for_each_remote(
 fn list_refs(git: &mut Git, remote: &RemoteConfig) -> Result<Vec<u8>, RestoreError> {
     // Report an unreadable password file directly, instead of as a failed login.
     if let Some(path) = &remote.password_file {
-        fs::File::open(path).map_err(|source| RestoreError::Io {
-            doing: "open",
-            what: path.display().to_string(),
-            source,
-        })?;
+        fs::File::open(path)
+            .map_err(|source| RestoreError::io("open", path.display().to_string(), source))?;
     }
     git.timeout = LIST_TIMEOUT;
     git.run(&["ls-remote", "--symref", "origin"])

@@ -135,10 +135,8 @@ pub fn covers(host: &HostSources, socket: &Path, others: Vec<OtherMount>) -> Vec
         .sources_of::<Settings>(KIND)
         .into_iter()
         .filter_map(|(name, settings)| {
-            let section = host
-                .config
-                .volumes
-                .get(settings.instance.as_ref().unwrap_or(&name.source))?;
+            let instance = settings.instance.as_ref().unwrap_or(&name.source);
+            let section = host.config.volumes.get(instance)?;
             (resolved(&section.socket) == resolved(socket)).then(|| (name.to_string(), section.clone()))
         });
     let data_dirs = host.data_directories().into_iter();
