@@ -162,6 +162,15 @@ impl Cluster {
         Ok(rpc(&mut self.control(), request).await?.into_inner())
     }
 
+    /// Requests the cancellation of a job.
+    pub async fn cancel_job(&self, job: holdfast_core::JobId) -> Result<v1::CancelJobResponse> {
+        let request = v1::CancelJobRequest {
+            request_id: request_id(),
+            job: bytes_of(job.as_bytes()),
+        };
+        self.call(Control::cancel_job, &request).await
+    }
+
     /// Lists all sources.
     pub async fn sources(&self) -> Result<Vec<v1::Source>> {
         let request = |after| v1::ListRequest { after, limit: 0 };

@@ -2,7 +2,7 @@
 
 use super::{failure::Reply, format, page::Page, paging::Paged, query};
 use crate::{
-    cluster::{Cluster, Control, bytes_of, request_id, retry},
+    cluster::{Cluster, bytes_of, retry},
     error::{Result, unavailable},
     rows::JobRow,
 };
@@ -125,11 +125,7 @@ pub(super) async fn show(page: Page, Query(Selection { id, paused }): Query<Sele
 }
 
 pub(super) async fn cancel(page: Page, Form(Selection { id, .. }): Form<Selection>) -> Reply {
-    let request = v1::CancelJobRequest {
-        request_id: request_id(),
-        job: bytes_of(id.as_bytes()),
-    };
-    page.cluster().call(Control::cancel_job, &request).await?;
+    page.cluster().cancel_job(id).await?;
     // The job's page shows whether it was cancelled or had already finished.
     page.redirect(&format!("/job?id={id}"))
 }

@@ -2,7 +2,7 @@
 
 use super::run_notes;
 use crate::{
-    cluster::{Cluster, Control, bytes_of, request_id},
+    cluster::{Cluster, bytes_of},
     commands::{restore::on_agent, stores::verify::test_restore},
     error::{Result, conflict, corrupt, fault, invalid, unavailable},
     output::{self, Format, bytes, count_of},
@@ -39,11 +39,7 @@ pub(crate) fn report_started(job: JobId, format: Format) -> Result<()> {
 
 pub(crate) async fn cancel(cluster: &Cluster, job: &str, format: Format) -> Result<()> {
     let job = parse_job_id(job)?;
-    let request = v1::CancelJobRequest {
-        request_id: request_id(),
-        job: bytes_of(job.as_bytes()),
-    };
-    let response = cluster.call(Control::cancel_job, &request).await?;
+    let response = cluster.cancel_job(job).await?;
     let cancelled = |state, text: String| output::report_as(&Cancelled { job, state }, format, || text);
     match response.state.as_str() {
         job_state::CANCELLED => cancelled("cancelled", format!("job {job}: cancelled\n")),

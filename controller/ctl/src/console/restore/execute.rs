@@ -6,7 +6,7 @@ use super::{
     task::{Task, restore_logs},
 };
 use crate::{
-    cluster::{Cluster, Control, bytes_of, request_id, retry},
+    cluster::{Cluster, bytes_of, retry},
     commands::{
         access::audit::report_restore,
         restore::{by_kind, description::Description, start_server},
@@ -193,11 +193,7 @@ pub(super) async fn cancel(cluster: &Cluster, state: State) -> Result<()> {
     match state {
         State::Running(controls) => controls.cancel.store(true, Relaxed),
         State::Submitted(job) => {
-            let request = v1::CancelJobRequest {
-                request_id: request_id(),
-                job: bytes_of(job.as_bytes()),
-            };
-            cluster.call(Control::cancel_job, &request).await?;
+            cluster.cancel_job(job).await?;
         }
         _ => return Err(conflict("This restore is not running.")),
     }
