@@ -11,6 +11,7 @@ use holdfast_engine::{
     setup::protect::{
         Options, Service,
         host::Host,
+        invalid,
         plan::{is_confirmed, print},
         recovered::{Recovered, Restore},
         refusal, selector,
@@ -30,11 +31,7 @@ struct SetUp<'i> {
 pub(super) async fn run(options: Options, plan: Option<&Name>) -> Result<()> {
     if options.undo || options.name.is_some() {
         let text = "--undo and --name do not apply to `protect recovered`";
-        return Err(refusal(
-            ErrorKind::Invalid,
-            text,
-            "use them with the subcommand of one source",
-        ));
+        return Err(invalid(text, "use them with the subcommand of one source"));
     }
     // This instance takes no lock, because each set-up opens its own, with the configuration that the last one left.
     let host = open_host(&options, true).await?;

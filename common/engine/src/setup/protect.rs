@@ -94,3 +94,18 @@ pub struct Options {
 pub fn refusal(kind: ErrorKind, text: impl Into<String>, next: impl Into<String>) -> AgentError {
     Fault::new(kind, text.into()).with_hint(next.into()).into()
 }
+
+/// A [`refusal`] of a set-up that conflicts with the current state.
+pub fn conflict(text: impl Into<String>, next: impl Into<String>) -> AgentError {
+    refusal(ErrorKind::Conflict, text, next)
+}
+
+/// A [`refusal`] for a missing permission.
+pub fn denied(text: impl Into<String>, next: impl Into<String>) -> AgentError {
+    refusal(ErrorKind::Denied, text, next)
+}
+
+/// A [`refusal`] of invalid options or settings.
+pub fn invalid(text: impl Into<String>, next: impl Into<String>) -> AgentError {
+    refusal(ErrorKind::Invalid, text, next)
+}

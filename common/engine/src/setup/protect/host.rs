@@ -1,7 +1,7 @@
 //! The agent's configuration as `protect` finds it, and the steps that change it.
 
 use super::{
-    Options,
+    Options, denied, invalid,
     plan::Plan,
     record::{Record, read_password},
     refusal,
@@ -59,8 +59,7 @@ impl LocalHost {
                 != rustix::process::geteuid().as_raw()
         {
             let text = format!("{} belongs to another user", state_dir.display());
-            return Err(refusal(
-                ErrorKind::Denied,
+            return Err(denied(
                 text,
                 "run this command as the agent's user, normally root",
             ));
@@ -118,11 +117,7 @@ impl<R> Host<R> {
         };
         if location(&agent.config) != location(&self.options.config) {
             let text = format!("the running agent uses {}", agent.config.display());
-            return Err(refusal(
-                ErrorKind::Invalid,
-                text,
-                "specify that file with --config",
-            ));
+            return Err(invalid(text, "specify that file with --config"));
         }
         Ok(agent)
     }

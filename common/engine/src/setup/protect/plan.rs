@@ -1,9 +1,9 @@
 //! A list of steps, each with its description and its action. The preview, the dry run and the execution share it.
 
-use super::{Options, refusal};
+use super::{Options, invalid, refusal};
 use crate::error::{AgentError, Result};
 use futures::future::LocalBoxFuture;
-use holdfast_core::{ErrorKind, HasKind as _, escape_lines, report};
+use holdfast_core::{HasKind as _, escape_lines, report};
 use std::io::{BufRead as _, IsTerminal as _, Read as _, stdin};
 
 /// Maximum length of the answer to the confirmation prompt.
@@ -100,7 +100,7 @@ pub fn is_confirmed(options: &Options) -> Result<bool> {
 fn confirm() -> Result<()> {
     if !stdin().is_terminal() {
         let text = "nothing was changed, because there is no terminal to confirm the plan";
-        return Err(refusal(ErrorKind::Invalid, text, "repeat the command with --yes"));
+        return Err(invalid(text, "repeat the command with --yes"));
     }
     report("\nContinue? [y/N] ");
     let mut answer = String::new();

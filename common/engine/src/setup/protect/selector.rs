@@ -1,7 +1,9 @@
 //! Selects the server, the record and the source name that a command line refers to.
 
 use super::{
+    conflict,
     host::{Host, LocalHost},
+    invalid,
     plan::Plan,
     record::Record,
     refusal,
@@ -47,8 +49,7 @@ pub fn server<T: Server>(
         }
         _ => {
             let text = format!("this host has {} {kind} servers", matching.len());
-            Err(refusal(
-                ErrorKind::Invalid,
+            Err(invalid(
                 text,
                 commands(host, kind, matching.into_iter().map(selector)),
             ))
@@ -72,11 +73,7 @@ pub fn record(host: &Host, kind: &str, suffix: &str, is_same: impl Fn(&Record) -
                 "this data is already set up as {}",
                 host.registrar.source(&record.name)
             );
-            return Err(refusal(
-                ErrorKind::Conflict,
-                text,
-                "omit --name, or undo that source first",
-            ));
+            return Err(conflict(text, "omit --name, or undo that source first"));
         }
         Some(record) => record.clone(),
         None => Record::new(kind, free_name(host, kind, suffix)?)?,
@@ -98,7 +95,7 @@ fn free_name(host: &Host, kind: &str, suffix: &str) -> Result<Name> {
         .find(|name| is_free(host, name))
         .ok_or_else(|| {
             let text = format!("the name {} is used for other data on this host", candidates[0]);
-            refusal(ErrorKind::Conflict, text, "choose another name with --name")
+            conflict(text, "choose another name with --name")
         })
 }
 
@@ -135,7 +132,7 @@ pub fn record_to_undo<'h>(
             .iter()
             .map(|record| format!("--undo --name {}", record.name));
         let text = format!("this host has {} {kind} sources", matching.len());
-        return Err(refusal(ErrorKind::Invalid, text, commands(host, kind, selectors)));
+        return Err(invalid(text, commands(host, kind, selectors)));
     }
     Ok(matching.first().copied())
 }
@@ -148,11 +145,7 @@ pub fn nothing_to_undo<'a>() -> Plan<'a> {
 /// The error for a server that was set up without `protect`.
 pub fn already_configured(kind: &str, section: &Name) -> AgentError {
     let text = format!("this server is already configured in [{kind}.{section}]");
-    refusal(
-        ErrorKind::Conflict,
-        text,
-        "keep using that section, or remove it first",
-    )
+    conflict(text, "keep using that section, or remove it first")
 }
 
 fn commands<R>(host: &Host<R>, kind: &str, selectors: impl Iterator<Item = String>) -> String {

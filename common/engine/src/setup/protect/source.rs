@@ -1,6 +1,7 @@
 //! The steps that involve the controllers: registration, the check and the first backup.
 
 use super::{
+    conflict,
     host::Host,
     plan::{Plan, print},
     record::Record,
@@ -34,11 +35,7 @@ pub async fn register<'a>(
                 "if it is a backup of the same data, continue it with --name {}; otherwise, choose another --name",
                 record.name
             );
-            return Err(refusal(
-                ErrorKind::Conflict,
-                format!("source {source} already exists"),
-                next,
-            ));
+            return Err(conflict(format!("source {source} already exists"), next));
         }
         let kept = match on_change {
             _ if registrar.recovered.is_some() => "",
@@ -53,7 +50,7 @@ pub async fn register<'a>(
             let next = format!(
                 "ask an administrator to add `on_change: {ON_CHANGE_DELAY}` to the source, or to upgrade the controllers if they are older than this agent"
             );
-            return Err(refusal(ErrorKind::Conflict, text, next));
+            return Err(conflict(text, next));
         }
         (Some(false), OnChange::Off) => plan.note(
             "Files that are written between two scheduled backups can be lost, even if a database that refers to them is streamed. --on-change backs them up within about a minute.",

@@ -26,11 +26,10 @@ use holdfast_engine::{
     detect::Scan,
     error::{AgentError, Result},
     setup::protect::{
-        Service,
+        Service, conflict,
         host::{Host, LocalHost, real_path, section},
         plan::Plan,
         record::{Record, saved_or_new_password},
-        refusal,
         registrar::SourceData,
         selector, source,
     },
@@ -98,8 +97,7 @@ async fn plan<'a>(host: &'a Host, args: &PostgresArgs) -> Result<Plan<'a>> {
         .value("SELECT system_identifier FROM pg_control_system()")
         .await?;
     if *record.system_id.get_or_insert_with(|| system_id.clone()) != system_id {
-        return Err(refusal(
-            ErrorKind::Conflict,
+        return Err(conflict(
             format!(
                 "{} now holds another cluster than the one that was set up",
                 server.data_dir.display()
@@ -324,8 +322,7 @@ fn check_ownership(role: &Role, record: &Record, is_recorded: bool) -> Result<()
     } else if is_recorded || role.marker.as_ref() == Some(&record.marker) {
         return Ok(());
     } else if role.has_sessions || role.is_slot_active {
-        return Err(refusal(
-            ErrorKind::Conflict,
+        return Err(conflict(
             format!(
                 "the role or replication slot {name} is in use, and this host has no record of creating it"
             ),
@@ -339,8 +336,7 @@ fn check_ownership(role: &Role, record: &Record, is_recorded: bool) -> Result<()
     } else {
         return Ok(());
     };
-    Err(refusal(
-        ErrorKind::Conflict,
+    Err(conflict(
         format!("the {object} {name} exists, and this host has no record of creating it"),
         format!("choose another --name or, if it is left from an earlier set-up, run: {removal}"),
     ))
@@ -349,7 +345,7 @@ fn check_ownership(role: &Role, record: &Record, is_recorded: bool) -> Result<()
 /// Refuses a server that would need a restart, or that the agent could harm.
 async fn check_server(admin: &Admin, record: &Record, role: &Role, obsolete: &[Role]) -> Result<()> {
     let name = &role.name;
-    let refuse = |text: &str, next: &str| Err(refusal(ErrorKind::Conflict, text, next));
+    let refuse = |text: &str, next: &str| Err(conflict(text, next));
     if record.is_streamed && admin.setting(RESTORED_SETTING).await? == "on" {
         return refuse(
             "this server is a restored copy, which is isolated from production",

@@ -18,8 +18,9 @@ use holdfast_engine::{
     error::{AgentError, Result},
     running::SERVICE,
     setup::protect::{
-        Service,
+        Service, denied,
         host::{Host, LocalHost, real_path},
+        invalid,
         plan::Plan,
         refusal,
         registrar::SourceData,
@@ -105,8 +106,7 @@ async fn plan<'a>(host: &'a Host, args: &VolumesArgs) -> Result<Plan<'a>> {
                 names.join(", ")
             ),
         };
-        return Err(refusal(
-            ErrorKind::Invalid,
+        return Err(invalid(
             text,
             "specify volumes by name, or with --project or --label",
         ));
@@ -264,8 +264,7 @@ fn socket(host: &Host, args: &VolumesArgs) -> Result<PathBuf> {
     }
     match (sockets.pop_first(), sockets.is_empty()) {
         (Some(socket), true) => Ok(socket),
-        (Some(_), false) => Err(refusal(
-            ErrorKind::Invalid,
+        (Some(_), false) => Err(invalid(
             "this host has several container engines",
             "select one with --socket",
         )),
@@ -286,8 +285,7 @@ fn check_sandbox(host: &Host, socket: &Path) -> Result<()> {
     {
         return Ok(());
     }
-    Err(refusal(
-        ErrorKind::Denied,
+    Err(denied(
         format!(
             "{SERVICE} hides {} from the agent, because it gives full control of this host",
             socket.display()

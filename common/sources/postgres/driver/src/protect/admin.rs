@@ -10,6 +10,7 @@ use holdfast_engine::{
     error::{AgentError, Result},
     setup::protect::{
         account::run_as,
+        denied,
         host::real_path,
         record::{AdminLogin, MARKER_PREFIX, Record, read_password},
         refusal,
@@ -117,11 +118,7 @@ impl Admin {
             login: login.clone(),
         };
         if this.setting("is_superuser").await? != "on" {
-            return Err(refusal(
-                ErrorKind::Denied,
-                format!("the role {user} is not a superuser"),
-                next,
-            ));
+            return Err(denied(format!("the role {user} is not a superuser"), next));
         }
         this.execute(SESSION_SETUP).await?;
         if real_path(Path::new(&this.setting("data_directory").await?)) != server.data_dir {

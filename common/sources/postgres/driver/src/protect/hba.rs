@@ -2,12 +2,13 @@
 
 use super::admin::{Admin, socket};
 use crate::{detect::PostgresServer, source::rows::DATABASES_MAX};
-use holdfast_core::{ErrorKind, HasKind as _};
+use holdfast_core::HasKind as _;
 use holdfast_engine::{
     config::drop_in::path_text,
     error::Result,
     running::RunningAgent,
     setup::protect::{
+        denied, invalid,
         plan::Plan,
         record::MARKER_PREFIX,
         refusal,
@@ -57,11 +58,7 @@ pub(super) async fn admit(
     }
     let Some((host, ip)) = routes.into_iter().next() else {
         let text = "the agent cannot use the server's socket, and the server does not listen on localhost";
-        return Err(refusal(
-            ErrorKind::Denied,
-            text,
-            "change unix_socket_permissions or listen_addresses",
-        ));
+        return Err(denied(text, "change unix_socket_permissions or listen_addresses"));
     };
     let rules = ["all", "replication"].map(|database| match ip {
         None => format!("local {database} {role} scram-sha-256"),
@@ -147,8 +144,7 @@ async fn check_syntax(admin: &Admin) -> Result<()> {
     let sql = "SELECT line_number FROM pg_hba_file_rules WHERE type IS NULL LIMIT 1";
     admin.list(sql).await?.pop().map_or(Ok(()), |line| {
         let text = format!("line {line} of pg_hba.conf is invalid, so the server cannot reload that file");
-        Err(refusal(
-            ErrorKind::Invalid,
+        Err(invalid(
             text,
             "correct the line; the view pg_hba_file_rules shows the error",
         ))

@@ -1,10 +1,10 @@
 //! Bounds the agent's replication slot with `max_slot_wal_keep_size`, which applies to all slots of a server.
 
 use super::{admin::Admin, role::Role};
-use holdfast_core::{ErrorKind, Size, format_size};
+use holdfast_core::{Size, format_size};
 use holdfast_engine::{
     error::{AgentError, Result},
-    setup::protect::{plan::Plan, record::ChangedSetting, refusal},
+    setup::protect::{conflict, invalid, plan::Plan, record::ChangedSetting},
 };
 use postgres_protocol::escape::escape_literal;
 use std::path::Path;
@@ -41,11 +41,7 @@ pub(super) async fn choose(
             .is_some_and(|value| value != current)
     {
         let text = format!("the configuration sets {SETTING}, but the server has not applied it");
-        return Err(refusal(
-            ErrorKind::Conflict,
-            text,
-            "reload the server, and repeat this command",
-        ));
+        return Err(conflict(text, "reload the server, and repeat this command"));
     }
     let current_bytes = admin
         .value::<i64>(&format!("pg_size_bytes(current_setting('{SETTING}'))"))
@@ -68,8 +64,7 @@ pub(super) async fn choose(
         || admin.setting("allow_alter_system").await? == "off"
     {
         let text = format!("{SETTING} is {current}, and ALTER SYSTEM cannot change it on this server");
-        return Err(refusal(
-            ErrorKind::Conflict,
+        return Err(conflict(
             text,
             "set a limit that fits the disk, and repeat this command",
         ));
@@ -85,11 +80,7 @@ pub(super) async fn choose(
             format_size(min),
             format_size(free)
         );
-        return Err(refusal(
-            ErrorKind::Invalid,
-            text,
-            "free disk space, or specify another --slot-limit",
-        ));
+        return Err(invalid(text, "free disk space, or specify another --slot-limit"));
     }
     let obsolete: String = obsolete.iter().map(|role| format!(", '{}'", role.name)).collect();
     let others = |condition: &str| {
@@ -108,8 +99,7 @@ pub(super) async fn choose(
             "a limit of {mib} MiB could invalidate these slots, which already retain over half of that: {}",
             lagging.join(", ")
         );
-        return Err(refusal(
-            ErrorKind::Conflict,
+        return Err(conflict(
             text,
             "let them catch up, or specify a larger --slot-limit",
         ));
@@ -121,8 +111,7 @@ pub(super) async fn choose(
             affected.join(", ")
         );
         if requested.is_none() {
-            return Err(refusal(
-                ErrorKind::Conflict,
+            return Err(conflict(
                 text,
                 format!("to accept this, add a limit such as --slot-limit {mib}MiB"),
             ));

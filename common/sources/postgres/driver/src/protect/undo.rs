@@ -12,6 +12,7 @@ use holdfast_core::ErrorKind;
 use holdfast_engine::{
     error::Result,
     setup::protect::{
+        conflict,
         host::{LocalHost, real_path},
         plan::Plan,
         record::Record,
@@ -100,8 +101,7 @@ async fn clean_up(
         if !roles.is_on_standby && admin.may_wait_for(name).await? {
             let text =
                 format!("synchronous_standby_names matches {name}, so commits could wait indefinitely");
-            return Err(refusal(
-                ErrorKind::Conflict,
+            return Err(conflict(
                 text,
                 "list only the standbys in that setting, without *, and reload",
             ));

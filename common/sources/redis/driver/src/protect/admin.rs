@@ -7,6 +7,7 @@ use holdfast_engine::{
     config::drop_in::path_text,
     error::{AgentError, Result},
     setup::protect::{
+        denied,
         record::{AdminLogin, Record, read_password},
         refusal,
         selector::local_address,
@@ -67,8 +68,7 @@ impl Admin {
                 .ok_or_else(|| {
                     let text =
                         "the server requires a password, and no valid one was found in its configuration";
-                    refusal(
-                        ErrorKind::Denied,
+                    denied(
                         text,
                         "specify it with --password-file FILE, and an ACL user with --user",
                     )

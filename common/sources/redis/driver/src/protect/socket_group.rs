@@ -5,7 +5,7 @@ use holdfast_engine::{
     config::drop_in::create_dir,
     error::{AgentError, Result},
     running::{RunningAgent, SERVICE, UNIT_DIR},
-    setup::protect::{host::remove_file, plan::Plan, record::Record, refusal},
+    setup::protect::{denied, host::remove_file, plan::Plan, record::Record, refusal},
 };
 use holdfast_net::durable;
 use rustix::fs::{Mode, OFlags};
@@ -52,11 +52,10 @@ pub(super) fn join(plan: &mut Plan<'_>, agent: &RunningAgent, socket: &Path, rec
     );
     if metadata.mode() & 0o020 == 0 {
         let next = "set `unixsocketperm 770` in the server's configuration, run `chmod 770` on the socket, and repeat this command";
-        return Err(refusal(ErrorKind::Denied, text, next));
+        return Err(denied(text, next));
     }
     if !agent.is_in_unit(SERVICE) {
-        return Err(refusal(
-            ErrorKind::Denied,
+        return Err(denied(
             text,
             "add the agent to the socket's group, and restart it",
         ));

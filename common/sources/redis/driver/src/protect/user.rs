@@ -6,12 +6,11 @@
 
 use super::admin::Admin;
 use aws_lc_rs::digest::{SHA256, digest};
-use holdfast_core::ErrorKind;
 use holdfast_engine::{
     error::Result,
     setup::protect::{
+        conflict, denied,
         plan::Plan,
-        refusal,
         server_file::{ServerFile, has_line, with_lines, without_lines},
     },
 };
@@ -62,8 +61,7 @@ pub(super) fn create(
     };
     if has_line(&active, is_foreign) || (has_line(&saved, is_foreign) && !has_line(&active, is_ours)) {
         let text = format!("the ACL user {name} exists, and this host has no record of creating it");
-        return Err(refusal(
-            ErrorKind::Conflict,
+        return Err(conflict(
             text,
             "delete it, or choose another source name with --name",
         ));
@@ -113,8 +111,7 @@ pub(super) fn remove(
     let mut in_use = BTreeSet::new();
     if let Some(admin) = admin {
         let active = admin.users()?.ok_or_else(|| {
-            refusal(
-                ErrorKind::Denied,
+            denied(
                 "the server does not permit ACL LIST",
                 "specify an administrator with --user and --password-file",
             )
