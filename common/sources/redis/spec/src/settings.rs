@@ -58,7 +58,7 @@ impl Settings {
     pub fn check(&self) -> Result<(), RedisError> {
         if self.continuous && self.method != Method::Replication {
             return Err(RedisError::invalid(
-                "`continuous` requires `method: replication`, because other snapshots have no position in the replication stream".into(),
+                "`continuous` requires `method: replication`, because other snapshots have no position in the replication stream",
             ));
         }
         Ok(())
