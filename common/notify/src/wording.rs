@@ -79,16 +79,9 @@ impl RenderedMessage {
         } else {
             budget.max / 3 * 2
         };
-        let body_budget = TextBudget {
-            max: body_max,
-            ..budget
-        };
-        let body = body(message, body_budget);
+        let body = body(message, budget.with_max(body_max));
         let used = budget.cost_of(&body) + budget.cost_of("\n\n");
-        let report_budget = TextBudget {
-            max: budget.max.saturating_sub(used),
-            ..budget
-        };
+        let report_budget = budget.with_max(budget.max.saturating_sub(used));
         Self {
             subject: subject(message),
             report: report_budget.truncate(&report),
@@ -179,10 +172,7 @@ impl ProblemGroup<'_> {
     /// Renders the group as a list item, with its start time and, unless it is resolved, its remedy.
     fn entry(&self, budget: &TextBudget, is_resolved: bool) -> String {
         // Limit each text, so that one problem cannot crowd out all others.
-        let budget = TextBudget {
-            max: budget.max / 4,
-            ..*budget
-        };
+        let budget = budget.with_max(budget.max / 4);
         let mut entry = format!("• {}", budget.truncate(&self.headline(budget.subjects_max)));
         if let Some(since) = date(self.since) {
             let began = if is_resolved { "started" } else { "since" };
@@ -258,15 +248,9 @@ fn body(message: &Message, budget: TextBudget) -> String {
     } else {
         lists_max / 4
     };
-    let new_budget = TextBudget {
-        max: lists_max - reserved,
-        ..budget
-    };
+    let new_budget = budget.with_max(lists_max - reserved);
     let mut text = section(&message.new, new_budget, false);
-    let resolved_budget = TextBudget {
-        max: lists_max.saturating_sub(budget.cost_of(&text)),
-        ..budget
-    };
+    let resolved_budget = budget.with_max(lists_max.saturating_sub(budget.cost_of(&text)));
     text.push_str(&section(&message.solved, resolved_budget, true));
     text.push_str(&footer);
     text.trim().to_owned()
