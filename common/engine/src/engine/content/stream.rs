@@ -15,12 +15,15 @@ use crate::{
     error::{AgentError, Result},
     selection::{ROOTS_MAX, postgres::RelationPages},
 };
-use holdfast_core::{Clock as _, SystemClock, limits::SEGMENT_LEN};
+use holdfast_core::{ChunkId, Clock as _, SystemClock, limits::SEGMENT_LEN};
 use holdfast_repo::{Content, DirBuilder, Entry, EntryKind, RootTree, Strategy, Timestamp, VaultKeys};
 use std::{io::Read, path::Path, sync::Arc, time::Duration};
 
 /// How often a producer checks whether other workers have stored the last pieces of a file.
 const PIECE_POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// Small files are stored in batches of at most this size and count, each with one deduplication lookup.
+const BATCH_BYTES: usize = 1 << 20;
+const BATCH_FILES: usize = 256;
 
 /// Writes the streams of a snapshot. It runs on a worker thread and may block.
 pub type StreamProducer = Box<dyn FnOnce(&mut StreamWriter<'_>) -> Result<()> + Send>;
@@ -103,6 +106,22 @@ impl StreamWriter<'_> {
             relation: None,
         };
         self.read_into(&file, &options, file_entry(0), &mut input)
+    }
+
+    /// Stores a batch of small files, and empties it.
+    pub(crate) fn store_batch(&mut self, batch: &mut Vec<(ChunkId, Vec<u8>)>) -> Result<()> {
+        let chunks: Vec<_> = batch.iter().map(|(id, bytes)| (*id, &bytes[..])).collect();
+        self.sink.store_chunks(self.shared, &chunks)?;
+        batch.clear();
+        Ok(())
+    }
+
+    pub(crate) fn store_batch_if_full(&mut self, batch: &mut Vec<(ChunkId, Vec<u8>)>) -> Result<()> {
+        let batch_bytes: usize = batch.iter().map(|(_, bytes)| bytes.len()).sum();
+        if batch.len() >= BATCH_FILES || batch_bytes >= BATCH_BYTES {
+            self.store_batch(batch)?;
+        }
+        Ok(())
     }
 
     /// Adds an entry to a directory, and stores the nodes that this completes.

@@ -17,9 +17,6 @@ use std::{collections::BTreeMap, ffi::OsStr, io::Read, os::unix::ffi::OsStrExt a
 /// Maximum number of entries in the directories that are open at once. Entries arrive unsorted, so those of a directory
 /// stay in memory until it is complete. Each takes about 300 bytes.
 const OPEN_ENTRIES_MAX: usize = 1_000_000;
-/// Small files are stored in batches of at most this size and count, each with one deduplication lookup.
-const BATCH_BYTES: usize = 1 << 20;
-const BATCH_FILES: usize = 256;
 
 /// The metadata of a received file or directory.
 #[derive(Debug, Clone, Copy, Default)]
@@ -133,17 +130,13 @@ impl ReceivedTree {
         };
         // A directory listing can name a file twice if it is replaced meanwhile. The later version wins.
         self.innermost().entries.insert(name.to_vec(), child);
-        let batch_bytes: usize = self.batch.iter().map(|(_, bytes)| bytes.len()).sum();
-        if self.batch.len() >= BATCH_FILES || batch_bytes >= BATCH_BYTES {
-            self.store_batch(streams)?;
-        }
-        Ok(())
+        streams.store_batch_if_full(&mut self.batch)
     }
 
     /// Stores all directories below the top, and releases their memory. The tree can still be extended at the top.
     pub fn close_directories(&mut self, streams: &mut StreamWriter<'_>) -> Result<()> {
         self.close_to_depth(streams, 0)?;
-        self.store_batch(streams)
+        streams.store_batch(&mut self.batch)
     }
 
     /// Whether the top directory has a file with this name.
@@ -200,13 +193,6 @@ impl ReceivedTree {
     /// Looks a name up in the previous version of the innermost directory.
     fn previous_entry(&mut self, streams: &mut StreamWriter<'_>, name: &[u8]) -> Result<Option<Entry>> {
         ParentEntries::new(self.innermost().previous).take(streams.shared, streams.sink, name)
-    }
-
-    fn store_batch(&mut self, streams: &mut StreamWriter<'_>) -> Result<()> {
-        let chunks: Vec<_> = self.batch.iter().map(|(id, bytes)| (*id, &bytes[..])).collect();
-        streams.sink.store_chunks(streams.shared, &chunks)?;
-        self.batch.clear();
-        Ok(())
     }
 }
 

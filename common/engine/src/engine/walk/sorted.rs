@@ -22,10 +22,6 @@ use holdfast_repo::{
 };
 use std::{io::Read, sync::Arc};
 
-/// Small files are stored in batches of at most this size and count, each with one deduplication lookup.
-const BATCH_BYTES: usize = 1 << 20;
-const BATCH_FILES: usize = 256;
-
 /// A cursor over a tree of the parent snapshot. It may run ahead of the [`SortedTree`] that replaces that tree.
 pub struct PreviousTree {
     top: ParentEntries,
@@ -197,16 +193,13 @@ impl SortedTree {
             entry.mtime = Timestamp { secs, nanos };
         }
         entry.attributes = Some(header.attributes);
-        let batch_bytes: usize = self.batch.iter().map(|(_, bytes)| bytes.len()).sum();
-        if self.batch.len() >= BATCH_FILES || batch_bytes >= BATCH_BYTES {
-            self.store_batch(streams)?;
-        }
+        streams.store_batch_if_full(&mut self.batch)?;
         self.push(streams, path, entry)
     }
 
     /// Adds the tree to the snapshot.
     pub fn finish(mut self, streams: &mut StreamWriter<'_>) -> Result<()> {
-        self.store_batch(streams)?;
+        streams.store_batch(&mut self.batch)?;
         self.enter(streams, None)?;
         let entry = self.top.store(streams)?;
         streams.add_tree(self.path, entry)
@@ -239,13 +232,6 @@ impl SortedTree {
 
     fn innermost(&mut self) -> &mut OpenDirectory {
         self.below.last_mut().unwrap_or(&mut self.top)
-    }
-
-    fn store_batch(&mut self, streams: &mut StreamWriter<'_>) -> Result<()> {
-        let chunks: Vec<_> = self.batch.iter().map(|(id, bytes)| (*id, &bytes[..])).collect();
-        streams.sink.store_chunks(streams.shared, &chunks)?;
-        self.batch.clear();
-        Ok(())
     }
 }
 
