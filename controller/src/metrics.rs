@@ -75,12 +75,7 @@ impl Gauges {
         let view = self.catalog.view();
         let jobs = view.active_jobs(None)?;
         let running = jobs.iter().filter(|job| job.state == JobState::Running).count();
-        let (mut packs, mut bytes) = (0, 0);
-        for vault in view.vaults()? {
-            let used = view.vault_use(vault.id)?;
-            packs += used.packs;
-            bytes += used.bytes;
-        }
+        let (packs, bytes) = view.pack_totals()?;
         let mut gauges = vec![
             Gauge::unlabelled(
                 "catalog_applied_index",

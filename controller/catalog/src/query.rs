@@ -182,6 +182,17 @@ pub trait Queries: Read + Sized {
         Ok(self.record(&keys::vault_use(id))?.unwrap_or_default())
     }
 
+    /// The number and total size of all packs.
+    fn pack_totals(&self) -> Result<(u64, u64)> {
+        let (mut packs, mut bytes) = (0, 0);
+        for vault in self.vaults()? {
+            let used = self.vault_use(vault.id)?;
+            packs += used.packs;
+            bytes += used.bytes;
+        }
+        Ok((packs, bytes))
+    }
+
     fn agent(&self, name: &Name) -> Result<Option<Agent>> {
         self.record(&keys::agent(name))
     }

@@ -2,7 +2,7 @@
 //! verification.
 
 use crate::{
-    catalog::{Actor, CatalogView, Queries as _, primary::PrimaryBucket},
+    catalog::{Actor, Queries as _, model, primary::PrimaryBucket},
     error::{Error, Result},
     index::ChunkIndex,
     raft::Catalog,
@@ -63,22 +63,14 @@ impl Maintenance for StoreMaintenance {
             Ok(status) => vec![status],
             Err(error) => {
                 tracing::warn!(%error, "cannot read the store's state");
-                let id = self.store.id().as_bytes().to_vec().into();
                 let stores = self.catalog.view().stores().unwrap_or_default();
-                let record = stores.into_iter().find(|record| record.id == self.store.id());
                 vec![v1::StoreStatus {
-                    id,
-                    site: record
-                        .as_ref()
-                        .map(|record| record.site.to_string())
-                        .unwrap_or_default(),
-                    location: record.map(|record| record.path).unwrap_or_default(),
                     state: match error {
                         Error::Store(StoreError::NotWritable { .. }) => "not writable",
                         _ => "unreachable",
                     }
                     .into(),
-                    ..v1::StoreStatus::default()
+                    ..self.identity(stores)
                 }]
             }
         }
@@ -192,18 +184,9 @@ impl StoreMaintenance {
         let space = self.store.space().await?;
         let reserve = self.ingest.reserve_of(space.total);
         let view = self.catalog.view();
-        let record = view
-            .stores()?
-            .into_iter()
-            .find(|record| record.id == self.store.id());
-        let (packs, pack_bytes) = usage(&view)?;
+        let stores = view.stores()?;
+        let (packs, pack_bytes) = view.pack_totals()?;
         Ok(v1::StoreStatus {
-            id: self.store.id().as_bytes().to_vec().into(),
-            site: record
-                .as_ref()
-                .map(|record| record.site.to_string())
-                .unwrap_or_default(),
-            location: record.map(|record| record.path).unwrap_or_default(),
             state: if is_in_reserve(space.free, reserve) {
                 "reserve"
             } else {
@@ -215,14 +198,27 @@ impl StoreMaintenance {
             free_bytes: space.free,
             total_bytes: space.total,
             reserve_bytes: reserve,
-            ..v1::StoreStatus::default()
+            ..self.identity(stores)
         })
+    }
+
+    /// A status with only the ID, site and location of this node's store.
+    fn identity(&self, stores: Vec<model::Store>) -> v1::StoreStatus {
+        let record = stores.into_iter().find(|record| record.id == self.store.id());
+        let place = record.map(|record| (record.site.to_string(), record.path));
+        let (site, location) = place.unwrap_or_default();
+        v1::StoreStatus {
+            id: self.store.id().as_bytes().to_vec().into(),
+            site,
+            location,
+            ..v1::StoreStatus::default()
+        }
     }
 
     /// The state and usage of a primary bucket, which belongs to no site of the controllers.
     async fn bucket_status(&self, record: PrimaryBucket) -> v1::StoreStatus {
         let problem = self.store.space().await.err();
-        let (packs, pack_bytes) = usage(&self.catalog.view()).unwrap_or_default();
+        let (packs, pack_bytes) = self.catalog.view().pack_totals().unwrap_or_default();
         v1::StoreStatus {
             id: record.address.id.as_bytes().to_vec().into(),
             site: "bucket".into(),
@@ -235,15 +231,4 @@ impl StoreMaintenance {
             ..v1::StoreStatus::default()
         }
     }
-}
-
-/// The number and total size of all packs.
-fn usage(view: &CatalogView) -> Result<(u64, u64)> {
-    let (mut packs, mut bytes) = (0, 0);
-    for vault in view.vaults()? {
-        let used = view.vault_use(vault.id)?;
-        packs += used.packs;
-        bytes += used.bytes;
-    }
-    Ok((packs, bytes))
 }
