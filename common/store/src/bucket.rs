@@ -253,10 +253,10 @@ async fn require_empty(client: &Client) -> Result<(), StoreError> {
         .map(|object| &object.name)
         .find(|name| !name.is_empty())
     {
-        return Err(StoreError::Conflict {
-            path: client.location.clone().into(),
-            reason: format!("it already contains {name:?}; a new store needs an empty prefix"),
-        });
+        return Err(StoreError::conflict(
+            &client.location,
+            format!("it already contains {name:?}; a new store needs an empty prefix"),
+        ));
     }
     Ok(())
 }

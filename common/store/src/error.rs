@@ -124,6 +124,16 @@ pub enum StoreError {
 }
 
 impl StoreError {
+    pub(crate) fn offline(path: impl Into<PathBuf>, reason: impl Into<String>) -> Self {
+        let (path, reason) = (path.into(), reason.into());
+        Self::Offline { path, reason }
+    }
+
+    pub(crate) fn conflict(path: impl Into<PathBuf>, reason: impl Into<String>) -> Self {
+        let (path, reason) = (path.into(), reason.into());
+        Self::Conflict { path, reason }
+    }
+
     /// Whether the operating system denied permission.
     #[must_use]
     pub fn is_denied(&self) -> bool {

@@ -127,10 +127,8 @@ pub(crate) fn parse_marker(path: &Path, file: impl io::Read) -> Result<StoreId, 
     let mut text = String::new();
     io::Read::read_to_string(&mut io::Read::take(file, MARKER_MAX), &mut text)
         .map_err(|e| StoreError::io("reading the marker", path.join(MARKER), e))?;
-    let parsed: Marker = toml::from_str(&text).map_err(|e| StoreError::Offline {
-        path: path.to_owned(),
-        reason: format!("its {MARKER} cannot be read ({})", e.message()),
-    })?;
+    let parsed: Marker = toml::from_str(&text)
+        .map_err(|e| StoreError::offline(path, format!("its {MARKER} cannot be read ({})", e.message())))?;
     if parsed.version != VERSION {
         return Err(StoreError::Version {
             path: path.to_owned(),

@@ -225,10 +225,7 @@ impl Server {
             tokio::task::spawn_blocking(move || Access::load(&text, &credentials, checks_permissions))
                 .await
                 .map_err(|_| StoreError::Worker("reading credentials"))?
-                .map_err(|reason| StoreError::Conflict {
-                    path: location.into(),
-                    reason,
-                })?;
+                .map_err(|reason| StoreError::conflict(location, reason))?;
         Ok(Self {
             location: location.into(),
             access: Arc::new(access),

@@ -200,10 +200,7 @@ impl<'r> Reader<'r> {
     }
 
     fn add_gap(&mut self, subject: &str, reason: String) {
-        self.summary.gaps.push(Gap {
-            subject: escape(subject),
-            reason,
-        });
+        self.summary.gaps.push(Gap::new(escape(subject), reason));
     }
 
     fn note_once(&mut self, note: &str) {

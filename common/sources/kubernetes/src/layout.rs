@@ -55,6 +55,14 @@ pub struct Gap {
     pub reason: String,
 }
 
+impl Gap {
+    /// Records why `subject` could not be read.
+    #[must_use]
+    pub fn new(subject: String, reason: String) -> Self {
+        Self { subject, reason }
+    }
+}
+
 /// What a snapshot records about its claims.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Records {

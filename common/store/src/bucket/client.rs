@@ -74,10 +74,7 @@ impl Client {
     ) -> Result<Self, StoreError> {
         let location = location.to_owned();
         let task = tokio::task::spawn_blocking(move || {
-            let unusable = |reason| StoreError::Conflict {
-                path: location.clone().into(),
-                reason,
-            };
+            let unusable = |reason: String| StoreError::conflict(&location, reason);
             let access = Access::load(&location, &credentials).map_err(unusable)?;
             if checks_permissions
                 && let CredentialSource::File(path) = &credentials

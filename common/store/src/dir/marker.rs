@@ -67,10 +67,7 @@ pub(super) fn open(path: &Path) -> Result<(StoreId, Lock), StoreError> {
 
 fn open_error(path: &Path, error: io::Error) -> StoreError {
     match error.kind() {
-        io::ErrorKind::NotFound => StoreError::Offline {
-            path: path.to_owned(),
-            reason: format!("it has no {MARKER}"),
-        },
+        io::ErrorKind::NotFound => StoreError::offline(path, format!("it has no {MARKER}")),
         _ => StoreError::io("opening the marker", path.join(MARKER), error),
     }
 }
@@ -122,10 +119,7 @@ fn lock(path: &Path, marker: &File) -> Result<Option<File>, StoreError> {
 
 fn flock(path: &Path, file: &File, operation: rustix::fs::FlockOperation) -> Result<(), StoreError> {
     use rustix::io::Errno;
-    let conflict = |reason: &str| StoreError::Conflict {
-        path: path.to_owned(),
-        reason: reason.into(),
-    };
+    let conflict = |reason: &str| StoreError::conflict(path, reason);
     match rustix::fs::flock(file, operation) {
         Ok(()) => Ok(()),
         // SMB servers return `EACCES`.

@@ -76,19 +76,15 @@ impl Paths {
         if self.root.join(MARKER).is_file() {
             return Ok(());
         }
-        Err(StoreError::Offline {
-            path: self.root.clone(),
-            reason: format!("its {MARKER} is missing"),
-        })
+        Err(StoreError::offline(
+            &self.root,
+            format!("its {MARKER} is missing"),
+        ))
     }
 
     pub(super) fn check_writable(&self) -> Result<(), StoreError> {
         if self.read_only {
-            let reason = "it was opened read-only".into();
-            return Err(StoreError::Conflict {
-                path: self.root.clone(),
-                reason,
-            });
+            return Err(StoreError::conflict(&self.root, "it was opened read-only"));
         }
         if self.poisoned.load(Ordering::SeqCst) {
             return Err(StoreError::Poisoned {

@@ -60,10 +60,9 @@ impl DirUpload {
                     .open(&path)
             })
             .map_err(|e| match e.kind() {
-                io::ErrorKind::NotFound => StoreError::Offline {
-                    path: paths.root.clone(),
-                    reason: format!("its {TMP} directory is missing"),
-                },
+                io::ErrorKind::NotFound => {
+                    StoreError::offline(&paths.root, format!("its {TMP} directory is missing"))
+                }
                 _ => StoreError::io(OPERATION, &path, e),
             })?;
         let root = paths.root.clone();

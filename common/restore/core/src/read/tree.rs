@@ -35,6 +35,12 @@ pub struct TreeEntry {
     pub entry: Entry,
 }
 
+impl TreeEntry {
+    fn new(path: Vec<u8>, entry: Entry) -> Self {
+        Self { path, entry }
+    }
+}
+
 /// Opens a root object, after verifying its signature and MAC.
 ///
 /// # Errors
@@ -133,10 +139,7 @@ impl Snapshot {
         let mut entries = Vec::new();
         // A directory's top node is at level 1.
         ordered::entries(opener, node, 1, &mut |entry| {
-            entries.push(TreeEntry {
-                path: join_path(&found.path, &entry.name),
-                entry,
-            });
+            entries.push(TreeEntry::new(join_path(&found.path, &entry.name), entry));
         })?;
         Ok(entries)
     }

@@ -206,10 +206,7 @@ impl Survey {
                 let assigned = match found.and_then(|found| assign(&found, &users, &covered)) {
                     Ok(assigned) => assigned,
                     Err(reason) => {
-                        survey.gaps.push(Gap {
-                            subject: name,
-                            reason,
-                        });
+                        survey.gaps.push(Gap::new(name, reason));
                         continue;
                     }
                 };
@@ -231,10 +228,7 @@ impl Survey {
                         "it or its Pod appeared on node {} during this run, so that node's snapshot may lack it; run the group again",
                         escape(assigned.node)
                     );
-                    survey.gaps.push(Gap {
-                        subject: name,
-                        reason,
-                    });
+                    survey.gaps.push(Gap::new(name, reason));
                     continue;
                 }
                 let record = Record {

@@ -56,6 +56,16 @@ struct Finding {
     snapshots: Vec<SnapshotId>,
 }
 
+impl Finding {
+    fn new(object: String, problem: String, snapshots: Vec<SnapshotId>) -> Self {
+        Self {
+            object,
+            problem,
+            snapshots,
+        }
+    }
+}
+
 impl Report {
     /// Whether every finding is about a missing key epoch. Findings carry their cause only as text.
     fn lacks_only_keys(&self) -> bool {
@@ -87,11 +97,7 @@ impl Report {
         self.chunk_bytes += result.bytes;
         let listed = result.findings.listed.len() as u64;
         for Problem { path, reason, .. } in result.findings.listed {
-            let finding = Finding {
-                object: describe_path(&shown(&path)),
-                problem: reason,
-                snapshots: snapshots.to_vec(),
-            };
+            let finding = Finding::new(describe_path(&shown(&path)), reason, snapshots.to_vec());
             self.add(finding, format);
         }
         self.findings_count += result.findings.count.saturating_sub(listed);
@@ -212,14 +218,7 @@ async fn verify_stores(
                 snapshots,
             })) => {
                 let snapshots = snapshots.iter().map(|raw| id(raw)).collect::<Result<_>>()?;
-                report.add(
-                    Finding {
-                        object,
-                        problem,
-                        snapshots,
-                    },
-                    format,
-                );
+                report.add(Finding::new(object, problem, snapshots), format);
             }
             Some(Body::Summary(found)) => summary = Some(found),
             None => {}
@@ -277,14 +276,7 @@ async fn verify_snapshots(
             match outcome {
                 Err(fault) if affects_only_one_object(&fault) => {
                     let object = format!("snapshot {} of {}", row.id, row.source);
-                    report.add(
-                        Finding {
-                            object,
-                            problem: fault.message,
-                            snapshots: vec![row.id],
-                        },
-                        format,
-                    );
+                    report.add(Finding::new(object, fault.message, vec![row.id]), format);
                 }
                 other => other?,
             }
@@ -361,11 +353,7 @@ async fn verify_journals(
                         .filter(|file| file.page == page_id)
                         .map(|file| file.name.as_str())
                         .collect();
-                    let finding = Finding {
-                        object: describe_path(&names.join(" ")),
-                        problem: fault.message,
-                        snapshots: Vec::new(),
-                    };
+                    let finding = Finding::new(describe_path(&names.join(" ")), fault.message, Vec::new());
                     report.add(finding, format);
                 }
                 Err(fault) => return Err(fault),

@@ -302,10 +302,7 @@ fn compare_entries(
     let kinds = (before.kind.clone(), after.kind.clone());
     if change.kind && matches!(kinds, (EntryKind::Dir { .. }, _) | (_, EntryKind::Dir { .. })) {
         // The directory's children are added or removed with it.
-        let entry = |entry| TreeEntry {
-            path: path.clone(),
-            entry,
-        };
+        let entry = |entry| TreeEntry::new(path.clone(), entry);
         found.push(Pending::Subtree(entry(before), Side::Before));
         found.push(Pending::Subtree(entry(after), Side::After));
         return;

@@ -90,12 +90,7 @@ pub fn walk(
                     frame.prefetched = opener.fetch(std::iter::once(node).chain(siblings))?;
                 }
                 let depth = frame.depth + 1;
-                if visit(TreeEntry {
-                    path: path.clone(),
-                    entry,
-                })
-                .is_break()
-                {
+                if visit(TreeEntry::new(path.clone(), entry)).is_break() {
                     return Ok(ControlFlow::Break(()));
                 }
                 match node {

@@ -43,10 +43,9 @@ impl Snapshot {
                         .map_err(|error| error.at(&path))?,
                     _ => 0,
                 };
-                let entries = entries.into_iter().map(|entry| TreeEntry {
-                    path: join_path(&found.path, &entry.name),
-                    entry,
-                });
+                let entries = entries
+                    .into_iter()
+                    .map(|entry| TreeEntry::new(join_path(&found.path, &entry.name), entry));
                 Ok(DirPage {
                     entries: entries.collect(),
                     total,

@@ -73,10 +73,7 @@ impl Snapshot {
         let found = self.find(opener, path)?;
         let tree = self.root.sealed.trees[found.tree].path.clone();
         let path = found.below.iter().fold(tree, |path, name| join_path(&path, name));
-        Ok(TreeEntry {
-            path,
-            entry: found.entry,
-        })
+        Ok(TreeEntry::new(path, found.entry))
     }
 
     /// The trees at or below a path.
@@ -85,10 +82,7 @@ impl Snapshot {
         let trees = self.root.sealed.trees.iter();
         trees
             .filter(|tree| names(&tree.path).starts_with(&components))
-            .map(|tree| TreeEntry {
-                path: tree.path.clone(),
-                entry: tree.entry.clone(),
-            })
+            .map(|tree| TreeEntry::new(tree.path.clone(), tree.entry.clone()))
             .collect()
     }
 }

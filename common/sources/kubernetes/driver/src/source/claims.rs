@@ -88,10 +88,7 @@ impl Claims {
                 Ok(directory) => found.push((claim, directory)),
                 Err(reason) => {
                     survey.records.claims.remove(&claim.name);
-                    survey.gaps.push(Gap {
-                        subject: claim.name,
-                        reason,
-                    });
+                    survey.gaps.push(Gap::new(claim.name, reason));
                 }
             }
         }

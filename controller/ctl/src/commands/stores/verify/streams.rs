@@ -35,11 +35,7 @@ pub(super) async fn check(
             Err(error) => return Err(error),
         };
         for problem in problems {
-            let finding = Finding {
-                object: format!("journal of {source}"),
-                problem,
-                snapshots: Vec::new(),
-            };
+            let finding = Finding::new(format!("journal of {source}"), problem, Vec::new());
             report.add(finding, format);
         }
     }
