@@ -66,7 +66,7 @@ pub use read::{
     tree::{Change, Difference, DirPage, Snapshot, TreeEntry, compare, open_root},
     verify::{Verifier, VerifyReport},
 };
-pub use report::{OwnerInDoubt, Problems, RestoreReport};
+pub use report::{OwnerInDoubt, Problems, RestoreReport, list_first};
 pub use time::{exact_time, timestamp};
 
 /// Result with [`RestoreError`].

@@ -9,6 +9,16 @@ use std::{
     sync::atomic::{AtomicU64, Ordering::Relaxed},
 };
 
+/// Joins the first `max` items with commas, and counts the rest.
+#[must_use]
+pub fn list_first(items: &[String], max: usize) -> String {
+    let listed = items[..items.len().min(max)].join(", ");
+    match items.len().saturating_sub(max) {
+        0 => listed,
+        more => format!("{listed} and {more} more"),
+    }
+}
+
 impl From<Problem> for v1::Problem {
     fn from(problem: Problem) -> Self {
         Self {

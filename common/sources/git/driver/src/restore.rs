@@ -221,11 +221,7 @@ fn describe(repository: &Repository, problem: impl std::fmt::Display) -> String 
 
 /// Joins the first items with commas, and counts the rest.
 fn list(items: &[String]) -> String {
-    let listed = items[..items.len().min(LISTED_FAILURES_MAX)].join(", ");
-    match items.len().saturating_sub(LISTED_FAILURES_MAX) {
-        0 => listed,
-        more => format!("{listed} and {more} more"),
-    }
+    holdfast_restore_core::list_first(items, LISTED_FAILURES_MAX)
 }
 
 fn count_of_repositories(count: usize) -> String {

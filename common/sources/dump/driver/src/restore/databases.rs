@@ -9,7 +9,7 @@ use holdfast_dump::{
     roles, side_effects,
 };
 use holdfast_restore_core::{
-    Result,
+    Result, list_first,
     restorer::{Report, RestoreJob},
 };
 
@@ -201,7 +201,7 @@ fn plan_roles(
         if !not_applied.is_empty() {
             let mut note = format!(
                 "existing roles are not changed, and the target lacks {}",
-                format_list(&not_applied)
+                list_first(&not_applied, LISTED_MAX)
             );
             if dump.is_stored() {
                 note += &format!("; see {GLOBALS_PATH} in the snapshot");
@@ -214,7 +214,7 @@ fn plan_roles(
             notes.push(format!(
                 "the target lacks roles of the source ({}), and the restore fails if the database refers to one; \
                  create them, or use --globals or --no-owner",
-                format_list(&missing)
+                list_first(&missing, LISTED_MAX)
             ));
         }
     }
@@ -225,21 +225,13 @@ fn plan_roles(
 fn describe_progress(names: &[String], failed: usize) -> String {
     let mut text = String::new();
     if failed > 0 {
-        text += &format!("; already restored: {}", format_list(&names[..failed]));
+        text += &format!("; already restored: {}", list_first(&names[..failed], LISTED_MAX));
     }
     if failed + 1 < names.len() {
-        let rest = format_list(&names[failed + 1..]);
+        let rest = list_first(&names[failed + 1..], LISTED_MAX);
         text += &format!("; not attempted: {rest} (restore each with --database)");
     }
     text
-}
-
-fn format_list(items: &[String]) -> String {
-    let first = items[..items.len().min(LISTED_MAX)].join(", ");
-    match items.len().saturating_sub(LISTED_MAX) {
-        0 => first,
-        more => format!("{first} and {more} more"),
-    }
 }
 
 fn check_extensions(client: &Client, source: &Database) -> Result<()> {
@@ -253,7 +245,7 @@ fn check_extensions(client: &Client, source: &Database) -> Result<()> {
     let message = format!(
         "database {:?} has extensions that the target lacks ({}); install them on the target; {MANUAL_RESTORE}",
         source.name,
-        format_list(&missing)
+        list_first(&missing, LISTED_MAX)
     );
     Err(DumpError::unsupported(message).into())
 }

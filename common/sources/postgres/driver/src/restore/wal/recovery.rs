@@ -482,7 +482,7 @@ fn format_missing(missing: &[SegmentRun], plan: &WalPlan) -> String {
     let name = |timeline, number| {
         Segment::new(timeline, number, size).map_or_else(String::new, |segment| segment.to_string())
     };
-    let runs = missing.iter().take(LISTED_RUNS_MAX).map(|run| {
+    let runs = missing.iter().map(|run| {
         if run.first == run.last {
             name(run.timeline, run.first)
         } else {
@@ -493,11 +493,7 @@ fn format_missing(missing: &[SegmentRun], plan: &WalPlan) -> String {
             )
         }
     });
-    let mut text = runs.collect::<Vec<_>>().join(", ");
-    if missing.len() > LISTED_RUNS_MAX {
-        text.push_str(&format!(" and {} more", missing.len() - LISTED_RUNS_MAX));
-    }
-    text
+    holdfast_restore_core::list_first(&runs.collect::<Vec<_>>(), LISTED_RUNS_MAX)
 }
 
 /// The segments on the path that the backup does not contain, whether or not they are archived.
