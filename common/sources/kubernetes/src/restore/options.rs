@@ -78,7 +78,7 @@ impl Options {
         let included = self.resources.iter().map(|filter| split_filter(filter).0);
         included
             .chain(self.exclude_resources.iter().map(String::as_str))
-            .try_for_each(|pattern| check_pattern(pattern))
+            .try_for_each(check_pattern)
     }
 
     /// Adds the settings of the target cluster's section, which the options override.

@@ -41,7 +41,7 @@ impl Redis {
 
     async fn backup(&self, context: &JobContext, source: &SourceRef) -> Result<Backup> {
         context.state.membership.check_owns(source)?;
-        self.0.check().map_err(holdfast_redis::RedisError::from)?;
+        self.0.check()?;
         let instance = self.instance(context, source)?.clone();
         let cancel = Arc::clone(&context.cancel);
         Ok(Backup {
