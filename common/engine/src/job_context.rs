@@ -137,7 +137,7 @@ impl JobContext {
         self.trace.phase(phase.as_str());
     }
 
-    /// Starts the job's trace with [`JobTrace::begin`], under this agent's name.
+    /// Starts the job's trace under this agent's name.
     pub fn begin_trace(&self, span: &tracing::Span, offer: &JobOffer) {
         self.trace.begin(span, self.state.membership.name.as_str(), offer);
     }

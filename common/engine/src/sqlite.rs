@@ -101,7 +101,7 @@ pub(crate) fn copy(
 }
 
 /// Runs `PRAGMA integrity_check` on the database `name` in `dir`, which must not be in use, without changing it.
-/// `work_dir` is as for [`copy()`]. Blocks.
+/// `work_dir` is as for `copy`. Blocks.
 pub fn check(dir: BorrowedFd<'_>, name: &[u8], work_dir: &Path, cancel: &AtomicBool) -> Result<(), Failure> {
     let work_dir = WorkDir::create(work_dir)?;
     run_child("check", dir, name, work_dir.0, cancel)
