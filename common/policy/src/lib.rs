@@ -11,6 +11,7 @@ pub mod consistency;
 mod duration;
 mod error;
 mod file_loss;
+mod frequency;
 mod group;
 pub mod items;
 mod local_time;
@@ -27,6 +28,7 @@ mod surge;
 mod testing;
 mod timetable;
 mod window;
+mod wording;
 
 pub use adaptive::{Adaptive, Bounds, Interval, Sample};
 pub use anomaly::{
@@ -36,6 +38,7 @@ pub use compat::*;
 pub use duration::{format_duration, millis};
 pub use error::PolicyError;
 pub use file_loss::{FileCountBaseline, lost_most, most_bytes_remain};
+pub use frequency::is_as_frequent;
 pub use group::GroupDocument;
 pub use policy::{Keep, OnUnavailable, Policy, STANDARD};
 pub use priority::{Priority, admit};
@@ -46,3 +49,4 @@ pub use store::{STORED_CREDENTIALS, StoreDocument};
 pub use strength::{keeps_required_sites, keeps_schedule, retains_as_much};
 pub use surge::ChangeBaseline;
 pub use timetable::{Missed, Progress, Run, Timetable};
+pub use wording::describe_schedule;

@@ -1,5 +1,13 @@
-//! A seeded random number generator for tests (`SplitMix64`; Steele, Lea and Flood, 2014).
+//! Policies and seeded random numbers for tests.
 
+use crate::Policy;
+
+/// Parses a policy that has these JSON fields besides its kind and name.
+pub fn policy(settings: &str) -> Policy {
+    Policy::from_json(&format!(r#"{{"kind":"Policy","name":"p",{settings}}}"#)).unwrap()
+}
+
+/// `SplitMix64` (Steele, Lea and Flood, 2014).
 pub struct Rng(u64);
 
 impl Rng {

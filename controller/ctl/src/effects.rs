@@ -5,7 +5,7 @@ pub(crate) mod approval;
 
 use holdfast_core::Name;
 use holdfast_kind::document::{Narrowing, Setting};
-use holdfast_policy::{Policy, keeps_required_sites, keeps_schedule, retains_as_much};
+use holdfast_policy::{Policy, is_as_frequent, keeps_required_sites, keeps_schedule, retains_as_much};
 use serde_json::Value;
 use std::collections::BTreeSet;
 
@@ -182,7 +182,7 @@ pub(crate) fn of_policy(old: Option<&Policy>, new: Option<&Policy>) -> Vec<Strin
         new.filter(|new| starts_backups(new)),
     ) {
         (Some(_), None) => effects.push("backups are no longer scheduled".into()),
-        (Some(old), Some(new)) if !keeps_schedule(new, old) => {
+        (Some(old), Some(new)) if !keeps_schedule(new, old) && !is_as_frequent(new, old) => {
             effects.push("the schedule changes, so backups may be less frequent".into());
         }
         _ => {}

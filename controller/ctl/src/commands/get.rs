@@ -11,8 +11,8 @@ use crate::{
     error::{Result, fault, invalid, lift_display, not_found},
     output::{self, Format, Row},
     rows::{
-        AgentRow, JobRow, JournalDescription, MemberRow, ScheduleRow, SnapshotRow, StreamDescription,
-        TaskRow, TimelineRow, VaultRow,
+        AgentRow, JobRow, JournalDescription, MemberRow, PolicyRow, ScheduleRow, SnapshotRow,
+        StreamDescription, TaskRow, TimelineRow, VaultRow,
     },
     selector::resolve_id,
 };
@@ -153,17 +153,19 @@ impl Query<'_> {
 
     async fn schedule(&self, cluster: &Cluster, format: Format) -> Result<String> {
         let source = self.name.map(str::parse::<SourceRef>).transpose();
-        let source = source.map_err(lift_display)?.as_ref().map(wire_source);
-        let request = |after| v1::ListScheduleRequest {
-            source: source.clone(),
-            runs: 0,
-            after,
-        };
-        let found = cluster
-            .list(Control::list_schedule, request, |page| (page.sources, page.next))
-            .await?;
-        let rows = found.into_iter().map(ScheduleRow::try_from);
-        output::rows(&rows.collect::<Result<Vec<_>>>()?, format)
+        let source = source.map_err(lift_display)?;
+        let mut rows = schedule_rows(cluster, source.as_ref()).await?;
+        if matches!(format, Format::Table | Format::Wide) {
+            let policies = apply::policies(cluster).await?;
+            // The state of a source without a next run explains what it waits for.
+            for row in rows.iter_mut().filter(|row| row.next_millis > 0) {
+                let policy = policies
+                    .iter()
+                    .find(|policy| row.policy.as_ref() == Some(&policy.name));
+                row.in_words = policy.map(PolicyRow::schedule_in_words);
+            }
+        }
+        output::rows(&rows, format)
     }
 
     /// Formats the content of a journal: its files for WAL, and otherwise the periods that its streams cover.
@@ -258,6 +260,19 @@ pub(crate) async fn agents(cluster: &Cluster) -> Result<Vec<AgentRow>> {
         .list(Control::list_agents, request, |page| (page.agents, page.next))
         .await?;
     found.into_iter().map(AgentRow::try_from).collect()
+}
+
+/// The upcoming backups of one source, or of all.
+pub(super) async fn schedule_rows(cluster: &Cluster, source: Option<&SourceRef>) -> Result<Vec<ScheduleRow>> {
+    let request = |after| v1::ListScheduleRequest {
+        source: source.map(wire_source),
+        runs: 0,
+        after,
+    };
+    let found = cluster
+        .list(Control::list_schedule, request, |page| (page.sources, page.next))
+        .await?;
+    found.into_iter().map(ScheduleRow::try_from).collect()
 }
 
 pub(super) async fn vaults(cluster: &Cluster) -> Result<Vec<VaultRow>> {

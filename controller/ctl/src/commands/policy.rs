@@ -1,5 +1,7 @@
 //! `policy set`: changes the named fields of a policy, and assigns it to sources.
 
+mod summary;
+
 use super::apply::{self, ChangeSet, NO_POLICY};
 use crate::{
     cli::settings::SetPolicyArgs,
@@ -15,9 +17,11 @@ use std::collections::BTreeSet;
 pub(crate) async fn set(cluster: &Cluster, args: &SetPolicyArgs) -> Result<()> {
     let has_edits = is_given(&given_fields(args)) || !args.unset.is_empty();
     let mut set = ChangeSet::default();
+    let mut edited = None;
     if args.name.as_str() != NO_POLICY {
+        edited = edited_policy(cluster, args, has_edits).await?;
         set.documents
-            .extend(policy_document(cluster, args, has_edits).await?);
+            .extend(edited.clone().map(Box::new).map(Document::Policy));
     } else if has_edits {
         return Err(invalid(
             "`none` stands for no policy and has no settings; use it only with --source",
@@ -42,7 +46,12 @@ pub(crate) async fn set(cluster: &Cluster, args: &SetPolicyArgs) -> Result<()> {
         return Err(invalid("no change was specified")
             .with_hint("name a setting, such as --keep-daily 30, or a --source"));
     }
-    apply::submit(cluster, &set, args.change).await
+    apply::submit(cluster, &set, args.change).await?;
+    // The change has taken effect, so the command must not fail now.
+    if let Err(fault) = summary::print(cluster, args, edited).await {
+        message!("warning: cannot describe the policy: {fault}");
+    }
+    Ok(())
 }
 
 /// Copies the values that are not null from the object `given` into the object `document`.
@@ -64,23 +73,14 @@ fn is_given(value: &Value) -> bool {
 }
 
 /// Returns the policy to apply, or `None` if it exists and is not edited.
-async fn policy_document(
-    cluster: &Cluster,
-    args: &SetPolicyArgs,
-    has_edits: bool,
-) -> Result<Option<Document>> {
+async fn edited_policy(cluster: &Cluster, args: &SetPolicyArgs, has_edits: bool) -> Result<Option<Policy>> {
     let (rows, name) = (apply::policies(cluster).await?, &args.name);
     let find = |name: &str| rows.iter().find(|row| row.name == name);
     let base = match (find(name.as_str()), find(STANDARD)) {
         (Some(_), _) if !has_edits => return Ok(None),
         (Some(existing), _) => existing,
         // Starting from the default policy keeps the schedule and the copies of a source that is moved from it.
-        (None, Some(standard)) => {
-            message!(
-                "note: policy {name} is new, and applies only to the sources that --source names; the settings that you did not name are copied from policy {STANDARD}"
-            );
-            standard
-        }
+        (None, Some(standard)) => standard,
         (None, None) => {
             return Err(invalid(format!(
                 "policy {STANDARD} is not usable; see `holdfastctl status`"
@@ -89,7 +89,28 @@ async fn policy_document(
     };
     let base = Policy::from_json(&base.document_text).map_err(lift_display)?;
     let policy = edit(base, args).map_err(|error| invalid(format!("policy {name}: {}", error.message)))?;
-    Ok(Some(Document::Policy(Box::new(policy))))
+    if find(name.as_str()).is_none() {
+        message!("note: policy {name} is new, and applies only to the sources that --source names");
+        let document = serde_json::to_value(&policy).map_err(lift_display)?;
+        let inherited = not_given(&document, &given_fields(args), "");
+        if !inherited.is_empty() {
+            message!("note: copied from policy {STANDARD}: {}", inherited.join(", "));
+        }
+    }
+    Ok(Some(policy))
+}
+
+/// Lists the settings of `document` that `given` lacks, as in `keep.daily 14`.
+fn not_given(document: &Value, given: &Value, prefix: &str) -> Vec<String> {
+    let mut settings = Vec::new();
+    for (key, value) in document.as_object().into_iter().flatten() {
+        if value.is_object() {
+            settings.extend(not_given(value, &given[key], &format!("{prefix}{key}.")));
+        } else if given[key].is_null() && !matches!(key.as_str(), "kind" | "name") {
+            settings.push(format!("{prefix}{key} {value}").replace('"', ""));
+        }
+    }
+    settings
 }
 
 fn edit(mut base: Policy, args: &SetPolicyArgs) -> Result<Policy> {

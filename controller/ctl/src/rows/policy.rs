@@ -6,7 +6,8 @@ use crate::{
     output::{columns, count_of, short_time, time},
 };
 use holdfast_client::row;
-use holdfast_core::{SnapshotId, SourceRef};
+use holdfast_core::{SnapshotId, SourceRef, now, unix_millis};
+use holdfast_policy::Policy;
 use holdfast_proto::v1;
 use serde::Serialize;
 
@@ -17,7 +18,7 @@ row! {
         pub(crate) name: String,
         /// Number of sources that use the policy.
         sources: u64,
-        time_zone: String,
+        pub(crate) time_zone: String,
         /// Whether the policy is predefined and has never been applied by a user.
         pub(crate) built_in: bool = changed_at == 0,
         changed_at: Option<String>,
@@ -29,6 +30,24 @@ row! {
 }
 
 impl PolicyRow {
+    /// The parsed document; `None` if this version cannot read it.
+    pub(crate) fn policy(&self) -> Option<Policy> {
+        Policy::from_json(&self.document_text).ok()
+    }
+
+    /// When the policy starts backups, in words.
+    pub(crate) fn schedule_in_words(&self) -> String {
+        match self.policy() {
+            Some(policy) => policy.describe_schedule(&self.time_zone),
+            None => self.setting("schedule"),
+        }
+    }
+
+    /// The schedule's next start, without a source's delay within the spread.
+    pub(crate) fn next_start(&self) -> Option<u64> {
+        self.policy()?.next_start(&self.time_zone, unix_millis(now()))
+    }
+
     fn setting(&self, name: &str) -> String {
         match self.document.get(name) {
             None => "-".into(),
@@ -47,13 +66,11 @@ columns! {
 
     "NAME" => row.name,
     "SOURCES" => row.sources,
-    "SCHEDULE" => match row.document.get("adaptive") {
-        Some(_) => format!("adaptive: {}", row.setting("adaptive")),
-        None => row.setting("schedule"),
-    },
+    "SCHEDULE" => row.schedule_in_words(),
+    "NEXT" => short_time(row.next_start().unwrap_or_default()),
     "KEEP" => row.setting("keep"),
-    "TIME ZONE" => row.time_zone,
     wide:
+    "TIME ZONE" => row.time_zone,
     "CHANGED" => row.changed_at.clone().unwrap_or_else(|| "built in".into()),
 }
 
@@ -61,9 +78,9 @@ row! {
     /// The upcoming backups of a source.
     #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
     pub(crate) struct ScheduleRow {
-        source: SourceRef,
+        pub(crate) source: SourceRef,
         /// `None` if the source has no policy.
-        policy: Option<String>,
+        pub(crate) policy: Option<String>,
         time_zone: Option<String>,
         /// The start times of the next runs.
         next: Vec<String> = next.iter().copied().filter_map(time).collect(),
@@ -83,9 +100,12 @@ row! {
         /// A description of the current interval and its cause.
         interval_reason: Option<String>,
         #[serde(skip)]
-        next_millis: u64 = next.first().copied().unwrap_or_default(),
+        pub(crate) next_millis: u64 = next.first().copied().unwrap_or_default(),
         #[serde(skip)]
         last_complete_millis: u64 = whole_at,
+        /// The policy's schedule in words, which only the table shows.
+        #[serde(skip)]
+        pub(crate) in_words: Option<String> = None,
     }
     try_from v1::ScheduledSource { next, interval_ms }
 }
@@ -109,6 +129,7 @@ columns! {
     "LAST COMPLETE" => short_time(row.last_complete_millis),
     "NEXT" => short_time(row.next_millis),
     "STATE" => state,
+    "SCHEDULE" => or_dash(&row.in_words),
     wide:
     "PRIORITY" => or_dash(&row.priority),
 }
