@@ -22,7 +22,7 @@ use holdfast_core::{ErrorKind, Name};
 use holdfast_net::Fault;
 use host::{Host, LocalHost};
 use plan::Plan;
-use std::{fmt::Debug, path::PathBuf};
+use std::{fmt::Debug, io::IsTerminal as _, path::PathBuf};
 
 /// The data that one run of `protect` sets up. It is usually the arguments of a subcommand.
 #[async_trait(?Send)]
@@ -91,6 +91,13 @@ pub struct Options {
     /// The agent's configuration file.
     #[arg(long, global = true, default_value = DEFAULT_CONFIG)]
     pub config: PathBuf,
+}
+
+impl Options {
+    /// Whether the user can be asked a question.
+    pub fn may_ask(&self) -> bool {
+        !self.yes && !self.dry_run && std::io::stdin().is_terminal()
+    }
 }
 
 /// An error with the action that resolves it.

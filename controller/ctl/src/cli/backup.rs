@@ -6,7 +6,7 @@ use holdfast_core::{Name, SourceRef};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum BackupCommand {
-    /// Create a file source and back it up.
+    /// Create or extend a file source, and back it up.
     #[command(after_help = examples::BACKUP_CREATE)]
     Create(CreateBackupArgs),
     /// Back up a source or a group now.

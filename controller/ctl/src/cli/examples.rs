@@ -28,6 +28,7 @@ examples! {
     ]
     BACKUP_CREATE: [
         "holdfastctl backup create web1/uploads /srv/uploads --exclude '*.tmp'",
+        "holdfastctl backup create web1/uploads --add /srv/avatars",
     ]
     TOKEN_CREATE: [
         "holdfastctl token create web1 --out web1.token",
@@ -128,7 +129,8 @@ examples! {
     ]
     POLICY_SET: [
         "holdfastctl policy set standard --keep-daily 30 --dry-run",
-        "holdfastctl policy set often --schedule '@every 6h' --source web1/uploads",
+        "holdfastctl policy set often --schedule '@every 6h' --keep-within 2d \\",
+        "    --source web1/uploads",
     ]
     NOTIFY_ADD: [
         "holdfastctl notify add ops --webhook slack --url-file slack.url",

@@ -50,7 +50,7 @@ impl SetupArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct CreateBackupArgs {
-    /// Name of the new source, as AGENT/NAME.
+    /// Name of the source, as AGENT/NAME.
     pub(crate) source: SourceRef,
     /// Absolute paths of directories or files on the agent's host.
     #[arg(required = true, value_name = "PATH")]
@@ -58,6 +58,9 @@ pub(crate) struct CreateBackupArgs {
     /// Exclude files that match this gitignore-style pattern. May be repeated.
     #[arg(long, value_name = "PATTERN")]
     pub(crate) exclude: Vec<String>,
+    /// Add the paths and patterns to an existing source. To add only patterns, repeat one of its paths.
+    #[arg(long, conflicts_with = "policy")]
+    pub(crate) add: bool,
     /// Policy for later backups and retention, or `none` [default: standard].
     #[arg(long, value_name = "NAME")]
     pub(crate) policy: Option<Name>,

@@ -6,6 +6,7 @@ mod confirm;
 pub(crate) mod description;
 pub(crate) mod group;
 pub(super) mod on_agent;
+pub(crate) mod original;
 mod owners;
 mod postgres;
 mod postgres_report;
@@ -67,7 +68,7 @@ pub(crate) async fn run(cluster: &Cluster, mut address: Address, args: &mut Rest
     {
         by_kind::reject_repository(&args.git)?;
         args.server.reject_for_files()?;
-        return on_agent::run(cluster, &restore, &plan, args).await;
+        return on_agent::run(cluster, &restore, &plan, None, args).await;
     }
     let Planned { snapshot, method, .. } = plan(cluster, request.address, args).await?;
     let format = args.output.output;
@@ -83,7 +84,7 @@ pub(crate) async fn run(cluster: &Cluster, mut address: Address, args: &mut Rest
         }
         Work::Agent(restore) => {
             Origin::of(&snapshot, restore.agent.to_string()).print(format);
-            on_agent::run(cluster, restore, &prepared.plan, args).await
+            on_agent::run(cluster, restore, &prepared.plan, Some(&snapshot), args).await
         }
     };
     restored.map_err(|fault| with_spool_hint(fault, prepared.open_tail))

@@ -3,6 +3,7 @@
 use super::{
     host::{Host, LocalHost, real_path},
     plan::Plan,
+    record::Record,
     registrar::SourceData,
     selector, source, withdrawal,
 };
@@ -20,6 +21,18 @@ pub async fn plan<'a>(
     given: &[PathBuf],
     paths: &[PathBuf],
     describe: impl FnOnce(&mut Plan<'a>, Vec<String>) -> Result<SourceData>,
+) -> Result<Plan<'a>> {
+    plan_with(host, kind, given, paths, describe, |_, _| Ok(Vec::new())).await
+}
+
+/// As [`plan`], and also allows restores below the directories that `restore_targets` returns.
+pub async fn plan_with<'a>(
+    host: &'a Host,
+    kind: &str,
+    given: &[PathBuf],
+    paths: &[PathBuf],
+    describe: impl FnOnce(&mut Plan<'a>, Vec<String>) -> Result<SourceData>,
+    restore_targets: impl FnOnce(&mut Plan<'a>, &Record) -> Result<Vec<PathBuf>>,
 ) -> Result<Plan<'a>> {
     let mut roots = Vec::new();
     for path in paths {
@@ -47,10 +60,26 @@ pub async fn plan<'a>(
         ));
     }
     let data = describe(&mut plan, roots)?;
-    host.save(&mut plan, &record, None)?;
-    host.configure(&mut plan, &record, path_list("allow", paths)?)?;
+    let targets = restore_targets(&mut plan, &record)?;
+    configure(host, &mut plan, &record, &targets)?;
     source::register(host, &mut plan, &record, data).await?;
     Ok(plan)
+}
+
+/// Adds the steps that save `record`, and allow backups of its paths and restores below `restore_targets`. Both settings
+/// are written to the source's own file, which `--undo` removes.
+pub fn configure<'a>(
+    host: &'a Host,
+    plan: &mut Plan<'a>,
+    record: &Record,
+    restore_targets: &[PathBuf],
+) -> Result<()> {
+    let mut settings = path_list("allow", &record.paths)?;
+    if !restore_targets.is_empty() {
+        settings.extend(path_list("restore_targets", restore_targets)?);
+    }
+    host.save(plan, record, None)?;
+    host.configure(plan, record, settings)
 }
 
 /// Plans `--undo` for the source of `paths`, or for the only source of the kind if there are none.

@@ -6,7 +6,7 @@ use futures::future::LocalBoxFuture;
 use holdfast_core::{HasKind as _, escape_lines, report};
 use std::io::{BufRead as _, IsTerminal as _, Read as _, stdin};
 
-/// Maximum length of the answer to the confirmation prompt.
+/// Maximum length of the answer to a question.
 const ANSWER_MAX: u64 = 64;
 
 /// The steps and notes of one run.
@@ -103,15 +103,20 @@ pub fn is_confirmed(options: &Options) -> Result<bool> {
     Ok(!options.dry_run)
 }
 
+/// Asks a question on the terminal. Any answer but yes counts as no.
+pub fn ask(question: &str) -> bool {
+    report(&format!("{question} [y/N] "));
+    let mut answer = String::new();
+    let is_read = stdin().lock().take(ANSWER_MAX).read_line(&mut answer).is_ok();
+    is_read && matches!(answer.trim().to_lowercase().as_str(), "y" | "yes")
+}
+
 fn confirm() -> Result<()> {
     if !stdin().is_terminal() {
         let text = "nothing was changed, because there is no terminal to confirm the plan";
         return Err(invalid(text, "repeat the command with --yes"));
     }
-    report("\nContinue? [y/N] ");
-    let mut answer = String::new();
-    let is_read = stdin().lock().take(ANSWER_MAX).read_line(&mut answer).is_ok();
-    if is_read && matches!(answer.trim().to_lowercase().as_str(), "y" | "yes") {
+    if ask("\nContinue?") {
         return Ok(());
     }
     Err(AgentError::Interrupted("nothing was changed".into()))

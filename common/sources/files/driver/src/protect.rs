@@ -1,5 +1,8 @@
 //! Plans `protect files`.
 
+mod amend;
+mod in_place;
+
 use crate::KIND;
 use async_trait::async_trait;
 use clap::Args;
@@ -9,8 +12,9 @@ use holdfast_engine::{
     setup::protect::{
         Service,
         host::{Host, LocalHost},
-        paths,
+        invalid, paths,
         plan::Plan,
+        record::Record,
         registrar::SourceData,
     },
     watcher::try_watching,
@@ -22,7 +26,8 @@ use std::path::PathBuf;
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   holdfast-agent protect files /etc /srv/uploads --exclude '*.tmp'
-  holdfast-agent protect files /srv/uploads --on-change")]
+  holdfast-agent protect files /srv/uploads --on-change --allow-in-place
+  holdfast-agent protect files --name files --add /srv/avatars")]
 pub(crate) struct FilesArgs {
     /// Files and directories to back up.
     #[arg(value_name = "PATH")]
@@ -33,11 +38,23 @@ pub(crate) struct FilesArgs {
     /// Also back up within about a minute of each change.
     #[arg(long)]
     pub on_change: bool,
+    /// Let restores overwrite these directories, so that files can be put back. Without paths, applies to an existing
+    /// source.
+    #[arg(long)]
+    pub allow_in_place: bool,
+    /// Add the paths and patterns to an existing source. Prints a command for an administrator, and exits with 4 until
+    /// that has run.
+    #[arg(long, conflicts_with = "on_change")]
+    pub add: bool,
 }
 
 #[async_trait(?Send)]
 impl Service for FilesArgs {
     async fn plan<'a>(&self, host: &'a Host) -> Result<Plan<'a>> {
+        let describes_source = !self.paths.is_empty() || !self.exclude.is_empty() || self.on_change;
+        if self.add || (self.allow_in_place && !describes_source) {
+            return amend::plan(host, self);
+        }
         if self.paths.is_empty() {
             return Err(AgentError::Invalid(
                 "specify the files or directories to back up".into(),
@@ -45,10 +62,19 @@ impl Service for FilesArgs {
         }
         let paths = paths::normalized(&self.paths);
         let describe = |plan: &mut Plan<'a>, roots: Vec<String>| self.describe(host, plan, &paths, roots);
-        paths::plan(host, KIND, &self.paths, &paths, describe).await
+        let targets =
+            |plan: &mut Plan<'a>, record: &Record| in_place::choose(host, plan, record, self.allow_in_place);
+        paths::plan_with(host, KIND, &self.paths, &paths, describe, targets).await
     }
 
     async fn undo<'a>(&self, host: &'a LocalHost) -> Result<Plan<'a>> {
+        if self.add || self.allow_in_place {
+            let text = "--undo removes the entire set-up of a source, and cannot revert only --add or --allow-in-place";
+            return Err(invalid(
+                text,
+                "omit that option, or edit the source's file in agent.d",
+            ));
+        }
         paths::undo(host, KIND, &self.paths).await
     }
 }

@@ -43,6 +43,8 @@ impl SetupDriver for Driver {
             paths: data.roots()?,
             exclude: data.item.exclude.clone(),
             on_change: data.item.on_change,
+            allow_in_place: false,
+            add: false,
         }))
     }
 }

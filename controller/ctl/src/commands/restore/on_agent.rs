@@ -1,6 +1,6 @@
 //! `restore --agent`: has an agent restore a snapshot on its own host. No key leaves this machine.
 
-use super::{owners, postgres_report};
+use super::{original, owners, postgres_report};
 use crate::{
     cli::RestoreArgs,
     cluster::Cluster,
@@ -12,13 +12,14 @@ use crate::{
 use holdfast_client::restore::{AgentRestore, RestorePlan};
 use holdfast_core::message;
 use holdfast_proto::job_state;
-use holdfast_restore::postgres::RETURN_TO_PRODUCTION;
+use holdfast_restore::{Snapshot, postgres::RETURN_TO_PRODUCTION};
 
-/// Submits the restore and waits for it.
+/// Submits the restore and waits for it. `snapshot` is `None` if the user lacks its keys.
 pub(super) async fn run(
     cluster: &Cluster,
     restore: &AgentRestore,
     plan: &RestorePlan,
+    snapshot: Option<&Snapshot>,
     args: &RestoreArgs,
 ) -> Result<()> {
     let format = args.output.output;
@@ -42,7 +43,9 @@ pub(super) async fn run(
         );
     }
     crate::report::lines(&notes(&finished));
-    job::finish(finished, format)?;
+    if let Err(fault) = job::finish(finished, format) {
+        return Err(original::advise(cluster, fault, (&plan.source, snapshot), args).await);
+    }
     if has_succeeded {
         message!(
             "{} {}@{} to {} on {}",

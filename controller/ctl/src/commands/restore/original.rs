@@ -1,0 +1,141 @@
+//! The advice for a restore of files to their original location that the agent has refused.
+//!
+//! An agent checks the target directory, so it accepts `--to /` only if every path on its host may be overwritten. The
+//! advice therefore limits both the permission and the target to the directories of the source.
+
+use crate::{cli::RestoreArgs, cluster::Cluster};
+use holdfast_core::{ErrorKind, Name, SourceRef, shell};
+use holdfast_net::Fault;
+use holdfast_repo::EntryKind;
+use holdfast_restore::Snapshot;
+use std::path::{Path, PathBuf};
+
+/// The part of an agent's error that identifies a target outside `restore_targets`.
+const REFUSAL: &str = "is not a restore target on this host";
+
+/// The command with which the administrator of a source's host allows restores to its directories.
+pub(crate) fn allow_command(source: &SourceRef) -> String {
+    format!(
+        "holdfast-agent protect files --name {} --allow-in-place",
+        source.source
+    )
+}
+
+/// Replaces the advice of `fault`, if it is such a refusal. `snapshot` is `None` if the user cannot open it.
+pub(super) async fn advise(
+    cluster: &Cluster,
+    fault: Fault,
+    (source, snapshot): (&SourceRef, Option<&Snapshot>),
+    args: &RestoreArgs,
+) -> Fault {
+    let target = args.dir();
+    let is_original = args.files.strip_prefix.as_deref().unwrap_or(Path::new("/")) == target;
+    let is_refusal = is_original && fault.kind == ErrorKind::Denied && fault.message.contains(REFUSAL);
+    let Some(agent) = args.agent.as_ref().filter(|_| is_refusal) else {
+        return fault;
+    };
+    let found = cluster.source(source).await.ok().flatten();
+    let Some(files) = found.and_then(|found| found.files) else {
+        return fault;
+    };
+    let paths: Vec<PathBuf> = args.files.paths.iter().map(PathBuf::from).collect();
+    let mut roots = selected_roots(&files.roots, target, &paths);
+    // Restoring a root that is a single file would need the permission for its entire directory.
+    let trees = snapshot
+        .map(|snapshot| &snapshot.root().sealed.trees[..])
+        .unwrap_or_default();
+    for tree in trees
+        .iter()
+        .filter(|tree| !matches!(tree.entry.kind, EntryKind::Dir { .. }))
+    {
+        roots.retain(|root| root.as_bytes() != tree.path.as_slice());
+    }
+    let hint = next_steps(source, agent, target, &roots);
+    if target != Path::new("/") {
+        return fault.with_hint(hint);
+    }
+    let text = format!("restore of {source} failed: / is not a restore target on {agent}");
+    Fault::new(fault.kind, text).with_hint(hint)
+}
+
+/// The roots that a restore of `paths` to `target` can write to.
+fn selected_roots<'r>(roots: &'r [String], target: &Path, paths: &[PathBuf]) -> Vec<&'r str> {
+    let mut roots: Vec<&str> = roots.iter().map(String::as_str).collect();
+    roots.retain(|root| target.starts_with(*root) || Path::new(*root).starts_with(target));
+    // A relative path or a pattern can match in any root.
+    if !paths.is_empty()
+        && paths
+            .iter()
+            .all(|path| roots.iter().any(|root| path.starts_with(*root)))
+    {
+        roots.retain(|root| paths.iter().any(|path| path.starts_with(*root)));
+    }
+    roots
+}
+
+fn next_steps(source: &SourceRef, agent: &Name, target: &Path, roots: &[&str]) -> String {
+    if roots.is_empty() {
+        return format!(
+            "restore to a directory in the `restore_targets` of {agent}, and copy the files from there"
+        );
+    }
+    let manually = format!(
+        "add {} to `restore_targets` in its agent.toml, and reload the agent",
+        roots.join(" and ")
+    );
+    let mut text = if *agent == source.agent {
+        format!(
+            "unless {agent} allows restores to the source's directories already, run there:\n    {}\n  \
+             If `protect` did not set up the source, {manually}.",
+            allow_command(source)
+        )
+    } else {
+        format!("unless {agent} allows it already, {manually}.")
+    };
+    text.push_str(match roots {
+        [_] => "\n  Then repeat the restore with this target:",
+        _ => "\n  Then repeat the restore for each of these targets, with only the --path options that belong to it:",
+    });
+    for root in roots {
+        // A target inside a root selects only a part of it.
+        let dir = target
+            .to_str()
+            .filter(|_| target.starts_with(*root))
+            .unwrap_or(*root);
+        text.push_str(&format!("\n    --to {0} --strip-prefix {0}", shell::word(dir)));
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn advice(agent: &str, target: &str, paths: &[&str]) -> String {
+        let roots = ["/etc/app".to_owned(), "/srv/my files".to_owned()];
+        let paths: Vec<PathBuf> = paths.iter().map(PathBuf::from).collect();
+        let (source, target) = ("web1/files".parse().unwrap(), Path::new(target));
+        next_steps(
+            &source,
+            &agent.parse().unwrap(),
+            target,
+            &selected_roots(&roots, target, &paths),
+        )
+    }
+
+    #[test]
+    fn the_advice_never_selects_more_than_the_refused_restore() {
+        let one = advice("web1", "/", &["/srv/my files/a"]);
+        assert!(one.contains("protect files --name files --allow-in-place") && !one.contains("/etc"));
+        assert!(
+            one.ends_with("--to '/srv/my files' --strip-prefix '/srv/my files'"),
+            "{one}"
+        );
+        assert_eq!(advice("web1", "/", &[]).matches("--to ").count(), 2);
+        assert_eq!(advice("web1", "/", &["a"]).matches("--to ").count(), 2);
+        assert!(
+            advice("web1", "/etc/app/d", &[]).ends_with(":\n    --to /etc/app/d --strip-prefix /etc/app/d")
+        );
+        assert!(!advice("web2", "/", &[]).contains("protect"));
+    }
+}

@@ -1,0 +1,126 @@
+//! Restores to the original location, and later additions to a file source.
+
+use super::Host;
+use holdfast_integration::harness::Output;
+use serde_json::json;
+use std::{fs, path::Path};
+
+/// Creates a directory with the file `a`, and returns its absolute path.
+fn directory(host: &Host, name: &str) -> String {
+    fs::create_dir(host.path(name)).unwrap();
+    fs::write(host.path(name).join("a"), name).unwrap();
+    host.path(name).canonicalize().unwrap().to_str().unwrap().into()
+}
+
+/// The rest of the line in which an error advises a command that starts with `start`.
+#[track_caller]
+fn advised(output: &Output, start: &str) -> String {
+    let rest = output
+        .stderr
+        .lines()
+        .find_map(|line| Some(line.rsplit_once(start)?.1));
+    rest.unwrap_or_else(|| panic!("{output:?}")).into()
+}
+
+/// Runs `protect` on a terminal, and types `answers`.
+fn answer(host: &Host, line: &str, answers: &str) -> Output {
+    let agent = host.cluster.binaries().agent();
+    let protect = format!("{} protect {line} --config agent.toml", agent.display());
+    let mut command = host.cluster.command(Path::new("sh"));
+    command.args([
+        "-c",
+        r#"printf '%s\n' $1 | script -qec "$2" /dev/null"#,
+        "sh",
+        answers,
+        &protect,
+    ]);
+    Output::of(command)
+}
+
+#[test]
+fn a_deleted_file_is_put_back_only_with_the_hosts_consent() {
+    let host = Host::join("");
+    let (uploads, other) = (directory(&host, "uploads"), directory(&host, "other"));
+    let file = format!("{uploads}/a");
+    let restore = |target: &str| {
+        host.ctl(&format!(
+            "restore db1/files --agent db1 --in-place --path {file} {target}"
+        ))
+    };
+    assert!(
+        host.protect("files uploads")
+            .ok()
+            .text()
+            .contains("--allow-in-place")
+    );
+    fs::remove_file(&file).unwrap();
+
+    // Both advised commands work as printed, and `--yes` alone has allowed nothing.
+    let refused = restore("--to /").expect_code(12);
+    assert!(!refused.stderr.contains("add it to"), "{}", refused.stderr);
+    let target = format!("--to {}", advised(&refused, "    --to "));
+    assert_eq!(target, format!("--to {uploads} --strip-prefix {uploads}"));
+    let refused = restore(&target).expect_code(12);
+    let allow = advised(&refused, "holdfast-agent protect ");
+    let _ = host.protect(&allow).ok();
+    let _ = restore(&target).ok();
+    assert_eq!(fs::read_to_string(&file).unwrap(), "uploads");
+    assert!(host.protect(&allow).ok().text().contains("Nothing to do"));
+    let _ = restore("--to /").expect_code(12);
+    let _ = restore(&format!("--to {other}")).expect_code(12);
+
+    host.assert_refused("files --undo --allow-in-place", 2, "entire set-up");
+    let _ = host.protect("files --undo").ok();
+    let _ = restore(&target).expect_code(12);
+    host.assert_refused(&allow, 10, "restore_targets");
+    host.assert_refused(
+        "files other/a --name single --allow-in-place",
+        2,
+        "only to directories",
+    );
+
+    // A terminal is asked, separately from the confirmation of the plan.
+    let asked = answer(&host, "files uploads --name files", "n y").ok().text();
+    assert!(asked.contains("original location? [y/N]"), "{asked}");
+    let _ = restore(&target).expect_code(12);
+    let _ = answer(&host, "files uploads --name files", "y y").ok();
+    let _ = restore(&target).ok();
+}
+
+#[test]
+fn paths_and_exclusions_are_added_by_the_host_and_an_administrator() {
+    let host = Host::join("");
+    let (first, second) = (directory(&host, "first"), directory(&host, "second"));
+    let _ = host.protect("files first --exclude old --allow-in-place").ok();
+    let settings = || host.ctl("get sources db1/files -o json").ok().rows()[0]["document"]["files"].clone();
+    host.assert_refused("files --add", 2, "needs a path");
+    host.assert_refused("files --add missing", 10, "missing");
+    host.assert_refused("files --add first/a", 2, "is inside");
+
+    for addition in ["files --add second", "files --add --exclude tmp"] {
+        let before = settings();
+        let pending = host.protect(addition).expect_code(4);
+        assert_eq!(settings(), before);
+        let added = host.ctl(&advised(&pending, "holdfastctl ")).ok();
+        assert_eq!(
+            added.stderr.contains("now omits tmp"),
+            addition.contains("tmp"),
+            "{added:?}"
+        );
+        let _ = host.protect(addition).ok();
+    }
+    assert_eq!(settings()["roots"], json!([first, second]));
+    assert_eq!(settings()["exclude"], json!(["old", "tmp"]));
+    assert_eq!(
+        host.ctl(&format!("cat db1/files {second}/a")).ok().text(),
+        "second"
+    );
+
+    // The consent to overwrite the first directory does not extend to the second.
+    for (dir, code) in [(&first, 0), (&second, 12)] {
+        let line = format!("restore db1/files --agent db1 --in-place --to {dir} --strip-prefix {dir}");
+        let _ = host.ctl(&line).expect_code(code);
+    }
+    let _ = host.protect("files first second --undo").ok();
+    assert!(host.source_files().is_empty());
+}
