@@ -5,8 +5,8 @@ name: app1/shop
 postgres_dump:
   # The section [postgres_dump.NAME] of agent.toml. Defaults to the source's name.
   instance: shop
-  # Managed services have internal databases that no customer role can read.
-  exclude_databases: [rdsadmin]
+  # Databases to skip. The internal databases of managed services are skipped automatically.
+  exclude_databases: [scratch]
   # The definitions of these tables are dumped, but not their rows.
   exclude_tables: ["audit.*", public.sessions]
   # all, schema or data.

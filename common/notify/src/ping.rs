@@ -1,4 +1,4 @@
-//! Calls monitoring URLs that expect a daily ping and raise an alarm without it: healthchecks.io, Uptime Kuma and
+//! Calls monitoring URLs that expect an hourly ping and raise an alarm without it: healthchecks.io, Uptime Kuma and
 //! compatible services.
 
 use crate::{

@@ -138,7 +138,8 @@ pub(crate) enum Command {
     Diff(DiffArgs),
     /// Delete a source, group, agent, policy, store or plan.
     ///
-    /// Existing snapshots are retained. To delete a snapshot, use `snapshot delete`.
+    /// No snapshot is deleted; use `snapshot delete` for that. A source can be deleted only when it has none left. To
+    /// stop its backups instead, use `policy set none --source SOURCE`.
     #[command(after_help = examples::DELETE)]
     Delete {
         /// Kind of resource.

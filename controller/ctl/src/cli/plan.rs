@@ -160,7 +160,7 @@ pub(crate) struct ResumeArgs {
     /// Omit this step. May be repeated.
     #[arg(long, value_name = "STEP")]
     pub(crate) skip: Vec<String>,
-    /// Let the retried restores replace files in their targets, such as those of the first attempt, and keep existing Kubernetes objects.
+    /// Let the retried restores replace files in their targets, such as those of the first attempt, and keep existing objects in Kubernetes clusters and buckets.
     #[arg(long, requires = "retry")]
     pub(crate) in_place: bool,
     /// Promote standbys even if their primaries still accept writes, or archived commits are lost.

@@ -412,7 +412,7 @@ fn deletion_text(kind: DeleteKind, name: &str, kept_until: u64) -> String {
              deletion before then, apply the source again\n",
             output::short_time(kept_until)
         ),
-        DeleteKind::Source => format!("source {name}: deleted; its snapshots are retained\n"),
+        DeleteKind::Source => format!("source {name}: deleted\n"),
         DeleteKind::Agent if kept_until > 0 => format!(
             "agent {name}: deleted; its scheduled snapshots are retained until {}, and others until you delete \
              them\nTo change the date: holdfastctl delete agent {name} --keep-until TIME (or forever)\n",

@@ -43,12 +43,18 @@ pub(super) async fn list(cluster: &Cluster, format: Format) -> Result<()> {
 
 pub(super) async fn add(cluster: &Cluster, args: &AddChannelArgs) -> Result<()> {
     let mut request = preview_request(args)?;
-    let mut response = cluster.call(Control::put_channel, &request).await?;
+    let mut response = cluster
+        .call(Control::put_channel, &request)
+        .await
+        .map_err(name_options)?;
     let warnings = Vec::from_iter((response.changed && !response.created).then_some(CHANNEL_REPLACED));
     warn(&args.name, &warnings);
     if !args.change.dry_run {
         request.dry_run = false;
-        response = cluster.call(Control::put_channel, &request).await?;
+        response = cluster
+            .call(Control::put_channel, &request)
+            .await
+            .map_err(name_options)?;
     }
     report(
         &args.name,
@@ -99,6 +105,29 @@ async fn rows(cluster: &Cluster) -> Result<Vec<ChannelRow>> {
         error: Some(channel.error).filter(|error| !error.is_empty()),
     });
     Ok(rows.collect())
+}
+
+/// Rewords an error of the controller, which names the settings of controller.toml, for the options of `notify add`.
+fn name_options(mut fault: holdfast_net::Fault) -> holdfast_net::Fault {
+    const OPTIONS: [(&str, &str); 11] = [
+        ("set tls = \"none\"", "add --tls none"),
+        ("remove user and password_file", "omit --user"),
+        ("email.tls", "--tls"),
+        ("email.server:", "--server:"),
+        ("email.from:", "--from:"),
+        ("email.to:", "--email:"),
+        ("email.to has", "--email has"),
+        ("webhook.chat", "--chat"),
+        ("webhook.token_file", "--secret-file"),
+        ("webhook.secret_file", "--secret-file"),
+        ("style = ", "--webhook "),
+    ];
+    for text in fault.hint.iter_mut().chain([&mut fault.message]) {
+        for (setting, option) in OPTIONS {
+            *text = text.replace(setting, option);
+        }
+    }
+    fault
 }
 
 /// Reads the secrets, and builds the request for a dry run.

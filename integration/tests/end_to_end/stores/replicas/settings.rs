@@ -297,6 +297,11 @@ fn channels_are_tested_and_guarded() {
     write_inputs(cluster, &receiver);
     refused(
         cluster,
+        "notify add ops --webhook slack --chat 1 --url-file in/ops",
+        "--chat is required",
+    );
+    refused(
+        cluster,
         "notify add ops --webhook slack --url-file in/failing",
         "was not stored",
     );
