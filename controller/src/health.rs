@@ -41,6 +41,10 @@ use crate::{
     error::Result,
     fleet::Fleet,
     policies::Policies,
+    problems::{
+        self,
+        kinds::{self, Kind},
+    },
     raft::Catalog,
     recovery::{drills::drill_statuses, readiness::PlanCheckContext},
     scope::Scope,
@@ -48,7 +52,7 @@ use crate::{
     storage::{maintenance::Maintenance, replicas::StoreSet},
 };
 use holdfast_core::{SourceRef, UnixMillis};
-use holdfast_notify::Severity;
+use holdfast_notify::{Explanation, Severity};
 use holdfast_proto::v1;
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
@@ -74,10 +78,13 @@ pub struct Concern {
     pub is_broken: bool,
     /// Whether the problem is only informational: it is shown, but by default not alerted.
     pub is_quiet: bool,
+    kind: Kind,
+    /// A shorter or plainer cause than the one that can be derived from `text`.
+    cause: Option<String>,
 }
 
 impl Concern {
-    fn new(key: impl Into<String>, subject: impl Into<String>, text: impl Into<String>) -> Self {
+    fn new(kind: Kind, key: impl Into<String>, subject: impl Into<String>, text: impl Into<String>) -> Self {
         Self {
             key: key.into(),
             subject: subject.into(),
@@ -87,7 +94,14 @@ impl Concern {
             source: None,
             is_broken: false,
             is_quiet: false,
+            kind,
+            cause: None,
         }
+    }
+
+    /// The title, the cause and the next step. The detail does not name the subject.
+    pub(crate) fn explanation(&self) -> Explanation {
+        problems::explain(&self.kind, &self.text, &self.remedy, self.cause.as_deref())
     }
 
     /// The severity that follows from `is_broken` and `is_quiet`.
@@ -108,6 +122,11 @@ impl Concern {
 
     fn with_remedy(mut self, remedy: impl Into<String>) -> Self {
         self.remedy = remedy.into();
+        self
+    }
+
+    fn with_cause(mut self, cause: &str) -> Self {
+        self.cause = Some(holdfast_core::escape(&one_line(cause))).filter(|cause| !cause.is_empty());
         self
     }
 }
@@ -216,6 +235,7 @@ impl Report {
             match &concern.source {
                 Some(source) if scope.has_source(source)? => {
                     concern.text = redact(&concern.text);
+                    concern.cause = concern.cause.as_deref().map(&redact);
                     self.concerns.push(concern);
                 }
                 Some(_) => {}
@@ -225,6 +245,7 @@ impl Report {
         // Keep a general notice. Otherwise a limited user would see a healthy cluster while a store is failing.
         if is_cluster_broken {
             let concern = Concern::new(
+                kinds::hidden_problem(),
                 "cluster",
                 "",
                 "the cluster has a problem that may affect your backups",
@@ -284,7 +305,7 @@ impl Health {
         for (name, reason) in policies.broken() {
             let text =
                 format!("policy {name} is invalid, so its sources are not backed up automatically: {reason}");
-            let concern = Concern::new(format!("policy {name}"), "", text).broken();
+            let concern = Concern::new(kinds::policy_invalid(), format!("policy {name}"), "", text).broken();
             report
                 .concerns
                 .push(concern.with_remedy("apply the policy again"));
@@ -385,7 +406,12 @@ mod tests {
 
     #[test]
     fn an_error_of_several_lines_is_shown_as_one() {
-        let concern = Concern::new("key", "", "pg_dump failed:\r\n  no such role\n\n");
+        let concern = Concern::new(
+            kinds::no_store(),
+            "key",
+            "",
+            "pg_dump failed:\r\n  no such role\n\n",
+        );
         assert_eq!(concern.text, "pg_dump failed: no such role");
     }
 }

@@ -15,6 +15,7 @@ pub mod health;
 pub mod jobs;
 pub mod metrics;
 pub mod policies;
+mod problems;
 pub mod recovery;
 pub mod retention;
 pub mod scheduling;

@@ -19,7 +19,7 @@ mod wording;
 
 pub use config::ChannelConfig;
 pub use error::{Retry, SendError};
-pub use message::{Message, Problem};
+pub use message::{Explanation, Message, Problem};
 pub use severity::Severity;
 
 use config::Channel;

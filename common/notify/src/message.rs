@@ -38,6 +38,23 @@ pub struct Problem {
     /// The alert's severity. It is `None` for resolved problems and for the notices of recovery plans.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub severity: Option<Severity>,
+    /// The title, cause and next step. Like `severity`, it is `None` for resolved problems and notices.
+    #[serde(flatten)]
+    pub explanation: Option<Explanation>,
+}
+
+/// A problem in the parts that a person needs to act on it.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize)]
+pub struct Explanation {
+    /// A few words, without names.
+    pub title: String,
+    /// The problem's text, or a shorter form of it.
+    pub cause: String,
+    /// One sentence, usually with a command.
+    pub next_step: String,
+    /// Whatever the problem's text and remedy add to the other fields; may be empty. It starts with the text, unless
+    /// that is the cause.
+    pub detail: String,
 }
 
 /// The JSON form of a message: its fields, and a human-readable subject line.
@@ -94,7 +111,12 @@ impl Message {
     /// message. Every test message gets a new ID.
     pub(crate) fn id(&self) -> String {
         let mut hash = digest::Context::new(&digest::SHA256);
-        hash.update(&serde_json::to_vec(self).unwrap_or_default());
+        // Explanations are omitted, so that controllers of different versions give a message the same ID.
+        let mut message = self.clone();
+        for problem in &mut message.new {
+            problem.explanation = None;
+        }
+        hash.update(&serde_json::to_vec(&message).unwrap_or_default());
         let hour = holdfast_core::unix_millis(holdfast_core::now()) / 3_600_000;
         hash.update(&hour.to_le_bytes());
         if self.is_test {

@@ -29,6 +29,7 @@ fn problem(subject: &str, text: &str) -> Problem {
         remedy: "free some space".into(),
         since: 1_790_000_000_000,
         severity: None,
+        explanation: None,
     }
 }
 
@@ -49,6 +50,7 @@ fn hostile() -> Message {
         remedy: HOSTILE.into(),
         since: u64::MAX - 1,
         severity: None,
+        explanation: None,
     };
     Message {
         cluster: "prod".into(),
@@ -69,6 +71,7 @@ fn oversized() -> Message {
             remedy: "\\|".repeat(500),
             since: 1,
             severity: None,
+            explanation: None,
         };
         (0..500).map(one).collect::<Vec<_>>()
     };

@@ -6,7 +6,7 @@
 //! The *subject line* is the title of the whole message. The *subject* of a problem is what it affects, such as a
 //! source or a store.
 
-use crate::message::{Message, Problem};
+use crate::message::{Explanation, Message, Problem};
 use holdfast_core::count_of;
 use std::collections::HashMap;
 
@@ -83,7 +83,7 @@ impl RenderedMessage {
         let used = budget.cost_of(&body) + budget.cost_of("\n\n");
         let report_budget = budget.with_max(budget.max.saturating_sub(used));
         Self {
-            subject: subject(message),
+            subject: subject_line(message, |group| group.short_headline()),
             report: report_budget.truncate(&report),
             body,
         }
@@ -126,8 +126,8 @@ fn strip_control_chars(text: &str) -> String {
         .collect()
 }
 
-/// Problems with the same text and remedy, merged across their subjects. `since` is the earliest known start time, or
-/// `u64::MAX` if none is known.
+/// Problems with the same text, remedy and explanation, merged across their subjects. `since` is the earliest known
+/// start time, or `u64::MAX` if none is known.
 struct ProblemGroup<'m> {
     problem: &'m Problem,
     subjects: Vec<String>,
@@ -139,7 +139,7 @@ fn group_problems(problems: &[Problem]) -> Vec<ProblemGroup<'_>> {
     let mut index_by_text = HashMap::new();
     for problem in problems {
         let index = *index_by_text
-            .entry((&problem.text, &problem.remedy))
+            .entry((&problem.text, &problem.remedy, &problem.explanation))
             .or_insert(groups.len());
         if index == groups.len() {
             groups.push(ProblemGroup {
@@ -158,32 +158,72 @@ fn group_problems(problems: &[Problem]) -> Vec<ProblemGroup<'_>> {
 }
 
 impl ProblemGroup<'_> {
-    /// The affected subjects, followed by the problem's text.
-    fn headline(&self, subjects_max: usize) -> String {
+    /// The affected subjects, followed by `text`.
+    fn headline(&self, subjects_max: usize, text: &str) -> String {
         let shown = &self.subjects[..subjects_max.min(self.subjects.len())];
         let more = match self.subjects.len() - shown.len() {
             0 => String::new(),
             more => format!(" and {more} more"),
         };
-        let text = sanitize_line(&self.problem.text);
+        let text = sanitize_line(text);
         format!("{}{more}: {}", shown.join(", "), text.trim_end_matches('.'))
     }
 
-    /// Renders the group as a list item, with its start time and, unless it is resolved, its remedy.
+    /// The first subject, if there is one, followed by the title.
+    fn short_headline(&self) -> String {
+        match &self.problem.explanation {
+            Some(explanation) => self.about(1, &explanation.title),
+            None => self.headline(1, &self.problem.text),
+        }
+    }
+
+    /// Like `headline`, but without the colon if the problem has no subject.
+    fn about(&self, subjects_max: usize, text: &str) -> String {
+        let headline = self.headline(subjects_max, text);
+        headline.strip_prefix(": ").unwrap_or(&headline).to_owned()
+    }
+
+    /// Renders the group as a list item, with its start time and, unless it is resolved, its next step.
     fn entry(&self, budget: &TextBudget, is_resolved: bool) -> String {
         // Limit each text, so that one problem cannot crowd out all others.
         let budget = budget.with_max(budget.max / 4);
-        let mut entry = format!("• {}", budget.truncate(&self.headline(budget.subjects_max)));
+        let (heading, lines) = match &self.problem.explanation {
+            Some(explanation) => (
+                sanitize_line(&explanation.title),
+                self.explained_lines(explanation, budget.subjects_max),
+            ),
+            None => (
+                self.headline(budget.subjects_max, &self.problem.text),
+                vec![("Next step", sanitize_line(&self.problem.remedy))],
+            ),
+        };
+        let mut entry = format!("• {}", budget.truncate(&heading));
         if let Some(since) = date(self.since) {
             let began = if is_resolved { "started" } else { "since" };
             entry.push_str(&format!(" ({began} {since})"));
         }
-        let remedy = sanitize_line(&self.problem.remedy);
-        if !is_resolved && !remedy.is_empty() {
-            entry.push_str(&format!("\n  Next step: {}", budget.truncate(&remedy)));
+        for (label, text) in lines {
+            if !is_resolved && !text.is_empty() {
+                entry.push_str(&format!("\n  {label}: {}", budget.truncate(&text)));
+            }
         }
         entry.push('\n');
         entry
+    }
+
+    /// The labels and texts below a title. The problem's own text always follows its subjects, because users' filters
+    /// search for that.
+    fn explained_lines(&self, explanation: &Explanation, subjects_max: usize) -> Vec<(&'static str, String)> {
+        let detail = if explanation.cause == self.problem.text {
+            sanitize_line(&explanation.detail)
+        } else {
+            self.about(subjects_max, &explanation.detail)
+        };
+        vec![
+            ("Cause", self.about(subjects_max, &explanation.cause)),
+            ("Next step", sanitize_line(&explanation.next_step)),
+            ("Detail", detail),
+        ]
     }
 }
 
@@ -195,8 +235,14 @@ fn date(millis: u64) -> Option<String> {
     Some(date.strftime("%Y-%m-%d %H:%M %Z").to_string())
 }
 
-/// Renders the subject line: the cluster, the highest severity and a summary.
+/// Renders the `subject` field of the JSON document. It has a problem's text instead of its title, because programs may
+/// parse it.
 pub(crate) fn subject(message: &Message) -> String {
+    subject_line(message, |group| group.headline(1, &group.problem.text))
+}
+
+/// Renders a subject line: the cluster, the highest severity and a summary. `describe` renders a single problem.
+fn subject_line(message: &Message, describe: fn(&ProblemGroup<'_>) -> String) -> String {
     let cluster = match sanitize_line(&message.cluster) {
         name if name.is_empty() => "holdfast".to_owned(),
         name => name,
@@ -208,12 +254,12 @@ pub(crate) fn subject(message: &Message) -> String {
     budget.truncate(&format!(
         "[{cluster}] {}{}",
         severity.unwrap_or_default(),
-        summary(message)
+        summary(message, describe)
     ))
 }
 
 /// Describes a single problem, or counts several.
-fn summary(message: &Message) -> String {
+fn summary(message: &Message, describe: fn(&ProblemGroup<'_>) -> String) -> String {
     let (new, solved) = (group_problems(&message.new), group_problems(&message.solved));
     let remaining = match message.open {
         0 => None,
@@ -226,8 +272,8 @@ fn summary(message: &Message) -> String {
             format!("report: {}", remaining.unwrap_or_else(|| "no problems".into()))
         }
         ([], []) => remaining.unwrap_or_else(|| "no problems".into()),
-        ([one], []) => one.headline(1),
-        ([], [one]) => format!("resolved: {}", one.headline(1)),
+        ([one], []) => describe(one),
+        ([], [one]) => format!("resolved: {}", describe(one)),
         (_, []) => count_of(message.new.len(), "problem"),
         ([], _) => format!("{} resolved", count_of(message.solved.len(), "problem")),
         _ => format!(

@@ -410,6 +410,7 @@ fn problem(concern: &Concern) -> Problem {
         remedy: concern.remedy.clone(),
         severity: Some(concern.severity()),
         since: concern.since,
+        explanation: Some(concern.explanation()),
     }
 }
 
@@ -420,6 +421,7 @@ fn solved_problem(alert: &SentAlert) -> Problem {
         remedy: String::new(),
         severity: None,
         since: alert.since,
+        explanation: None,
     }
 }
 

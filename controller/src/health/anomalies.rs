@@ -1,6 +1,6 @@
 //! The alert for a source whose data has collapsed or looks encrypted.
 
-use super::Concern;
+use super::{Concern, kinds};
 use crate::{
     anomalies::incidents,
     catalog::{Queries, level, model::Source},
@@ -41,9 +41,14 @@ pub(super) fn concern(view: &impl Queries, source: &Source) -> Result<Option<Con
     );
     Ok(Some(Concern {
         since: incident.since,
-        ..Concern::new(format!("anomaly {name}"), name.to_string(), text)
-            .broken()
-            .with_remedy(remedy)
+        ..Concern::new(
+            kinds::suspect_backup(name),
+            format!("anomaly {name}"),
+            name.to_string(),
+            text,
+        )
+        .broken()
+        .with_remedy(remedy)
     }))
 }
 
@@ -52,6 +57,7 @@ pub(super) fn disabled(view: &impl Queries) -> Result<Option<Concern>> {
     let note = || Concern {
         is_quiet: true,
         ..Concern::new(
+            kinds::level_too_low(),
             "anomalies disabled",
             "",
             "emptied or encrypted data is not detected at this cluster level",

@@ -1,6 +1,6 @@
 //! Stored notification channels that receive no alerts.
 
-use super::Concern;
+use super::{Concern, kinds};
 use crate::{error::Result, secrets::ChannelSource};
 
 pub(super) fn unusable(channels: &ChannelSource) -> Result<Vec<Concern>> {
@@ -11,6 +11,7 @@ pub(super) fn unusable(channels: &ChannelSource) -> Result<Vec<Concern>> {
     let concerns = unusable.map(|channel| {
         let subject = format!("channel {}", channel.name);
         Concern::new(
+            kinds::channel_unusable(&channel.name),
             subject.clone(),
             subject,
             format!("it receives no alerts: {}", channel.error),

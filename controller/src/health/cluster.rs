@@ -1,6 +1,6 @@
 //! Cluster-wide problems: stores, cloned agents, certificates, the clock and failing duties.
 
-use super::{Concern, DAY_MS, Health, Report};
+use super::{Concern, DAY_MS, Health, Report, kinds};
 use crate::{
     catalog::{
         CatalogView, Queries as _,
@@ -40,12 +40,10 @@ impl Health {
         report: &mut Report,
     ) -> Result<()> {
         for agent in self.fleet.cloned_agents() {
-            let text = format!(
-                "two hosts use the identity of agent {agent}, so neither receives jobs: {CLONED_AGENT_HINT}"
-            );
-            report
-                .concerns
-                .push(Concern::new(format!("double {agent}"), "", text).broken());
+            let cause = format!("two hosts use the identity of agent {agent}, so neither receives jobs");
+            let text = format!("{cause}: {CLONED_AGENT_HINT}");
+            let concern = Concern::new(kinds::agent_cloned(), format!("double {agent}"), "", text);
+            report.concerns.push(concern.with_cause(&cause).broken());
         }
         self.check_stores(view, now, report)?;
         let concerns = &mut report.concerns;
@@ -59,12 +57,14 @@ impl Health {
                 exemption.actor,
                 format_duration(exemption.until - now)
             );
-            concerns.push(Concern::new("exemption", "", text).with_remedy(
+            let concern = Concern::new(kinds::approval_suspended(), "exemption", "", text);
+            concerns.push(concern.with_remedy(
                 "run `holdfastctl user reissue` for the other administrators, then end this with: holdfastctl approve --enable",
             ));
         } else if view.requires_approval()? && view.approvers(now)?.len() < 2 {
             let text = "two-person approval is enabled, but fewer than two independent administrators can approve requests";
-            concerns.push(Concern::new("approvers", "", text).with_remedy(
+            let concern = Concern::new(kinds::too_few_approvers(), "approvers", "", text);
+            concerns.push(concern.with_remedy(
                 "create another one with the recovery kit: holdfastctl --config-dir NEW_DIR admin renew --kit FILE \
                  --address HOST:PORT --admin NAME",
             ));
@@ -75,12 +75,13 @@ impl Health {
         match view.damaged_packs(None)?.len() {
             0 => {}
             count => {
+                let cause = format!("the store has {}", count_of(count, "damaged or missing pack"));
                 let text = format!(
-                    "the store has {count}, so some snapshots may not restore completely; `holdfastctl verify` \
-                     lists them. The next backups upload the data again if it is still on the hosts",
-                    count = count_of(count, "damaged or missing pack")
+                    "{cause}, so some snapshots may not restore completely; `holdfastctl verify` lists them. The \
+                     next backups upload the data again if it is still on the hosts"
                 );
-                concerns.push(Concern::new("damage", "", text).broken());
+                let concern = Concern::new(kinds::packs_damaged(), "damage", "", text);
+                concerns.push(concern.with_cause(&cause).broken());
             }
         }
         self.check_clock_jump(concerns);
@@ -96,11 +97,11 @@ impl Health {
                 "cannot write the keys and the catalog backup to the store; recovery without a controller needs \
                  them: {error}"
             );
-            concerns.push(Concern::new("copies", "", text).broken());
+            concerns.push(Concern::new(kinds::recovery_data_not_written(), "copies", "", text).broken());
         }
         if let Some(error) = self.maintenance.audit_error() {
             let text = format!("the audit log and the users cannot be copied to the primary store: {error}");
-            concerns.push(Concern::new("audit copy", "", text));
+            concerns.push(Concern::new(kinds::audit_not_copied(), "audit copy", "", text));
         }
         // Root objects in vaults that the catalog does not know come from an earlier controller.
         if !unknown.vaults.is_empty() {
@@ -109,7 +110,8 @@ impl Health {
                  they are left unchanged",
                 unknown.count
             );
-            concerns.push(Concern::new("unknown", "", text).with_remedy(TAKEOVER_HINT));
+            concerns
+                .push(Concern::new(kinds::earlier_backups(), "unknown", "", text).with_remedy(TAKEOVER_HINT));
         } else if unknown.count > 0 {
             let sources: Vec<String> = unknown.sources.iter().map(ToString::to_string).collect();
             let source_list = if sources.is_empty() {
@@ -125,7 +127,8 @@ impl Health {
                  then must join again",
                 unknown.count
             );
-            concerns.push(Concern::new("unknown", "", text));
+            let cause = "the store contains snapshots or archived WAL pages that are not in the catalog";
+            concerns.push(Concern::new(kinds::unknown_backups(), "unknown", "", text).with_cause(cause));
         }
     }
 
@@ -140,7 +143,11 @@ impl Health {
                 format_duration(offset.unsigned_abs())
             );
             let remedy = "correct the clock (timedatectl set-ntp true); if the new date is correct, restart the controller";
-            concerns.push(Concern::new("clock", "", text).broken().with_remedy(remedy));
+            concerns.push(
+                Concern::new(kinds::clock_jumped(), "clock", "", text)
+                    .broken()
+                    .with_remedy(remedy),
+            );
         }
     }
 
@@ -149,14 +156,15 @@ impl Health {
         for (name, state) in self.board.states() {
             if !state.error.is_empty() && name == ALERT_DUTY_NAME {
                 let text = format!("notifications cannot be delivered: {}", state.error);
-                let concern = Concern::new("messages", "", text).broken();
+                let concern = Concern::new(kinds::alerts_undelivered(), "messages", "", text).broken();
                 concerns.push(
                     concern.with_remedy("after correcting controller.toml, run: holdfastctl notify test"),
                 );
             } else if !state.error.is_empty() {
                 let text = format!("the controller task {name} is failing: {}", state.error);
                 concerns.push(
-                    Concern::new(format!("task {name}"), "", text).with_remedy("it is retried automatically"),
+                    Concern::new(kinds::task_failing(), format!("task {name}"), "", text)
+                        .with_remedy("it is retried automatically"),
                 );
             }
         }
@@ -169,9 +177,12 @@ impl Health {
         };
         let progress = self.member.bucket().progress().of(&record);
         let direction = if record.phase.is_bucket() { "from" } else { "to" };
-        let state = match progress.obstacle.as_str() {
-            "" => format!("{} MiB left to copy", progress.bytes_left >> 20),
-            obstacle => format!("waiting: {obstacle}"),
+        let (kind, state) = match progress.obstacle.as_str() {
+            "" => (
+                kinds::migration_running(),
+                format!("{} MiB left to copy", progress.bytes_left >> 20),
+            ),
+            obstacle => (kinds::migration_blocked(), format!("waiting: {obstacle}")),
         };
         let text = format!(
             "the primary store is moving {direction} {}; {state}",
@@ -179,7 +190,7 @@ impl Health {
         );
         Ok(Some(Concern {
             is_quiet: progress.obstacle.is_empty(),
-            ..Concern::new("migration", "", text)
+            ..Concern::new(kind, "migration", "", text)
         }))
     }
 
@@ -189,7 +200,7 @@ impl Health {
         if let Some(reason) = bucket.upload_failure() {
             let text = format!("uploads have failed, so backups fail and WAL accumulates: {reason}");
             return Some(
-                Concern::new(subject.clone(), subject, text)
+                Concern::new(kinds::bucket_refuses_writes(), subject.clone(), subject, text)
                     .with_remedy(FULL_BUCKET_REMEDY)
                     .broken(),
             );
@@ -201,14 +212,22 @@ impl Health {
                 );
                 let remedy = "upgrade the storage service, or remove `direct_transfers` from the credentials file and \
                               restart the controllers";
-                Some(Concern::new("direct transfers", subject, text).with_remedy(remedy))
+                Some(
+                    Concern::new(
+                        kinds::direct_transfers_failed(),
+                        "direct transfers",
+                        subject,
+                        text,
+                    )
+                    .with_remedy(remedy),
+                )
             }
             DirectTransfers::Unconfined(weakness) => {
                 let text =
                     format!("`trust_clients` lets a compromised host overwrite backups, because {weakness}");
                 Some(Concern {
                     is_quiet: true,
-                    ..Concern::new("trusted clients", subject, text)
+                    ..Concern::new(kinds::clients_trusted(), "trusted clients", subject, text)
                 })
             }
             _ => None,
@@ -219,7 +238,9 @@ impl Health {
     fn check_stores(&self, view: &CatalogView, now: UnixMillis, report: &mut Report) -> Result<()> {
         if report.stores.is_empty() {
             let text = "no store is configured: add [[store]] to controller.toml";
-            report.concerns.push(Concern::new("store", "", text).broken());
+            report
+                .concerns
+                .push(Concern::new(kinds::no_store(), "store", "", text).broken());
         }
         for store in &mut report.stores {
             let subject = format!("store {}", store.location);
@@ -228,12 +249,14 @@ impl Health {
                 _ if store.is_bucket => {
                     // Only an outage queues a backup again.
                     let refuses_writes = self.member.bucket().upload_failure().is_some();
-                    let text = if refuses_writes {
-                        format!("backups fail and WAL accumulates: {}", store.problem)
+                    let (kind, effect) = if refuses_writes {
+                        (kinds::bucket_refuses_writes(), "backups fail and WAL accumulates")
                     } else {
-                        format!("backups and WAL archiving wait for the bucket: {}", store.problem)
+                        let effect = "backups and WAL archiving wait for the bucket";
+                        (kinds::bucket_unavailable(), effect)
                     };
-                    let concern = Concern::new(subject.clone(), subject, text).broken();
+                    let text = format!("{effect}: {}", store.problem);
+                    let concern = Concern::new(kind, subject.clone(), subject, text).broken();
                     Some(if refuses_writes {
                         concern.with_remedy(FULL_BUCKET_REMEDY)
                     } else {
@@ -242,23 +265,24 @@ impl Health {
                 }
                 "ok" => {
                     // `room` forecasts the milliseconds until this many bytes are used up.
-                    let time_to_full = view.room(store.free_bytes.saturating_sub(store.reserve_bytes), now)?;
-                    store.full_at = time_to_full.map(|left| now.saturating_add(left)).unwrap_or_default();
+                    let time_to_full =
+                        view.room(store.free_bytes.saturating_sub(store.reserve_bytes), now)?;
+                    store.full_at = time_to_full
+                        .map(|left| now.saturating_add(left))
+                        .unwrap_or_default();
                     store_filling_concern(&store.location, store.full_at, now)
                 }
-                "reserve" => Some(
-                    Concern::new(
-                        format!("reserve {}", store.location),
-                        subject,
-                        "free space is below the reserve: new backups are refused, and WAL is refused once half \
-                         of the reserve is used",
-                    )
-                    .with_remedy("delete snapshots and run `gc`")
-                    .broken(),
-                ),
-                state => Some(
-                    Concern::new(format!("store {}", store.location), subject, format!("it is {state}")).broken(),
-                ),
+                "reserve" => {
+                    let text = "free space is below the reserve: new backups are refused, and WAL is refused once \
+                                half of the reserve is used";
+                    let key = format!("reserve {}", store.location);
+                    let concern = Concern::new(kinds::store_full(), key, subject, text);
+                    Some(concern.with_remedy("delete snapshots and run `gc`").broken())
+                }
+                state => {
+                    let text = format!("it is {state}");
+                    Some(Concern::new(kinds::store_unavailable(), subject.clone(), subject, text).broken())
+                }
             };
             report.concerns.extend(concern);
         }
@@ -271,7 +295,7 @@ fn add_retention_pause_concerns(view: &CatalogView, concerns: &mut Vec<Concern>)
     if let Some(since) = view.retention_paused_at()? {
         let text = "retention is paused: the controller's state was rolled back, so later holds and policy changes \
              are lost. All users were revoked, and the two-person approval setting may be outdated";
-        let concern = Concern::new("rollback", "", text)
+        let concern = Concern::new(kinds::rolled_back(), "rollback", "", text)
             .with_remedy("reapply the changes, create the users again, check `holdfastctl approve`, then run: holdfastctl retention resume");
         concerns.push(Concern { since, ..concern });
     }
@@ -281,7 +305,7 @@ fn add_retention_pause_concerns(view: &CatalogView, concerns: &mut Vec<Concern>)
              and WAL that are missing here",
             split.names()
         );
-        let concern = Concern::new("forced", "", text).with_remedy(split.remedy());
+        let concern = Concern::new(kinds::failover_forced(), "forced", "", text).with_remedy(split.remedy());
         concerns.push(Concern {
             since: split.forced_at,
             ..concern
@@ -298,8 +322,13 @@ pub(super) fn store_filling_concern(location: &str, full_at: UnixMillis, now: Un
             "it will be full in {} at the growth rate of recent weeks",
             format_duration(left)
         );
-        Concern::new(format!("room {location}"), format!("store {location}"), text)
-            .with_remedy("add storage or shorten retention")
+        Concern::new(
+            kinds::store_filling(),
+            format!("room {location}"),
+            format!("store {location}"),
+            text,
+        )
+        .with_remedy("add storage or shorten retention")
     })
 }
 
@@ -308,7 +337,7 @@ fn unaudited_reads_note(view: &CatalogView) -> Result<Option<Concern>> {
     let text = "reads of backup content are not audited at this cluster level";
     let note = || Concern {
         is_quiet: true,
-        ..Concern::new("reads unaudited", "", text)
+        ..Concern::new(kinds::level_too_low(), "reads unaudited", "", text)
             .with_remedy("upgrade all controllers, then run `holdfastctl cluster upgrade`")
     };
     Ok((level::in_force(view)? < level::FIRST_DAY).then(note))
@@ -332,7 +361,7 @@ fn admin_expiry_concern(view: &CatalogView, now: UnixMillis) -> Result<Option<Co
         Some(left @ 1..) => format!("the administrator certificate expires in {}", format_duration(left)),
         _ => "the administrator certificate has expired: backups continue, but administrative commands are refused".into(),
     };
-    let concern = Concern::new("admin", "", text);
+    let concern = Concern::new(kinds::admin_certificate(), "admin", "", text);
     Ok(Some(concern.with_remedy(
         "renew it with the recovery kit: holdfastctl admin renew --kit FILE",
     )))

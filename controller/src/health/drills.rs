@@ -1,6 +1,6 @@
 //! Alerts for drills that failed, missed a target or are overdue.
 
-use super::Concern;
+use super::{Concern, kinds};
 use crate::recovery::drills::PlanDrillStatus;
 use holdfast_core::UnixMillis;
 use holdfast_net::drill_report::Verdict;
@@ -25,6 +25,7 @@ pub(super) fn concerns(statuses: &[PlanDrillStatus], now: UnixMillis) -> Vec<Con
             let concern = Concern {
                 since: last.started_at,
                 ..Concern::new(
+                    kinds::drill_failed(name),
                     format!("drill {name} {}", last.report.verdict.as_str()),
                     &subject,
                     text,
@@ -44,7 +45,12 @@ pub(super) fn concerns(statuses: &[PlanDrillStatus], now: UnixMillis) -> Vec<Con
             };
             let concern = Concern {
                 since,
-                ..Concern::new(format!("drill {name} overdue"), &subject, text)
+                ..Concern::new(
+                    kinds::drill_overdue(name),
+                    format!("drill {name} overdue"),
+                    &subject,
+                    text,
+                )
             };
             concerns.push(concern.broken().with_remedy(format!(
                 "see `holdfastctl plan runs {name}`, or run `holdfastctl plan drill {name}`"

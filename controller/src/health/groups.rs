@@ -1,6 +1,6 @@
 //! Alerts for groups without a recent good run.
 
-use super::Concern;
+use super::{Concern, Kind, kinds};
 use crate::{
     catalog::{CatalogView, query::groups::GroupQueries as _},
     error::Result,
@@ -34,26 +34,44 @@ pub(super) fn concerns(
                 source = Some(member.clone());
             }
         }
-        let group_concern = |kind: &str, text: String| Concern {
+        let group_concern = |kind: Kind, key: &str, text: String| Concern {
             source: source.clone(),
-            ..Concern::new(format!("group {kind} {name}"), format!("group {name}"), text)
+            ..Concern::new(kind, format!("group {key} {name}"), format!("group {name}"), text)
         };
         let remedy = format!("see `get group-runs {name}`, then run `backup run --group {name} --wait`");
         let outlook = group_outlook(view, policies, &group, now)?;
-        concerns.extend(outlook.obstacle.map(|text| group_concern("plan", text).broken()));
+        concerns.extend(
+            outlook
+                .obstacle
+                .map(|text| group_concern(kinds::group_policy_unsuitable(name), "plan", text).broken()),
+        );
         // `shortfall` is why the group is at risk, and `setback` why its last finished run was not good.
         concerns.extend(match (outlook.shortfall, outlook.setback) {
             (Some(shortfall), Some(setback)) => Some(
-                group_concern("backup", format!("{shortfall}; {setback}"))
+                group_concern(
+                    kinds::group_at_risk(name),
+                    "backup",
+                    format!("{shortfall}; {setback}"),
+                )
+                .broken()
+                .with_remedy(remedy),
+            ),
+            (Some(shortfall), None) => Some(
+                group_concern(kinds::group_at_risk(name), "backup", shortfall)
                     .broken()
                     .with_remedy(remedy),
             ),
-            (Some(shortfall), None) => Some(group_concern("backup", shortfall).broken().with_remedy(remedy)),
-            (None, Some(setback)) => Some(group_concern("run", setback).with_remedy(remedy)),
+            (None, Some(setback)) => {
+                Some(group_concern(kinds::group_run_bad(name), "run", setback).with_remedy(remedy))
+            }
             (None, None) => outlook.good.is_none().then(|| Concern {
                 is_quiet: true,
-                ..group_concern("first", "it has no good run yet".into())
-                    .with_remedy(format!("run `backup run --group {name}`"))
+                ..group_concern(
+                    kinds::group_not_run(name),
+                    "first",
+                    "it has no good run yet".into(),
+                )
+                .with_remedy(format!("run `backup run --group {name}`"))
             }),
         });
     }

@@ -1,6 +1,6 @@
 //! Hook sections in `agent.toml` that match no source. After a misspelling, backups run without their hooks.
 
-use super::Concern;
+use super::{Concern, kinds};
 use crate::{
     catalog::{CatalogView, Queries as _},
     error::Result,
@@ -26,7 +26,12 @@ pub(super) fn unused(view: &CatalogView, fleet: &dyn Fleet) -> Result<Vec<Concer
             continue;
         }
         let text = format!("{header} in agent.toml matches no source of this host, so its hooks never run");
-        let concern = Concern::new(format!("hooks {agent} {section}"), format!("agent {agent}"), text);
+        let concern = Concern::new(
+            kinds::hooks_unused(&agent),
+            format!("hooks {agent} {section}"),
+            format!("agent {agent}"),
+            text,
+        );
         concerns.push(concern.with_remedy("rename or remove the section, then reload the agent"));
     }
     Ok(concerns)

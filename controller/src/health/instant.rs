@@ -1,6 +1,6 @@
 //! The unfinished instant restores that connected agents report.
 
-use super::Concern;
+use super::{Concern, kinds};
 use crate::{
     catalog::{CatalogView, Queries as _, keys, model::Agent},
     error::Result,
@@ -15,12 +15,17 @@ pub(super) fn concerns(view: &CatalogView, fleet: &dyn Fleet, scope: &Scope) -> 
         let reported = fleet.queues(&agent.name).map(|report| report.instant_restores);
         for restore in reported.unwrap_or_default() {
             // A failure has its own key, so that it is alerted even if the restore already was.
-            let state = if restore.is_failing { "failing" } else { "running" };
+            let (state, kind) = if restore.is_failing {
+                ("failing", kinds::instant_restore_failing(&restore.dir))
+            } else {
+                ("running", kinds::instant_restore_running(&restore.dir))
+            };
+            let kind = kind.or_reported(&restore.remedy);
             let dir = blake3::hash(restore.dir.as_bytes()).to_hex();
             let key = format!("instant {} {state} {}", agent.name, &dir[..16]);
             let remedy = format!("on that host, {}", holdfast_core::escape(&restore.remedy));
             let mut concern =
-                Concern::new(key, format!("agent {}", agent.name), restore.text).with_remedy(remedy);
+                Concern::new(kind, key, format!("agent {}", agent.name), restore.text).with_remedy(remedy);
             (concern.is_broken, concern.is_quiet) = (restore.is_failing, !restore.is_failing);
             concerns.push(concern);
         }

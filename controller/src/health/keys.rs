@@ -1,6 +1,6 @@
 //! Alerts for key epochs that the catalog lacks, and for agents that do not use their vault's current epoch.
 
-use super::Concern;
+use super::{Concern, kinds};
 use crate::{
     catalog::{CatalogView, Queries as _, model::Agent, paged},
     error::Result,
@@ -26,7 +26,13 @@ pub(super) fn concerns(
             let text = format!(
                 "the store has key epoch {stored}, but the catalog has only epoch {epoch}, so newer backups cannot be restored"
             );
-            let concern = Concern::new(format!("key lost {name}"), format!("vault {name}"), text).broken();
+            let concern = Concern::new(
+                kinds::key_lost(),
+                format!("key lost {name}"),
+                format!("vault {name}"),
+                text,
+            )
+            .broken();
             concerns.push(
                 concern.with_remedy("import the key with `holdfastctl takeover --from STORE --kit KIT`"),
             );
@@ -55,7 +61,12 @@ fn agent_concern(
     if rotation.has_conflict || rotation.epoch > epoch {
         let text =
             format!("its uploads are rejected because it uses a key that is missing from vault {vault}");
-        let concern = Concern::new(format!("key missing {name}"), format!("agent {name}"), text);
+        let concern = Concern::new(
+            kinds::key_unknown(vault),
+            format!("key missing {name}"),
+            format!("agent {name}"),
+            text,
+        );
         return Some(
             concern
                 .broken()
@@ -70,19 +81,31 @@ fn agent_concern(
     if is_rolled_back && rotation.granted_epoch < epoch {
         let text =
             format!("it lacks key epoch {epoch} of vault {vault}, so its backups and restores can fail");
-        let concern = Concern::new(format!("key missing {name}"), format!("agent {name}"), text).broken();
+        let concern = Concern::new(
+            kinds::key_not_sent(vault),
+            format!("key missing {name}"),
+            format!("agent {name}"),
+            text,
+        )
+        .broken();
         return Some(concern.with_remedy(format!("run `holdfastctl key distribute {vault}`")));
     }
     let text = format!(
         "it has not switched to key epoch {epoch} of vault {vault}, and may still encrypt with an older key"
     );
-    let remedy = if rotation.granted_epoch < epoch {
-        format!("run `holdfastctl key distribute {vault}`")
+    let (kind, remedy) = if rotation.granted_epoch < epoch {
+        (
+            kinds::key_not_sent(vault),
+            format!("run `holdfastctl key distribute {vault}`"),
+        )
     } else {
-        "start or upgrade the agent, and check its log".to_owned()
+        (
+            kinds::key_unconfirmed(),
+            "start or upgrade the agent, and check its log".to_owned(),
+        )
     };
     Some(Concern {
         is_quiet: now.saturating_sub(agent.joined_at.max(rotation.granted_at)) < QUIET_MS,
-        ..Concern::new(format!("key epoch {name}"), format!("agent {name}"), text).with_remedy(remedy)
+        ..Concern::new(kind, format!("key epoch {name}"), format!("agent {name}"), text).with_remedy(remedy)
     })
 }

@@ -1,6 +1,6 @@
 //! Alerts about the members of the controller cluster: their state, free space and the failure tolerance.
 
-use super::{Concern, cluster::FULL_WARNING_MS, protection::Copies};
+use super::{Concern, Kind, cluster::FULL_WARNING_MS, kinds, protection::Copies};
 use crate::{
     catalog::{CatalogView, Queries as _, primary::is_bucket},
     cluster::{LocalMember, MemberState, MemberStatus, ToleranceSample},
@@ -80,10 +80,15 @@ pub(super) fn concerns(view: &CatalogView, local: &LocalMember, now: UnixMillis)
 
 fn tolerance_concern(sample: &ToleranceSample) -> Option<Concern> {
     let tolerance = &sample.tolerance;
-    let remedy = if sample.faulty_for > FAULT_GRACE {
-        "correct this before another controller fails; see `holdfastctl cluster status`"
+    let (kind, remedy) = if sample.faulty_for > FAULT_GRACE {
+        (
+            kinds::tolerance_lowered(),
+            "correct this before another controller fails; see `holdfastctl cluster status`",
+        )
     } else if sample.low_for > CATCH_UP_GRACE {
-        "check the disk and the network of the controller that is catching up; see `holdfastctl cluster status`"
+        let remedy = "check the disk and the network of the controller that is catching up; see \
+                      `holdfastctl cluster status`";
+        (kinds::catch_up_slow(), remedy)
     } else {
         return None;
     };
@@ -94,7 +99,7 @@ fn tolerance_concern(sample: &ToleranceSample) -> Option<Concern> {
         tolerance.reasons.join("; ")
     );
     Some(
-        Concern::new("members tolerance", "", text)
+        Concern::new(kind, "members tolerance", "", text)
             .broken()
             .with_remedy(remedy),
     )
@@ -113,7 +118,12 @@ fn space_concern(member: &MemberStatus, full_in: Option<u64>) -> Option<Concern>
         ),
     };
     let name = &member.name;
-    let concern = Concern::new(format!("member {name} space"), format!("controller {name}"), text);
+    let concern = Concern::new(
+        kinds::member_space(),
+        format!("member {name} space"),
+        format!("controller {name}"),
+        text,
+    );
     Some(concern.with_remedy("add storage to it"))
 }
 
@@ -123,8 +133,13 @@ fn state_concerns(members: &[MemberStatus], min_copies: usize) -> Vec<Concern> {
     let mut concerns = Vec::new();
     for member in members {
         let name = &member.name;
-        let concern = |key: &str, text: String| {
-            Concern::new(format!("member {name} {key}"), format!("controller {name}"), text)
+        let concern = |kind: Kind, key: &str, text: String| {
+            Concern::new(
+                kind,
+                format!("member {name} {key}"),
+                format!("controller {name}"),
+                text,
+            )
         };
         if member.has_lost_backups {
             let text = "it may have the only copy of acknowledged backups, because the disks of other members were rolled back";
@@ -133,7 +148,11 @@ fn state_concerns(members: &[MemberStatus], min_copies: usize) -> Vec<Concern> {
                  to return to them, stop the other controllers and run: holdfastctl site failover {} --force --kit FILE",
                 member.site
             );
-            concerns.push(concern("lost backups", text.into()).broken().with_remedy(remedy));
+            concerns.push(
+                concern(kinds::member_has_lost_backups(), "lost backups", text.into())
+                    .broken()
+                    .with_remedy(remedy),
+            );
             continue;
         }
         let remedy = format!("repair and start it, or replace it: holdfastctl cluster remove {name}");
@@ -142,27 +161,41 @@ fn state_concerns(members: &[MemberStatus], min_copies: usize) -> Vec<Concern> {
             MemberState::InSync => None,
             MemberState::CatchingUp if member.lag_ms.is_some() => {
                 member.lag_ms.filter(|lag| *lag >= ASYNC_LAG_MAX_MS).map(|lag| {
-                    concern("state", format!("it lacks the backups of the last {}", format_duration(lag)))
+                    let text = format!("it lacks the backups of the last {}", format_duration(lag));
+                    concern(kinds::member_behind(), "state", text)
                         .with_remedy("check its link and `node.catch_up_rate`")
                 })
             }
             MemberState::CatchingUp => Some(concern(
+                kinds::member_catching_up(),
                 "state",
                 format!("catching up, {} MiB left to copy", member.missing_bytes >> 20),
             )),
             MemberState::Unreachable => {
-                Some(concern("state", format!("unreachable at {}", member.address)).with_remedy(remedy))
+                let text = format!("unreachable at {}", member.address);
+                Some(concern(kinds::member_down(name), "state", text).with_remedy(remedy))
             }
-            MemberState::Failed if member.is_diverged => Some(concern("state", "its catalog differs".into()).with_remedy(
-                "keep its store, which may hold the only copy of some backups; compare `holdfastctl recover --from STORE --kit KIT --list` with the catalog before you remove the member",
-            )),
-            MemberState::Failed => Some(concern("state", "failed".into()).with_remedy(remedy)),
+            MemberState::Failed if member.is_diverged => {
+                let remedy = "keep its store, which may hold the only copy of some backups; compare \
+                    `holdfastctl recover --from STORE --kit KIT --list` with the catalog before you remove the member";
+                Some(
+                    concern(kinds::member_diverged(), "state", "its catalog differs".into())
+                        .with_remedy(remedy),
+                )
+            }
+            MemberState::Failed => {
+                Some(concern(kinds::member_down(name), "state", "failed".into()).with_remedy(remedy))
+            }
         };
         let is_recovering = member.state == MemberState::CatchingUp && member.problems.is_empty();
         let is_critical = member.is_diverged || (member.is_voter && !is_recovering);
         concerns.extend(state_concern.map(|concern| if is_critical { concern.broken() } else { concern }));
         if !member.problems.is_empty() {
-            concerns.push(concern("problems", member.problems.join("; ")));
+            concerns.push(concern(
+                kinds::member_alert(name),
+                "problems",
+                member.problems.join("; "),
+            ));
         }
     }
     let voters = members.iter().filter(|member| member.is_voter);
@@ -174,7 +207,7 @@ fn state_concerns(members: &[MemberStatus], min_copies: usize) -> Vec<Concern> {
         let text = format!(
             "only {in_sync} of {voter_count} controllers are in sync; backups and WAL archiving wait until {min_copies} hold all data"
         );
-        concerns.push(Concern::new("members in sync", "", text).broken());
+        concerns.push(Concern::new(kinds::too_few_in_sync(), "members in sync", "", text).broken());
     } else if voter_count > 1 && 2 * in_sync <= voter_count {
         // Only possible with a witness, whose vote lets writes continue on a minority of the stores.
         let text = format!(
@@ -182,15 +215,20 @@ fn state_concerns(members: &[MemberStatus], min_copies: usize) -> Vec<Concern> {
         );
         let remedy = "bring the other controllers back in sync, or make writes wait with `holdfastctl site min-copies`";
         concerns.push(
-            Concern::new("members copies", "", text)
+            Concern::new(kinds::too_few_copies(), "members copies", "", text)
                 .broken()
                 .with_remedy(remedy),
         );
     }
     if members.iter().filter(|member| !member.is_async).count() == 2 {
         concerns.push(
-            Concern::new("members", "", "a cluster of two controllers cannot fail over")
-                .with_remedy("add a third one"),
+            Concern::new(
+                kinds::two_members(),
+                "members",
+                "",
+                "a cluster of two controllers cannot fail over",
+            )
+            .with_remedy("add a third one"),
         );
     }
     concerns

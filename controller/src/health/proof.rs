@@ -1,7 +1,7 @@
 //! Evidence that a source's backups are restorable: whether they passed a test restore (and if not, why), and whether
 //! they exist on more than one disk.
 
-use super::{Concern, DAY_MS, Health, Protection, Report, for_jobs_of_last_day, replicas::Storage};
+use super::{Concern, DAY_MS, Health, Protection, Report, for_jobs_of_last_day, kinds, replicas::Storage};
 use crate::{
     catalog::{
         CatalogView, Queries as _,
@@ -179,7 +179,12 @@ fn inconclusive_test_concern(job: &Job) -> Option<Concern> {
         since: job.finished_at,
         source: Some(name.clone()),
         is_quiet: is_skipped,
-        ..Concern::new(format!("automatic test {name}"), name.to_string(), text)
-            .with_remedy("it is retried daily")
+        ..Concern::new(
+            kinds::automatic_test_not_run(name),
+            format!("automatic test {name}"),
+            name.to_string(),
+            text,
+        )
+        .with_remedy("it is retried daily")
     })
 }

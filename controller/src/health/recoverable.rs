@@ -2,7 +2,7 @@
 //! `holdfast_postgres::recoverable` evaluates: a base backup, the WAL in the journal and the stream tail, and the state
 //! of the server. The evaluation's `Limit` is the reason why recovery cannot go further.
 
-use super::{Concern, Health};
+use super::{Concern, Health, Kind, kinds};
 use crate::{
     catalog::{
         CatalogView, Queries as _, keys,
@@ -98,10 +98,21 @@ fn add_concerns(
     concerns: &mut Vec<Concern>,
 ) {
     let (name, limit) = (&source.source, evaluation.map(|evaluation| evaluation.limit));
-    let concern_for =
-        |kind: &str, text: String| Concern::new(format!("{kind} {name}"), name.to_string(), text);
+    let concern_for = |kind: Kind, key: &str, text: String| {
+        Concern::new(kind, format!("{key} {name}"), name.to_string(), text)
+    };
     if let Some(message) = message.filter(|message| !message.remedy.is_empty()) {
-        let mut concern = concern_for(&format!("recoverable {}", message.reason), message.text.clone());
+        let kind = match limit {
+            None | Some(Limit::EndOfArchive) => kinds::backup_needed(name),
+            Some(Limit::NoArchive | Limit::ArchivingOff) => kinds::wal_not_archived(name),
+            Some(Limit::Gap(_) | Limit::MinimalWal(_) | Limit::Forked(_)) => kinds::wal_interrupted(name),
+            Some(Limit::Refused(_) | Limit::OtherCluster) => kinds::wal_conflict(name),
+        };
+        let mut concern = concern_for(
+            kind,
+            &format!("recoverable {}", message.reason),
+            message.text.clone(),
+        );
         // A missing archive is not critical, because the operator may want only base backups.
         concern.is_broken = limit != Some(Limit::NoArchive);
         // Do not alert after a journal reset while the new backup is running.
@@ -112,7 +123,8 @@ fn add_concerns(
         let text = format!(
             "timelines {older} and {newer} both received WAL after they diverged: two primaries ran at the same time"
         );
-        concerns.push(concern_for("split", text).broken().with_remedy(format!(
+        let concern = concern_for(kinds::two_primaries(name), "split", text);
+        concerns.push(concern.broken().with_remedy(format!(
             "turn archive_mode off on the non-production server, then run `holdfastctl backup run {name}`; \
              select a timeline for restores with --timeline"
         )));
@@ -125,7 +137,7 @@ fn add_concerns(
             divergent = count_of(divergent, "WAL file")
         );
         concerns.push(
-            concern_for("divergent", text)
+            concern_for(kinds::wal_conflict(name), "divergent", text)
                 .broken()
                 .with_remedy(reset_remedy(name)),
         );

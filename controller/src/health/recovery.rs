@@ -1,7 +1,7 @@
 //! Alerts for recovery plans that are not ready to run, runs that need an operator, and recovered data that has no
 //! backup.
 
-use super::Concern;
+use super::{Concern, Kind, kinds};
 use crate::{
     catalog::{Queries as _, recovery::RecoveryQueries as _},
     error::Result,
@@ -14,8 +14,8 @@ pub(super) fn concerns(context: &PlanCheckContext<'_>) -> Result<Vec<Concern>> {
     let (view, mut concerns) = (context.view, Vec::new());
     for record in view.recovery_plans()? {
         let name = &record.name;
-        let concern = |key: &str, text: String| {
-            Concern::new(format!("plan {name} {key}"), format!("plan {name}"), text)
+        let concern = |kind: Kind, key: &str, text: String| {
+            Concern::new(kind, format!("plan {name} {key}"), format!("plan {name}"), text)
         };
         let mut unprotected = recovered::find(view, context.fleet, name)?;
         for original in unprotected.iter().filter_map(|data| data.original.as_ref()) {
@@ -28,7 +28,9 @@ pub(super) fn concerns(context: &PlanCheckContext<'_>) -> Result<Vec<Concern>> {
             {
                 let finding = succession::undecided(original, &link);
                 let text = format!("{}: {}", finding.subject, finding.problem);
-                concerns.push(concern("successor", text).with_remedy(finding.remedy));
+                concerns.push(
+                    concern(kinds::successor_undecided(name), "successor", text).with_remedy(finding.remedy),
+                );
                 break;
             }
         }
@@ -47,7 +49,11 @@ pub(super) fn concerns(context: &PlanCheckContext<'_>) -> Result<Vec<Concern>> {
             );
             let concern = Concern {
                 since: first.since,
-                ..concern("unprotected", text)
+                ..concern(
+                    kinds::recovered_unprotected(&first.agent, name),
+                    "unprotected",
+                    text,
+                )
             };
             concerns.push(concern.broken().with_remedy(format!(
                 "run `holdfast-agent protect recovered` on {}, or `holdfastctl plan protect {name} --dismiss` if that data \
@@ -67,7 +73,8 @@ pub(super) fn concerns(context: &PlanCheckContext<'_>) -> Result<Vec<Concern>> {
                 _ => continue,
             };
             concerns.push(
-                concern(&format!("run {id}"), text).with_remedy(format!("see holdfastctl plan show {name}")),
+                concern(kinds::run_needs_operator(name), &format!("run {id}"), text)
+                    .with_remedy(format!("see holdfastctl plan show {name}")),
             );
             continue;
         }
@@ -85,7 +92,7 @@ pub(super) fn concerns(context: &PlanCheckContext<'_>) -> Result<Vec<Concern>> {
                 format!("name a new standby in it, or use `holdfastctl plan check {name} --agent NEW`");
             concerns.push(Concern {
                 is_quiet: true,
-                ..concern("standby", text).with_remedy(remedy)
+                ..concern(kinds::plan_standby_used(name), "standby", text).with_remedy(remedy)
             });
             continue;
         }
@@ -94,7 +101,10 @@ pub(super) fn concerns(context: &PlanCheckContext<'_>) -> Result<Vec<Concern>> {
             [only] => format!("it is not ready to run ({only})"),
             [first, others @ ..] => format!("it is not ready to run ({first}; and {} more)", others.len()),
         };
-        concerns.push(concern("readiness", text).with_remedy(format!("see holdfastctl plan check {name}")));
+        concerns.push(
+            concern(kinds::plan_not_ready(name), "readiness", text)
+                .with_remedy(format!("see holdfastctl plan check {name}")),
+        );
     }
     Ok(concerns)
 }

@@ -3,7 +3,7 @@
 //! A *site* is a named location of secondary stores or of cluster members. A store's *lag* is the age of the oldest
 //! object that it lacks.
 
-use super::{Concern, Health, Report, members, protection::Copies};
+use super::{Concern, Health, Kind, Report, kinds, members, protection::Copies};
 use crate::{
     catalog::{
         CatalogView, Queries as _,
@@ -197,7 +197,13 @@ impl Health {
                 concerns.push(Concern {
                     since: degraded.since,
                     source: Some(source.clone()),
-                    ..Concern::new(format!("degraded {site} {source}"), source.to_string(), text).broken()
+                    ..Concern::new(
+                        kinds::site_degraded(),
+                        format!("degraded {site} {source}"),
+                        source.to_string(),
+                        text,
+                    )
+                    .broken()
                 });
             }
         }
@@ -206,14 +212,14 @@ impl Health {
             let text = format!(
                 "the primary store lacks {missing} objects; they are being restored from secondary stores where possible"
             );
-            concerns.push(Concern::new("refill", "", text).broken());
+            concerns.push(Concern::new(kinds::primary_incomplete(), "refill", "", text).broken());
         }
         if healed > 0 {
             let text = format!(
                 "{healed} corrupt or missing objects were repaired from other stores since the controller started"
             );
             concerns.push(
-                Concern::new("healed", "", text)
+                Concern::new(kinds::objects_repaired(), "healed", "", text)
                     .with_remedy("the controller log lists them; check the affected disk"),
             );
         }
@@ -246,15 +252,20 @@ impl Health {
 
 /// Checks a site by its best store, so that removable disks can be rotated.
 fn site_concern(site: &Name, requirements: &SiteRequirements, stores: &[ReplicaReport]) -> Option<Concern> {
-    let concern = |text: String| Concern::new(format!("site {site}"), format!("site {site}"), text).broken();
+    let concern = |kind: Kind, text: String| {
+        Concern::new(kind, format!("site {site}"), format!("site {site}"), text).broken()
+    };
     let stores: Vec<_> = stores
         .iter()
         .filter(|store| store.document.site == *site)
         .collect();
     if stores.is_empty() {
         return Some(
-            concern("a policy requires this site, but it has no store".into())
-                .with_remedy("add one with `holdfastctl store add`, or remove the site from the policy"),
+            concern(
+                kinds::site_without_store(site),
+                "a policy requires this site, but it has no store".into(),
+            )
+            .with_remedy("add one with `holdfastctl store add`, or remove the site from the policy"),
         );
     }
     if let Some(source) = requirements.waiting.first()
@@ -264,7 +275,8 @@ fn site_concern(site: &Name, requirements: &SiteRequirements, stores: &[ReplicaR
             "the site is unavailable, and backups and WAL are waiting for it, including those of {source}"
         );
         return Some(
-            concern(text).with_remedy("restore access to the site, or set `on_unavailable: degrade`"),
+            concern(kinds::site_unavailable(), text)
+                .with_remedy("restore access to the site, or set `on_unavailable: degrade`"),
         );
     }
     requirements.vaults.iter().find_map(|(vault, max_lag)| {
@@ -274,24 +286,32 @@ fn site_concern(site: &Name, requirements: &SiteRequirements, stores: &[ReplicaR
             format_duration(*lag),
             format_duration(*max_lag)
         );
-        (lag > max_lag).then(|| concern(text).with_remedy("see `holdfastctl get stores`"))
+        (lag > max_lag)
+            .then(|| concern(kinds::copies_behind(), text).with_remedy("see `holdfastctl get stores`"))
     })
 }
 
 /// The concern for a finding of the admission test. `store` is the store's name or location.
 fn finding_concern(store: &str, finding: &Finding) -> Concern {
     let key = format!("finding {} {store}", finding.kind);
+    let kind = match finding.kind.as_str() {
+        Finding::EXPIRY | Finding::ARCHIVE => kinds::lifecycle_rule(),
+        Finding::OLD_VERSIONS => kinds::old_versions_kept(),
+        Finding::UNDELETABLE => kinds::store_refuses_deletions(),
+        _ => kinds::store_unsuitable(),
+    };
     Concern {
         is_broken: finding.kind == Finding::EXPIRY,
         is_quiet: !needs_action(finding),
-        ..Concern::new(key, format!("store {store}"), &finding.text)
+        ..Concern::new(kind, key, format!("store {store}"), &finding.text)
     }
 }
 
 fn store_concerns(store: &ReplicaReport) -> Vec<Concern> {
     let (name, status) = (&store.document.name, &store.status);
-    let concern =
-        |key: &str, text: &str| Concern::new(format!("{key} {name}"), format!("store {name}"), text);
+    let concern = |kind: Kind, key: &str, text: &str| {
+        Concern::new(kind, format!("{key} {name}"), format!("store {name}"), text)
+    };
     let quiet = |concern: Concern| Concern {
         is_quiet: true,
         ..concern
@@ -301,10 +321,11 @@ fn store_concerns(store: &ReplicaReport) -> Vec<Concern> {
     let mut concerns: Vec<_> = findings.map(|finding| finding_concern(&title, finding)).collect();
     let is_unplugged = store.is_offline && store.document.removable;
     if !status.error.is_empty() && !is_unplugged {
-        concerns.push(concern("copy", &status.error).broken());
+        concerns.push(concern(kinds::copy_failing(name), "copy", &status.error).broken());
     }
     if is_unplugged && let Some(error) = &store.last_failure {
         concerns.push(concern(
+            kinds::copy_failing(name),
             "copy",
             &format!("copying failed when the store was last connected: {error}"),
         ));
@@ -319,7 +340,7 @@ fn store_concerns(store: &ReplicaReport) -> Vec<Concern> {
             format_duration(status.lag_ms),
             format_duration(max_lag)
         );
-        concerns.push(concern("lag", &text).broken());
+        concerns.push(concern(kinds::copies_behind(), "lag", &text).broken());
     }
     if store.contested_at > 0 {
         let text = "another controller with this cluster's identity has used the store, so deletion is disabled there";
@@ -339,7 +360,9 @@ fn store_concerns(store: &ReplicaReport) -> Vec<Concern> {
         }
         concerns.push(Concern {
             since: store.contested_at,
-            ..concern("contested", text).broken().with_remedy(remedy)
+            ..concern(kinds::store_contested(name), "contested", text)
+                .broken()
+                .with_remedy(remedy)
         });
     }
     if !store.is_offline
@@ -347,27 +370,41 @@ fn store_concerns(store: &ReplicaReport) -> Vec<Concern> {
     {
         let text = format!("expired data cannot be deleted, so the store keeps growing: {error}");
         concerns.push(
-            concern("delete", &text)
+            concern(kinds::store_refuses_deletions(), "delete", &text)
                 .with_remedy("copying is not affected; allow deletion to reclaim the space"),
         );
     }
     if let Some(error) = &store.audit_error {
         concerns.push(concern(
+            kinds::audit_not_copied(),
             "audit",
             &format!("the audit log and the users cannot be copied: {error}"),
         ));
     }
     if let Some(error) = &store.lock_error {
-        concerns.push(concern("locks", &format!("object locks could not be confirmed: {error}")).broken());
+        concerns.push(
+            concern(
+                kinds::locks_unconfirmed(),
+                "locks",
+                &format!("object locks could not be confirmed: {error}"),
+            )
+            .broken(),
+        );
     }
     if store.lags.is_empty() {
         let remedy = format!("add `sites: [{}]` to the policy of a source", status.site);
         concerns.push(quiet(
-            concern("unused", "no source is copied to this store").with_remedy(remedy),
+            concern(
+                kinds::store_unused(&status.site),
+                "unused",
+                "no source is copied to this store",
+            )
+            .with_remedy(remedy),
         ));
     }
     if store.shares_disk {
         concerns.push(quiet(concern(
+            kinds::store_on_same_disk(),
             "disk",
             "the store shares a file system with the primary store and would be lost with it",
         )));
@@ -377,7 +414,8 @@ fn store_concerns(store: &ReplicaReport) -> Vec<Concern> {
             "the store has snapshots or WAL pages that are not in the catalog ({})",
             status.deletions_waiting
         );
-        concerns.push(concern("prune", &text).with_remedy(format!(
+        let unknown = concern(kinds::store_not_pruned(name), "prune", &text);
+        concerns.push(unknown.with_remedy(format!(
             "restore them with `holdfastctl recover`, or import those of an earlier controller with `holdfastctl takeover`; deletion is paused until `holdfastctl store prune {name}`"
         )));
     }

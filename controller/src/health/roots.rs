@@ -1,6 +1,6 @@
 //! Alerts for snapshots and WAL pages whose root object is corrupt or missing.
 
-use super::Concern;
+use super::{Concern, Kind, kinds};
 use crate::{
     catalog::{
         CatalogView, Queries as _,
@@ -26,17 +26,23 @@ pub(super) fn add_damage_concerns(
         .into_iter()
         .partition(|damage| damage.is_page);
     let split = Split::read(view)?;
-    let concern = |kind: &str, damage: &RootDamage, text: String, remedy: String| {
+    let concern = |kind: Kind, key: &str, damage: &RootDamage, text: String, remedy: String| {
         let object = ObjectName::root(&damage.vault, &damage.id);
-        let remedy = match &split {
-            Some(split) => format!("a former member may have it; {}", split.remedy()),
-            None => format!(
-                "{remedy}. If you have a copy of {object}, put it back and run `holdfastctl verify` instead"
+        let (kind, remedy) = match &split {
+            Some(split) => (
+                kinds::missing_after_failover(),
+                format!("a former member may have it; {}", split.remedy()),
+            ),
+            None => (
+                kind,
+                format!(
+                    "{remedy}. If you have a copy of {object}, put it back and run `holdfastctl verify` instead"
+                ),
             ),
         };
         Concern {
             since: damage.noted_at,
-            ..Concern::new(format!("{kind} {name}"), name.to_string(), text).with_remedy(remedy)
+            ..Concern::new(kind, format!("{key} {name}"), name.to_string(), text).with_remedy(remedy)
         }
     };
     if let Some(newest) = snapshots.last() {
@@ -48,7 +54,7 @@ pub(super) fn add_damage_concerns(
         let remedy = format!(
             "retention is paused; run `holdfastctl backup run {name}`, then `holdfastctl snapshot delete {id}`"
         );
-        concerns.push(concern("root", newest, text, remedy).broken());
+        concerns.push(concern(kinds::snapshot_damaged(name, id), "root", newest, text, remedy).broken());
     }
     if let Some(newest) = pages.last() {
         let text = format!(
@@ -60,14 +66,26 @@ pub(super) fn add_damage_concerns(
         let ids = pages.iter().map(|page| page.id).collect();
         if source.is_journal_only() {
             let remedy = "later records are not affected, and this warning ends when the page expires";
-            concerns.push(concern("old page", newest, text, remedy.into()));
+            concerns.push(concern(
+                kinds::old_page_damaged(name),
+                "old page",
+                newest,
+                text,
+                remedy.into(),
+            ));
             return Ok(());
         }
         concerns.push(match remedy_for_pages(view, source, &ids)? {
-            Some(remedy) => concern("page", newest, text, remedy).broken(),
+            Some((kind, remedy)) => concern(kind, "page", newest, text, remedy).broken(),
             None => {
                 let remedy = "later snapshots are not affected, and this warning ends when the page expires";
-                concern("old page", newest, text, remedy.into())
+                concern(
+                    kinds::old_page_damaged(name),
+                    "old page",
+                    newest,
+                    text,
+                    remedy.into(),
+                )
             }
         });
     }
@@ -81,13 +99,13 @@ fn others_suffix(count: usize, noun: &str) -> String {
     }
 }
 
-/// Returns the remedy that makes the source's newest state recoverable again, or `None` if that state does not depend
-/// on the damaged `pages`.
+/// Returns the kind of problem and the remedy that makes the source's newest state recoverable again, or `None` if that
+/// state does not depend on the damaged `pages`.
 fn remedy_for_pages(
     view: &CatalogView,
     source: &Source,
     pages: &HashSet<SnapshotId>,
-) -> Result<Option<String>> {
+) -> Result<Option<(Kind, String)>> {
     let name = &source.source;
     let newest = crate::selection::newest_base(view, name, |_| true)?;
     let backup_started_at = newest.map_or(0, |snapshot| snapshot.started_at);
@@ -98,10 +116,12 @@ fn remedy_for_pages(
             // This is neither a segment nor a stream range, but a file such as a timeline history. Later backups need
             // it too, so a new backup does not help.
             if segment_of(&file.name).is_none() && !is_range_entry(&file.name) {
-                return Ok(Some(format!("run `holdfastctl journal reset {name}`")));
+                let remedy = format!("run `holdfastctl journal reset {name}`");
+                return Ok(Some((kinds::history_damaged(name), remedy)));
             }
             is_needed |= file.at >= backup_started_at;
         }
     }
-    Ok(is_needed.then(|| format!("take a backup: `holdfastctl backup run {name}`")))
+    let remedy = format!("take a backup: `holdfastctl backup run {name}`");
+    Ok(is_needed.then(|| (kinds::backup_needed(name), remedy)))
 }

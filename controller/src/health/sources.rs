@@ -2,7 +2,7 @@
 //! protection state.
 
 use super::{
-    Concern, Counts, HOUR_MS, Health, Protection, Report, SourceHealth,
+    Concern, Counts, HOUR_MS, Health, Kind, Protection, Report, SourceHealth, kinds,
     proof::{decisive_test, found_only_schema_flaws},
     protection::{Copies, Evidence},
     reload,
@@ -17,8 +17,9 @@ use crate::{
         registration::RegistrationQueries as _,
     },
     error::Result,
-    fleet::queue_of,
+    fleet::{Fleet, queue_of},
     policies::Policies,
+    problems::cause,
     recovery::succession::replacement,
     retention::retired,
     scheduling::{
@@ -26,7 +27,7 @@ use crate::{
     },
     scope::Scope,
 };
-use holdfast_core::{UnixMillis, count_of};
+use holdfast_core::{Name, UnixMillis, count_of};
 use holdfast_policy::items::Content;
 use jiff::tz::{Offset, TimeZone};
 
@@ -123,7 +124,7 @@ impl Health {
                 update_counts(source, &evidence, now, &mut report.counts);
                 report.concerns.splice(
                     source_concerns_start..source_concerns_start,
-                    evidence_concerns(source, &evidence, now),
+                    evidence_concerns(source, &evidence, &*self.fleet, now),
                 );
                 self.source_health(source, &evidence, now)
             };
@@ -206,7 +207,8 @@ impl Health {
                     "agent {} is offline or was lost, and its spool may contain unarchived WAL",
                     spool.agent
                 );
-                let concern = Concern::new(format!("spool {name} {}", spool.agent), name.to_string(), text);
+                let key = format!("spool {name} {}", spool.agent);
+                let concern = Concern::new(kinds::wal_stranded(&spool.agent), key, name.to_string(), text);
                 concerns.push(concern.with_remedy(format!(
                     "to recover without that WAL, use `restore --accept-loss`; if the spool is permanently lost, \
                      run `journal give-up {name} --agent {}`",
@@ -225,7 +227,8 @@ impl Health {
             };
             for (number, alert) in alerts.unwrap_or_default().iter().enumerate() {
                 let key = format!("wal {name} {agent} {number}");
-                concerns.push(Concern::new(key, format!("{name}{agent_suffix}"), alert).broken());
+                let subject = format!("{name}{agent_suffix}");
+                concerns.push(Concern::new(kinds::wal_alert(name), key, subject, alert).broken());
             }
         }
     }
@@ -251,7 +254,9 @@ impl Health {
             {
                 continue;
             }
+            let mut kind = kinds::job_waiting();
             let reason = if !self.fleet.is_connected(&job.agent) {
+                kind = kinds::job_without_agent(&job.agent);
                 format!("agent {} is not connected", job.agent)
             } else if job.attempt > 1 {
                 format!("it was interrupted {}", count_of(job.attempt - 1, "time"))
@@ -263,7 +268,7 @@ impl Health {
                 job.id,
                 waited_ms / HOUR_MS
             );
-            let mut concern = Concern::new(format!("job {}", job.id), job.source.to_string(), text);
+            let mut concern = Concern::new(kind, format!("job {}", job.id), job.source.to_string(), text);
             (concern.since, concern.source) = (job.created_at, Some(job.source));
             concerns.push(concern);
         }
@@ -295,9 +300,16 @@ fn update_counts(source: &Source, evidence: &Evidence, now: UnixMillis, counts: 
 }
 
 /// The concerns that follow from the evidence. Defects and failing stores are reported separately.
-fn evidence_concerns(source: &Source, evidence: &Evidence, now: UnixMillis) -> Vec<Concern> {
+fn evidence_concerns(
+    source: &Source,
+    evidence: &Evidence,
+    fleet: &dyn Fleet,
+    now: UnixMillis,
+) -> Vec<Concern> {
     let name = &source.source;
-    let concern_for = |kind: &str, text: &str| Concern::new(format!("{kind} {name}"), name.to_string(), text);
+    let concern_for = |kind: Kind, key: &str, text: &str| {
+        Concern::new(kind, format!("{key} {name}"), name.to_string(), text)
+    };
     let mut concerns = Vec::new();
     if evidence.is_retired {
         return concerns;
@@ -305,19 +317,22 @@ fn evidence_concerns(source: &Source, evidence: &Evidence, now: UnixMillis) -> V
     if let Some(text) = evidence.backup_problem(now) {
         let since = evidence.overdue_at.filter(|at| *at < now).unwrap_or_default();
         let remedy = format!("see `get schedule {name}`, fix the cause, then run `backup run {name} --wait`");
+        let (kind, cause) = diagnose_backup(source, evidence, fleet);
+        let concern = concern_for(kind, "backup", &text).with_cause(&cause);
         concerns.push(Concern {
             since,
-            ..concern_for("backup", &text).broken().with_remedy(remedy)
+            ..concern.broken().with_remedy(remedy)
         });
     } else if evidence.saved_at.is_none() {
         concerns.push(Concern {
             is_quiet: true,
-            ..concern_for("first", "it has no snapshot yet").with_remedy(format!("run `backup run {name}`"))
+            ..concern_for(kinds::no_snapshot(name), "first", "it has no snapshot yet")
+                .with_remedy(format!("run `backup run {name}`"))
         });
     }
     if let Some(obstacle) = &evidence.obstacle {
         concerns.push(
-            concern_for("plan", obstacle)
+            concern_for(kinds::schedule_blocked(name), "plan", obstacle)
                 .broken()
                 .with_remedy("no backup is scheduled until the policy is corrected"),
         );
@@ -329,10 +344,28 @@ fn evidence_concerns(source: &Source, evidence: &Evidence, now: UnixMillis) -> V
         );
         concerns.push(Concern {
             since: *since,
-            ..concern_for("lost", text).broken().with_remedy(remedy)
+            ..concern_for(kinds::data_missing(name), "lost", text)
+                .broken()
+                .with_remedy(remedy)
         });
     }
     concerns
+}
+
+/// The kind and the cause of a source's lack of a recent backup. The cause is empty if it is unknown.
+fn diagnose_backup(source: &Source, evidence: &Evidence, fleet: &dyn Fleet) -> (Kind, String) {
+    let name = &source.source;
+    // The catalog does not record which of several agents ran the backup.
+    let only_agent = (source.agents().count() == 1).then_some(&name.agent);
+    let has_only_partial_snapshots = evidence.has_snapshots && evidence.saved_at.is_none();
+    match (&evidence.error, only_agent) {
+        (Some(error), _) => cause::of_failed_backup(error, name, only_agent.map_or("its host", Name::as_str)),
+        (None, Some(agent)) if !fleet.is_connected(agent) && !has_only_partial_snapshots => (
+            kinds::backup_without_agent(agent),
+            format!("agent {agent} is not connected"),
+        ),
+        (None, _) => (kinds::no_recent_backup(name), String::new()),
+    }
 }
 
 /// Warns of a system time zone that differs from UTC and has no name. Policies store their zone by name.
@@ -341,7 +374,8 @@ fn unnamed_zone_concern(zone: &TimeZone, now: UnixMillis) -> Option<Concern> {
     let is_utc = zone.to_offset(now) == Offset::UTC && zone.following(now).next().is_none();
     let text = "the controller's time zone has no name, so policies without `time_zone` use UTC";
     (zone.iana_name().is_none() && !is_utc).then(|| {
-        Concern::new("zone", "", text).with_remedy("set `time_zone` in each policy, for example Asia/Tokyo")
+        Concern::new(kinds::zone_unnamed(), "zone", "", text)
+            .with_remedy("set `time_zone` in each policy, for example Asia/Tokyo")
     })
 }
 
@@ -358,7 +392,12 @@ fn add_backup_concerns(
     if let Some(forecast) = forecast.filter(|forecast| forecast.plan.usual.surged_at > 0) {
         let text = "an unusually large share of the data changed between two backups; check whether files were \
              encrypted or replaced";
-        let mut concern = Concern::new(format!("surge {name}"), name.to_string(), text);
+        let mut concern = Concern::new(
+            kinds::unusual_change(name),
+            format!("surge {name}"),
+            name.to_string(),
+            text,
+        );
         concern.since = forecast.plan.usual.surged_at;
         concerns.push(concern.with_remedy(format!(
             "compare with `holdfastctl diff {name}@SNAPSHOT {name}@latest`. Retention keeps all older snapshots \
@@ -397,14 +436,14 @@ fn add_backup_concerns(
             let text = format!(
                 "its backup restores, but the database has invalid indexes or constraints: {findings}"
             );
-            Concern::new(key, name.to_string(), text)
+            Concern::new(kinds::schema_flaws(test.job), key, name.to_string(), text)
         } else {
             let text = if source.last_test.as_ref() == Some(test) {
                 format!("its last test restore did not pass: {findings}")
             } else {
                 format!("a test restore did not pass, and the later ones skipped the stream: {findings}")
             };
-            Concern::new(key, name.to_string(), text).broken()
+            Concern::new(kinds::test_failed(test.job), key, name.to_string(), text).broken()
         };
         concern.since = test.at;
         concerns.push(concern.with_remedy(format!("see `describe jobs {}`", test.job)));
@@ -422,6 +461,7 @@ fn add_backup_concerns(
             .any(|job| job.source == *name && matches!(job.work, JobWork::TestRestore(_)))
     {
         let concern = Concern::new(
+            kinds::scheduled_test_not_run(name),
             format!("untested {name}"),
             name.to_string(),
             "its scheduled test restore could not be run",
@@ -445,8 +485,13 @@ fn agent_warning(view: &CatalogView, latest: &Snapshot) -> Result<Option<Concern
             let text = format!("its last backup created a snapshot, but {}", finding.why);
             Concern {
                 since: latest.finished_at,
-                ..Concern::new(format!("warning {name}"), name.to_string(), text)
-                    .with_remedy(format!("fix the cause, then run `backup run {name} --wait`"))
+                ..Concern::new(
+                    kinds::backup_warning(name),
+                    format!("warning {name}"),
+                    name.to_string(),
+                    text,
+                )
+                .with_remedy(format!("fix the cause, then run `backup run {name} --wait`"))
             }
         }))
 }
@@ -460,7 +505,12 @@ fn expiry_concern(source: &Source, kept_until: Option<UnixMillis>, now: UnixMill
         "its host was deleted, and its scheduled snapshots expire on {}",
         retired::format_day(until)
     );
-    let concern = Concern::new(format!("expiry {name}"), name.to_string(), text);
+    let concern = Concern::new(
+        kinds::snapshots_expire(&name.agent),
+        format!("expiry {name}"),
+        name.to_string(),
+        text,
+    );
     Some(concern.with_remedy(format!(
         "to keep them: `holdfastctl delete agent {} --keep-until forever`",
         name.agent
@@ -479,7 +529,12 @@ fn partial_concern(source: &Source, latest: &Snapshot) -> Concern {
         count_of(latest.stats.unreadable, "path"),
         example.unwrap_or_default()
     );
-    let mut concern = Concern::new(format!("partial {name}"), name.to_string(), text);
+    let mut concern = Concern::new(
+        kinds::backup_partial(latest.id),
+        format!("partial {name}"),
+        name.to_string(),
+        text,
+    );
     concern.since = latest.finished_at;
     concern.with_remedy(format!(
         "`describe snapshots {}` lists the paths; exclude any that do not need a backup",

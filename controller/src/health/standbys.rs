@@ -1,6 +1,6 @@
 //! The standbys that connected agents report, and warnings about those that do not replicate.
 
-use super::{Concern, Report};
+use super::{Concern, Report, kinds};
 use crate::{
     catalog::{CatalogView, Queries as _, keys, model::Agent},
     error::Result,
@@ -46,8 +46,12 @@ pub(super) fn add(view: &CatalogView, fleet: &dyn Fleet, scope: &Scope, report: 
                 _ => None,
             };
             if let Some((problem, help)) = problem {
+                let kind = match standby.state.as_str() {
+                    "promoted" => kinds::standby_diverging(),
+                    _ => kinds::standby_not_ready(),
+                };
                 let subject = format!("standby {}/{name}", agent.name);
-                let mut concern = Concern::new(subject.clone(), subject, problem).with_remedy(help);
+                let mut concern = Concern::new(kind, subject.clone(), subject, problem).with_remedy(help);
                 concern.source = scope.has_source(&source)?.then_some(source);
                 report.concerns.push(concern);
             }

@@ -4,9 +4,10 @@
 //! of a *base*: a snapshot from whose position the stream can be replayed.
 
 use super::{
-    Concern, DAY_MS, Health, Report,
+    Concern, DAY_MS, Health, Kind, Report,
     coverage::{Base, Coverage, Gap},
     follower::{Followers, RecordingState},
+    kinds,
 };
 use crate::{
     catalog::{
@@ -73,9 +74,10 @@ impl Health {
             return Ok(None);
         }
         let (name, streams) = (&source.source, self.stream_state(view, source)?);
-        let concern_for =
-            |kind: &str, text: &str| Concern::new(format!("{kind} {name}"), name.to_string(), text);
-        let (_, recording) = streams.followers.evaluate(now);
+        let concern_for = |kind: Kind, key: &str, text: &str| {
+            Concern::new(kind, format!("{key} {name}"), name.to_string(), text)
+        };
+        let (state, recording) = streams.followers.evaluate(now);
         let has_stopped = matches!(recording, RecordingState::Failing(..));
         let mut wait_reason = None;
         // Why new data is not becoming recoverable, and the remedy.
@@ -90,9 +92,16 @@ impl Health {
                         "COMMITS WAIT while synchronous_standby_names lists the agent; ",
                     );
                 }
+                let kind = match state {
+                    "offline" => kinds::stream_without_agent(),
+                    "missing" => kinds::stream_unsupported(),
+                    "standby" => kinds::stream_without_primary(),
+                    "lagging" => kinds::stream_behind(),
+                    _ => kinds::stream_failed(name),
+                };
                 report
                     .concerns
-                    .push(concern_for("stream", &text).broken().with_remedy(remedy));
+                    .push(concern_for(kind, "stream", &text).broken().with_remedy(remedy));
                 stall = Some(("stream-stopped", remedy.to_owned()));
             }
         }
@@ -105,9 +114,11 @@ impl Health {
                 wait_reason = Some("waiting for the backup that its stream starts from".into());
             } else {
                 let text = "new data cannot be recovered, because no backup belongs to its current stream";
-                report
-                    .concerns
-                    .push(concern_for("base", text).broken().with_remedy(&remedy));
+                report.concerns.push(
+                    concern_for(kinds::backup_needed(name), "base", text)
+                        .broken()
+                        .with_remedy(&remedy),
+                );
             }
             stall = stall.or(Some(("no-base", remedy)));
         }
@@ -115,7 +126,9 @@ impl Health {
             wait_reason = Some("waiting for its stream to reach the end of the backup".into());
         }
         if let Some(problem) = &streams.tail_problem {
-            report.concerns.push(concern_for("tail", problem).broken());
+            report
+                .concerns
+                .push(concern_for(kinds::stream_data_damaged(), "tail", problem).broken());
         }
         report
             .concerns
@@ -135,7 +148,8 @@ impl Health {
             );
             report.concerns.push(Concern {
                 since: gap.to,
-                ..concern_for("gap", &text).with_remedy(format!("see `holdfastctl describe journal {name}`"))
+                ..concern_for(kinds::stream_gap(name), "gap", &text)
+                    .with_remedy(format!("see `holdfastctl describe journal {name}`"))
             });
         }
         let until = match source.postgres {
@@ -251,7 +265,12 @@ impl Health {
                         .map_or("the attempt has not finished", String::as_str)
                 );
                 let key = format!("leftover {} {}", agent.name, report.source);
-                concerns.push(Concern::new(key, format!("agent {}", agent.name), text));
+                concerns.push(Concern::new(
+                    kinds::stream_not_removed(&agent.name),
+                    key,
+                    format!("agent {}", agent.name),
+                    text,
+                ));
             }
         }
         Ok(())
@@ -350,7 +369,8 @@ fn follower_concerns(name: &SourceRef, followers: &Followers, has_stopped: bool)
             format!("{name} at {agent}")
         };
         let concern = |kind: &str, number: usize, text: &str| {
-            Concern::new(format!("stream {kind} {name} {agent} {number}"), &subject, text)
+            let key = format!("stream {kind} {name} {agent} {number}");
+            Concern::new(kinds::stream_alert(name), key, &subject, text)
         };
         let is_best = best_agent == Some(agent);
         let skipped = usize::from(is_best && has_stopped && report.state == "failed");

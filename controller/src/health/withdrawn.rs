@@ -1,6 +1,6 @@
 //! The state of a source that is no longer backed up, because its host has withdrawn it or it has a successor.
 
-use super::{Concern, Protection, Report, SourceHealth, roots};
+use super::{Concern, Protection, Report, SourceHealth, kinds, roots};
 use crate::{
     catalog::{CatalogView, Queries as _, model::Source},
     error::Result,
@@ -14,7 +14,12 @@ pub(super) fn check(view: &CatalogView, source: &Source, report: &mut Report) ->
     let name = &source.source;
     let mut concerns = Vec::new();
     let state = if view.source_plan(name)?.is_some() {
-        let concern = Concern::new(format!("withdrawn {name}"), name.to_string(), REASON);
+        let concern = Concern::new(
+            kinds::withdrawn(name),
+            format!("withdrawn {name}"),
+            name.to_string(),
+            REASON,
+        );
         concerns.push(concern.broken().with_remedy(format!(
             "if that was intended, run: holdfastctl policy set none --source {name}"
         )));

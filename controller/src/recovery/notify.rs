@@ -36,6 +36,7 @@ pub(super) fn message(cluster: String, run: &Run, step: &NotifyStep, started_at:
         remedy,
         since: started_at,
         severity: None,
+        explanation: None,
     };
     Message {
         cluster,

@@ -4,5 +4,6 @@ mod anomalies;
 mod health;
 mod items;
 pub(super) mod metrics;
+mod problems;
 mod test_restores;
 mod traces;

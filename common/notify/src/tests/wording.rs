@@ -2,7 +2,7 @@
 
 use super::{HOSTILE, hostile, message, oversized, problem};
 use crate::{
-    Message, Problem, Severity,
+    Explanation, Message, Problem, Severity,
     wording::{RenderedMessage, TextBudget, subject},
 };
 
@@ -85,6 +85,60 @@ fn bodies_group_identical_problems_and_give_the_remedy() {
     );
     assert_eq!(lines[7..], ["2 other problems remain."]);
     assert_eq!(rendered.report, "Source   Last\nweb1     today");
+}
+
+fn explain(problem: &mut Problem, cause: &str, detail: &str) {
+    problem.explanation = Some(Explanation {
+        title: "Backup failed".into(),
+        cause: cause.into(),
+        next_step: problem.remedy.clone(),
+        detail: detail.into(),
+    });
+}
+
+#[test]
+fn an_explained_problem_has_a_title_and_keeps_its_text() {
+    let mut message = message();
+    message.new[0].since = 0;
+    let (plain_subject, text) = (subject(&message), message.new[0].text.clone());
+    explain(&mut message.new[0], "a disk is full", &text);
+    let rendered = RenderedMessage::new(&message, BUDGET);
+    assert_eq!(rendered.subject, "[prod] web1/uploads: Backup failed");
+    assert_eq!(
+        rendered.body.lines().collect::<Vec<_>>(),
+        [
+            "• Backup failed",
+            "  Cause: web1/uploads: a disk is full",
+            "  Next step: free some space",
+            "  Detail: web1/uploads: backup failed: disk full",
+        ]
+    );
+    assert_eq!(subject(&message), plain_subject);
+    let document: serde_json::Value = serde_json::from_slice(&message.document("")).unwrap();
+    assert_eq!(document["new"][0]["text"], text);
+    assert_eq!(document["new"][0]["cause"], "a disk is full");
+
+    message.new[0].subject.clear();
+    explain(&mut message.new[0], &text, "");
+    let rendered = RenderedMessage::new(&message, BUDGET);
+    assert_eq!(rendered.subject, "[prod] Backup failed");
+    assert_eq!(
+        rendered.body,
+        "• Backup failed\n  Cause: backup failed: disk full\n  Next step: free some space"
+    );
+}
+
+#[test]
+fn a_hostile_and_oversized_explanation_fits_into_its_own_lines() {
+    let (mut message, long) = (hostile(), HOSTILE.repeat(100));
+    message.new[0].remedy.clone_from(&long);
+    explain(&mut message.new[0], &long, &long);
+    let body = RenderedMessage::new(&message, BUDGET).body;
+    let starts = ["• Backup failed", "  Cause: ", "  Next step: ", "  Detail: "];
+    for (line, start) in body.lines().zip(starts) {
+        assert!(line.starts_with(start), "{body}");
+    }
+    assert_eq!(body.lines().nth(5), Some("Resolved:"), "{body}");
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! `status`: prints an overview of the cluster: whether each source is protected, and the state of the controllers,
 //! stores and agents. `doctor` and the console use the same [`Status`].
 
+mod alerts;
 mod discovery;
 pub(super) mod next_steps;
 mod proof;
@@ -13,12 +14,12 @@ use crate::{
     output::{self, Format, bytes},
     rows::{MemberRow, Rule, SiteRow, StoreRow, StreamRow, ToleranceRow},
 };
+use alerts::Alert;
 pub(crate) use discovery::Discovery;
 use holdfast_client::row;
 use holdfast_core::{Clock as _, ClusterId, StoreId, SystemClock};
 use holdfast_policy::format_duration;
 use holdfast_proto::v1;
-use proof::Alert;
 use serde::Serialize;
 use standbys::Standby;
 use std::collections::BTreeMap;
@@ -64,8 +65,8 @@ row! {
         jobs_running: u64,
         pub(super) jobs_failed_last_day: u64,
         pub(super) warnings: Vec<String>,
-        /// The same warnings, each with its severity.
-        alerts: Vec<Alert> = Alert::all(&warnings, &severities, broken),
+        /// The same warnings, each with its severity, title, cause and next step.
+        alerts: Vec<Alert> = Alert::all(&warnings, &severities, &explanations, broken),
         sources_tested: u64,
         sources_untested: u64,
         sources_on_one_disk: u64,
@@ -108,7 +109,7 @@ row! {
         scrubbed_millis: u64 = scrubbed_at,
     }
     try_from v1::StatusResponse {
-        layout, rule, severities, certificates, sources_by_state, lacks_channels: _,
+        layout, rule, severities, explanations, certificates, sources_by_state, lacks_channels: _,
     }
     with steps = next_steps::of
 }
@@ -209,13 +210,15 @@ pub(crate) async fn fetch_with_certificates(cluster: &Cluster) -> Result<Status>
     let mut status = fetch(cluster).await?;
     let local_certificates = certificates::of_context(&cluster.context, SystemClock.wall()).map_err(lift)?;
     status.certificates.splice(0..0, local_certificates);
-    // Append these, because the critical warnings must come first.
-    let expiry_warnings = status.certificates.iter().filter_map(Certificate::warning);
-    status.alerts.extend(expiry_warnings.clone().map(Alert::warning));
-    status.warnings.extend(expiry_warnings);
-    for restore in super::instant::unfinished(&cluster.context.dir).await {
-        let text = format!("this machine: {}; {}", restore.text, restore.remedy);
-        status.add_alert(holdfast_core::escape(&text), restore.is_failing);
+    let mut alerts: Vec<Alert> = status
+        .certificates
+        .iter()
+        .filter_map(Alert::of_certificate)
+        .collect();
+    let restores = super::instant::unfinished(&cluster.context.dir).await;
+    alerts.extend(restores.iter().map(Alert::of_instant_restore));
+    for alert in alerts {
+        status.add_alert(alert);
     }
     Ok(status)
 }
@@ -292,9 +295,7 @@ fn text(status: &Status, is_wide: bool) -> String {
             status.cluster, status.version, status.node, status.leader, status.applied_index
         ));
     }
-    for warning in &status.warnings {
-        text.push_str(&format!("warning    {warning}\n"));
-    }
+    text.push_str(&status.alert_lines(is_wide));
     text + &next_steps::lines(&status.next_steps)
 }
 
@@ -396,7 +397,7 @@ fn headline(status: &Status) -> String {
         return format!(
             "{}; most urgent: {}",
             output::count_of(status.broken, "problem"),
-            status.warnings.first().map_or("", String::as_str)
+            status.alerts.first().map(Alert::summary).unwrap_or_default()
         );
     }
     let count = |state| status.sources_by_state.get(state).copied().unwrap_or_default();

@@ -8,7 +8,7 @@ use crate::{
     },
     error::Result,
     health::{
-        Protection, Report,
+        Concern, Protection, Report,
         proof::{Proof, TestState},
     },
     scope::Scope,
@@ -113,6 +113,7 @@ impl Control {
                 .take(WARNINGS_MAX)
                 .map(|concern| concern.severity().as_str().into())
                 .collect(),
+            explanations: concerns.iter().take(WARNINGS_MAX).map(explanation).collect(),
             sources_tested: count(|proof| proof.test == TestState::Tested),
             sources_untested: count(|proof| matches!(proof.test, TestState::Untested(_))),
             sources_on_one_disk: count(|proof| proof.is_on_one_disk),
@@ -140,5 +141,21 @@ impl Control {
         Ok(visible
             .filter(|agent| self.fleet.is_connected(&agent.name))
             .count())
+    }
+}
+
+fn explanation(concern: &Concern) -> v1::WarningExplanation {
+    let explanation = concern.explanation();
+    v1::WarningExplanation {
+        subject: concern.subject.clone(),
+        // A detail that repeats the message is the whole warning, so that `status` prints that in one line.
+        detail: if explanation.cause == concern.text {
+            explanation.detail
+        } else {
+            concern.to_string()
+        },
+        title: explanation.title,
+        cause: explanation.cause,
+        next_step: explanation.next_step,
     }
 }

@@ -4,6 +4,7 @@
 use crate::{
     catalog::Queries as _,
     cluster::{member::LocalMember, network::listener::outage},
+    problems::{self, kinds},
 };
 use holdfast_notify::{Message, Problem, Severity};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -66,6 +67,7 @@ pub(crate) async fn notify(member: Arc<LocalMember>) {
                 text,
                 remedy,
                 since,
+                explanation: None,
             };
             if failed_at
                 .get(name)
@@ -83,12 +85,12 @@ pub(crate) async fn notify(member: Arc<LocalMember>) {
                 )),
                 None if is_reporter && now - last_served_at >= OUTAGE_MS => {
                     let fault = outage(&member);
-                    message.new.push(problem(
-                        fault.message,
-                        fault.hint.unwrap_or_default(),
-                        last_served_at,
-                        Some(Severity::Critical),
-                    ));
+                    let remedy = fault.hint.unwrap_or_default();
+                    let explanation = problems::explain(&kinds::outage(), &fault.message, &remedy, None);
+                    message.new.push(Problem {
+                        explanation: Some(explanation),
+                        ..problem(fault.message, remedy, last_served_at, Some(Severity::Critical))
+                    });
                 }
                 _ => continue,
             }

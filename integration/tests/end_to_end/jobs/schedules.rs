@@ -278,6 +278,9 @@ fn alert_is_sent_once_when_raised_and_when_resolved() {
     wait::until("status to report the problem", || {
         (nights.cluster.ctl(["status", "--check"]).code == 4).then_some(())
     });
+    wait::until("status to name the cause", || {
+        (nights.json(&["status"])["alerts"][0]["cause"] == "agent web1 is not connected").then_some(())
+    });
     // An alert is sent only once the problem has persisted for a while.
     wait::pause_for(Duration::from_secs(3));
     assert_eq!(receiver.reported_problems("/ops", "new"), []);

@@ -1,53 +1,10 @@
-//! The parts of `status` and the console that describe test restores, single-disk copies and alert severities.
+//! The parts of `status` and the console that describe test restores and single-disk copies.
 
 use super::Status;
 use crate::output::count_of;
-use serde::Serialize;
 use std::collections::BTreeMap;
 
-/// One of the status's warnings, with its severity.
-#[derive(Debug, Serialize)]
-pub(super) struct Alert {
-    severity: String,
-    text: String,
-}
-
-impl Alert {
-    /// Pairs each warning with its severity. Older controllers send no severities; the first `broken` warnings are then
-    /// critical.
-    pub(super) fn all(warnings: &[String], severities: &[String], broken: u64) -> Vec<Self> {
-        let alert = |(index, text): (usize, &String)| Self {
-            severity: match severities.get(index) {
-                Some(severity) => severity.clone(),
-                None if (index as u64) < broken => "critical".into(),
-                None => "warning".into(),
-            },
-            text: text.clone(),
-        };
-        warnings.iter().enumerate().map(alert).collect()
-    }
-
-    pub(super) fn warning(text: String) -> Self {
-        Self {
-            severity: "warning".into(),
-            text,
-        }
-    }
-}
-
 impl Status {
-    /// Adds a critical or an informational alert that the controller does not know about.
-    pub(super) fn add_alert(&mut self, text: String, is_critical: bool) {
-        let (index, severity) = if is_critical {
-            (0, "critical".into())
-        } else {
-            (self.warnings.len(), "info".into())
-        };
-        self.warnings.insert(index, text.clone());
-        self.alerts.insert(index, Alert { severity, text });
-        self.broken += u64::from(is_critical);
-    }
-
     /// Returns the clause that qualifies "protected" in the headline: what lacks a source, whether sources are tested,
     /// and whether their only copy is on one disk.
     pub(crate) fn qualification(&self) -> String {
