@@ -167,6 +167,7 @@ impl Cluster {
         let request = v1::CancelJobRequest {
             request_id: request_id(),
             job: bytes_of(job.as_bytes()),
+            on_behalf_of: String::new(),
         };
         self.call(Control::cancel_job, &request).await
     }

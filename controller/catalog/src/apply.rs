@@ -160,6 +160,7 @@ pub fn preview<R: Read>(state: &R, actor: Actor, command: Command) -> Result<Rep
         time: now,
         elapsed: 0,
         actor,
+        on_behalf_of: None,
         trace: String::new(),
         command,
         replication: crate::model::Replication::default(),

@@ -41,6 +41,9 @@ pub struct Proposal {
     pub elapsed: u64,
     /// The requester.
     pub actor: Actor,
+    /// The person for whom the actor claims to act. The claim is only recorded, and no decision may depend on it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub on_behalf_of: Option<String>,
     /// W3C traceparent of the request; may be empty.
     pub trace: String,
     pub command: Command,
@@ -48,6 +51,16 @@ pub struct Proposal {
     /// objects which the command registers.
     #[serde(default, skip_serializing_if = "Replication::is_empty")]
     pub replication: Replication,
+}
+
+impl Proposal {
+    /// The requester as audit records and jobs name it, such as `user/console for ann@example.com`.
+    pub(crate) fn requester(&self) -> String {
+        match &self.on_behalf_of {
+            Some(person) => format!("{} for {person}", self.actor),
+            None => self.actor.to_string(),
+        }
+    }
 }
 
 /// A pack to be registered.

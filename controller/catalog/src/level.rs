@@ -47,6 +47,8 @@ pub const INSTANT_RESTORES: u8 = 6;
 pub const APPLICATIONS: u8 = 7;
 /// The level that adds the record of the stores' findings.
 pub const STORE_FINDINGS: u8 = 8;
+/// The level that adds the person on whose behalf a user acts to audit records and jobs.
+pub const ON_BEHALF_OF: u8 = 9;
 
 /// Returns the level at which entries are applied. A single controller always uses the highest level that its version
 /// supports.

@@ -84,6 +84,7 @@ impl World {
             elapsed: std::mem::take(&mut self.elapsed),
             replication: self.replication.clone(),
             actor,
+            on_behalf_of: None,
             trace: String::new(),
             command,
         };

@@ -207,6 +207,7 @@ fn records() -> Fallible {
         time: 1_700_000_000_000,
         elapsed: 0,
         actor: Actor::Admin(name("alice")),
+        on_behalf_of: None,
         trace: String::new(),
         command: Command::Init { meta: meta() },
     };

@@ -90,7 +90,7 @@ pub(super) fn create<R: Read>(
         finished_at: 0,
         outcome: None,
         session: None,
-        requested_by: cx.proposal.actor.to_string(),
+        requested_by: cx.proposal.requester(),
         trace: cx.proposal.trace.chars().take(128).collect(),
     };
     cx.txn.put(keys::job_active(agent, id), &id)?;
@@ -169,7 +169,7 @@ fn take_over_scheduled<R: Read>(cx: &mut Context<'_, '_, R>, mut scheduled: Job)
             scheduled.source, scheduled.id
         ));
     }
-    scheduled.requested_by = cx.proposal.actor.to_string();
+    scheduled.requested_by = cx.proposal.requester();
     save(cx, scheduled)
 }
 
@@ -380,7 +380,7 @@ pub(super) fn cancel<R: Read>(cx: &mut Context<'_, '_, R>, id: JobId) -> Outcome
         )?;
         return end(cx, job, committed, "its snapshot is visible");
     }
-    let text = format!("cancelled by {}", cx.proposal.actor);
+    let text = format!("cancelled by {}", cx.proposal.requester());
     end(
         cx,
         job,

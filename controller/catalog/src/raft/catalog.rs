@@ -63,6 +63,8 @@ pub struct Catalog {
     has_confirmed_leadership: Arc<AtomicBool>,
     /// The tenure in which this handle reads and proposes, if it is bound to one; see [`Self::for_tenure`].
     tenure: Option<Tenure>,
+    /// The person that this handle's proposals name; see [`Self::for_person`].
+    on_behalf_of: Option<String>,
 }
 
 impl Catalog {
@@ -81,6 +83,7 @@ impl Catalog {
             log,
             has_confirmed_leadership: Arc::default(),
             tenure: None,
+            on_behalf_of: None,
         }
     }
 
@@ -93,6 +96,15 @@ impl Catalog {
                 index: tenure,
                 mirror,
             }),
+            ..self.clone()
+        }
+    }
+
+    /// Returns a handle whose proposals record that their actor acts on behalf of `person`.
+    #[must_use]
+    pub fn for_person(&self, person: &str) -> Self {
+        Self {
+            on_behalf_of: Some(person.to_owned()),
             ..self.clone()
         }
     }
@@ -224,6 +236,9 @@ impl Catalog {
         mut replication: Replication,
     ) -> Result<(u64, Reply)> {
         self.require_level(command.level()).await?;
+        if self.on_behalf_of.is_some() {
+            self.require_level(level::ON_BEHALF_OF).await?;
+        }
         replication.tenure = self.tenure.as_ref().map_or(0, |tenure| tenure.index);
         match &command {
             Command::RegisterPacks { .. } => tracing::debug!(target: "holdfast::phase", phase = "register"),
@@ -238,6 +253,7 @@ impl Catalog {
             time: self.time.now(),
             elapsed: self.time.take_elapsed(),
             actor,
+            on_behalf_of: self.on_behalf_of.clone(),
             trace,
             command,
             replication,

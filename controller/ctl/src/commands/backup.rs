@@ -46,6 +46,7 @@ pub(crate) async fn run(cluster: &Cluster, target: &BackupTarget, wait: bool, fo
         request_id: request_id(),
         source: Some(wire_source(source)),
         agent: agent.as_ref().map_or_else(String::new, ToString::to_string),
+        on_behalf_of: String::new(),
     };
     let mut has_retried = false;
     let response = loop {

@@ -16,7 +16,7 @@ use crate::{
 };
 use futures::{StreamExt as _, stream::BoxStream};
 use holdfast_core::{JobId, Name, SourceRef};
-use holdfast_proto::v1;
+use holdfast_proto::{PERSON_NAME_MAX, is_person_name, v1};
 use std::time::Duration;
 
 /// A watching client receives an update at least this often, even if nothing changes.
@@ -34,7 +34,8 @@ impl Control {
             named => self.agent_for(&actor, named)?,
         };
         let command = new_job(JobWork::Backup, source, agent.clone());
-        let mut job = self
+        let control = self.on_behalf_of(&actor, &request.on_behalf_of)?;
+        let mut job = control
             .create_job(actor.clone(), &request.request_id, command)
             .await?;
         // If a scheduled backup was already waiting, the catalog returns that job. Move it if it is assigned to another
@@ -45,7 +46,7 @@ impl Control {
                 attempt: job.attempt,
                 agent,
             };
-            match self.catalog.propose(actor, None, command).await {
+            match control.catalog.propose(actor, None, command).await {
                 Ok(_) | Err(Error::Refused(_)) => job = self.catalog.view().job(job.id)?.unwrap_or(job),
                 Err(error) => return Err(error),
             }
@@ -159,10 +160,30 @@ impl Control {
         )
         .await?;
         let command = new_job(JobWork::TestRestore(spec), snapshot.source, agent);
-        let job = self.create_job(actor, &request.request_id, command).await?;
+        let control = self.on_behalf_of(&actor, &request.on_behalf_of)?;
+        let job = control.create_job(actor, &request.request_id, command).await?;
         Ok(v1::RunTestRestoreResponse {
             job: job.id.convert(),
         })
+    }
+
+    /// Returns the service with a catalog that records `person` beside the actor, unless `person` is empty. Permissions
+    /// and approvals still depend only on the actor.
+    fn on_behalf_of(&self, actor: &Actor, person: &str) -> Result<Self> {
+        let mut control = self.clone();
+        if person.is_empty() {
+            return Ok(control);
+        }
+        if !matches!(actor, Actor::User { .. }) {
+            return Err(Error::invalid("only a user can act on behalf of another person"));
+        }
+        if !is_person_name(person) {
+            return Err(Error::invalid(format!(
+                "on_behalf_of must have at most {PERSON_NAME_MAX} printable ASCII characters, and no spaces"
+            )));
+        }
+        control.catalog = self.catalog.for_person(person);
+        Ok(control)
     }
 
     /// Fails if the agent does not have the keys of the snapshot's vault. The error suggests `alternative`.
@@ -210,7 +231,8 @@ impl Control {
         let job = id(&request.job)?;
         self.scope(&actor)?.check_job(job)?;
         let command = Command::CancelJob { job };
-        match self.propose(actor, &request.request_id, command).await? {
+        let control = self.on_behalf_of(&actor, &request.on_behalf_of)?;
+        match control.propose(actor, &request.request_id, command).await? {
             Reply::Job(job) => {
                 self.fleet.job_cancelled(job.id, &job.agent);
                 Ok(v1::CancelJobResponse {

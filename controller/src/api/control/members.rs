@@ -2,7 +2,11 @@
 
 use super::{Control, name_of, optional_name_of};
 use crate::{
-    catalog::{Actor, Queries as _, level},
+    catalog::{
+        Actor, Queries as _,
+        access::{AccessQueries as _, UserRole},
+        level,
+    },
     cluster::MemberStatus,
     error::{Error, Result},
     health::members_full_in,
@@ -56,8 +60,13 @@ impl Control {
         _: v1::ListRequest,
     ) -> Result<v1::ListMembersResponse> {
         // Confirm the leadership, so that the answer is not stale.
-        self.catalog.read().await?;
+        let view = self.catalog.read().await?;
+        let role = view
+            .user_of(&actor)?
+            .map_or(UserRole::Admin, |user| user.spec.role);
         Ok(v1::ListMembersResponse {
+            caller_role: role.as_str().into(),
+            accepts_on_behalf_of: level::in_force(&view)? >= level::ON_BEHALF_OF,
             members: if self.scope(&actor)?.is_limited() {
                 Vec::new()
             } else {

@@ -109,6 +109,7 @@ impl LocalMember {
             time: self.catalog.now(),
             elapsed: 0,
             actor,
+            on_behalf_of: None,
             trace: String::new(),
             command: Command::Split(SplitChange::Force {
                 id: self.id(),

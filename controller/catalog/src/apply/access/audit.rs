@@ -43,7 +43,7 @@ pub(crate) fn record<R: Read>(
     let mut audit = Audit {
         sequence: head.sequence + 1,
         at: now,
-        actor: proposal.actor.to_string(),
+        actor: proposal.requester(),
         action: action.to_owned(),
         object,
         outcome,

@@ -93,6 +93,7 @@ fn any_proposal() -> impl Strategy<Value = Proposal> {
             } else {
                 Actor::System
             },
+            on_behalf_of: None,
             trace: String::new(),
             command,
         })

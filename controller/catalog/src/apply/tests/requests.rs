@@ -48,3 +48,26 @@ fn operator_commands_and_refusals_are_audited_in_a_hash_chain() {
         previous_hash = record.hash;
     }
 }
+
+#[test]
+fn a_person_is_recorded_beside_the_actor() {
+    let world = World::new();
+    let proposal = Proposal {
+        request: None,
+        time: world.time,
+        elapsed: 0,
+        actor: Actor::Admin(name("alice")),
+        on_behalf_of: Some("ann@example.com".into()),
+        trace: String::new(),
+        command: create_job(1),
+        replication: Default::default(),
+    };
+    let mut txn = Txn::new(&world.kv);
+    let reply = apply(&mut txn, 1000, &proposal).unwrap();
+    let requester = "admin/alice for ann@example.com";
+    assert!(
+        matches!(&reply, Reply::Job(job) if job.requested_by == requester),
+        "{reply:?}"
+    );
+    assert_eq!(txn.audit(None, 1).unwrap().items[0].actor, requester);
+}

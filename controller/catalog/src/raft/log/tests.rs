@@ -16,6 +16,7 @@ fn entry(term: u64, index: u64) -> Entry {
         elapsed: 0,
         replication: Default::default(),
         actor: Actor::System,
+        on_behalf_of: None,
         trace: "x".repeat((index % 7) as usize * 9),
         command: Command::GcEnd {
             fence: term * 1000 + index,

@@ -41,6 +41,7 @@ fn entry(index: u64, command: Command) -> Entry {
         elapsed: 0,
         replication: Default::default(),
         actor: Actor::Admin("alice".parse().unwrap()),
+        on_behalf_of: None,
         trace: String::new(),
         command,
     };

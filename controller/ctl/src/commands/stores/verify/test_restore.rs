@@ -36,6 +36,7 @@ pub(crate) async fn run(
         snapshot: bytes_of(snapshot.as_bytes()),
         agent: agent.map(Name::to_string).unwrap_or_default(),
         recovery: chosen.recover_to.map(|to| recovery_spec(&to.recovery)),
+        on_behalf_of: String::new(),
     };
     let answer = cluster.call(Control::run_test_restore, &request).await?;
     let job = job_id(&answer.job)?;
