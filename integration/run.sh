@@ -16,7 +16,8 @@ Modes:
   --lint        check format, lints, documentation, the manual and lock files, and run cargo-deny if it is installed
   --long        run the lints, cargo-deny and the tests with long counts (HOLDFAST_LONG=1), then test PostgreSQL 13 to 19,
                 MariaDB, Redis 8, Valkey 9, Gitea, Fossil, Kubernetes, Rotel, SeaweedFS, rclone, Garage, Ceph, ProFTPD,
-                Podman volumes, the container image, the Helm chart and the console in Chromium; needs micromamba and npm
+                Podman volumes, the container image, the Helm chart, and the console in Chromium and behind oauth2-proxy;
+                needs micromamba and npm
   --bench       benchmark against restic, borg, rustic, rsync, cp and tar|zstd
   --fuzz        run each fuzz target from its committed corpus; needs nightly Rust
 
@@ -52,6 +53,8 @@ readonly MOTO_VERSION=5.2.1
 readonly ROTEL_VERSION=0.0.1a15
 readonly COMPOSE_VERSION=2.40.1
 readonly AZURITE_VERSION=3.35.0
+readonly OAUTH2_PROXY_VERSION=7.15
+readonly OIDC_PROVIDER_VERSION=9.16.1
 # Separate workspaces with their own lock files.
 readonly FUZZ_WORKSPACES="common/repo/fuzz integration/fuzz"
 

@@ -128,7 +128,22 @@ test_kubernetes() (
 test_console_in_browser() {
     need chromium chromium
     need chromedriver chromium-driver
-    end_to_end "console in Chromium" --ignored --test-threads 1 console::browser::
+    end_to_end "console in Chromium" --ignored --test-threads 1 console::browser:: --skip single_sign_on::
+    test_single_sign_on
+}
+
+# Signs in to the shared console through oauth2-proxy and an OpenID Connect provider.
+test_single_sign_on() {
+    local proxy=$CARGO_TARGET_DIR/tools/oauth2-proxy-$OAUTH2_PROXY_VERSION
+    local provider=$CARGO_TARGET_DIR/tools/oidc-provider-$OIDC_PROVIDER_VERSION
+    if { [ -d "$proxy/bin" ] || { [ "$install" = yes ] && command -v micromamba >/dev/null &&
+        micromamba create -q -y -p "$proxy" --override-channels -c conda-forge "oauth2-proxy=$OAUTH2_PROXY_VERSION"; }; } &&
+        { [ -d "$provider/node_modules/oidc-provider" ] || { [ "$install" = yes ] && command -v npm >/dev/null &&
+            npm install --silent --no-audit --no-fund --ignore-scripts --prefix "$provider" "oidc-provider@$OIDC_PROVIDER_VERSION"; }; }; then
+        PATH=$proxy/bin:$PATH NODE_PATH=$provider/node_modules end_to_end "single sign-on" --ignored console::browser::single_sign_on::
+    else
+        not_tested "single sign-on" "oauth2-proxy and oidc-provider could not be installed with micromamba and npm"
+    fi
 }
 
 # Sends the trace of a failed backup through Rotel, an OpenTelemetry collector that its makers publish on PyPI.

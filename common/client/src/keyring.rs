@@ -24,6 +24,8 @@ use zeroize::Zeroizing;
 
 /// Maximum size of a key file; enough for thousands of key epochs.
 const KEY_FILE_LEN_MAX: usize = 1024 * 1024;
+/// Extension of the key files.
+const KEY_EXTENSION: &str = "key";
 /// Extension of the files that hold a `VaultNote`.
 const NOTE_EXTENSION: &str = "json";
 
@@ -41,7 +43,7 @@ pub type VaultNotes = BTreeMap<VaultId, VaultNote>;
 
 impl Context {
     fn key_file(&self, vault: VaultId) -> PathBuf {
-        self.keyring_dir().join(format!("{vault}.key"))
+        self.keyring_dir().join(format!("{vault}.{KEY_EXTENSION}"))
     }
 
     /// Loads a vault's keys from the keyring, if present.
@@ -53,6 +55,25 @@ impl Context {
         check_private(&path)?;
         let bytes = Zeroizing::new(durable::read(&path, KEY_FILE_LEN_MAX).map_err(lift)?);
         decode(&bytes, vault).map(Some)
+    }
+
+    /// Whether the keyring has a key file of any vault.
+    pub fn has_keys(&self) -> Result<bool> {
+        let dir = self.keyring_dir();
+        let listing_error = || io(format!("list {}", dir.display()));
+        if !dir.try_exists().map_err(listing_error())? {
+            return Ok(false);
+        }
+        for entry in fs::read_dir(&dir).map_err(listing_error())? {
+            let path = entry.map_err(listing_error())?.path();
+            if path
+                .extension()
+                .is_some_and(|extension| extension == KEY_EXTENSION)
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Loads all vault notes. A vault that was last used with an older Holdfast release has no note.

@@ -3,6 +3,7 @@
 pub(crate) mod access;
 mod audit;
 mod backup;
+mod console;
 mod disaster;
 mod discover;
 mod drill;
@@ -29,6 +30,7 @@ mod undo;
 pub(crate) use access::{ApproveArgs, CreateUserArgs, UserCommand};
 pub(crate) use audit::{AuditArgs, AuditCommand, AuditStoreArgs};
 pub(crate) use backup::{BackupCommand, JobCommand, JournalCommand};
+pub(crate) use console::{ConsoleArgs, PublicUrl, SharedArgs};
 pub(crate) use disaster::{DoctorArgs, ExportArgs, TakeoverArgs};
 pub(crate) use discover::{DiscoverArgs, DiscoverCommand};
 pub(crate) use drill::{DrillCommand, ReportFormat};
@@ -39,7 +41,7 @@ pub(crate) use holdfast_restore::client::{DumpArgs, ExistingPolicy, GitArgs, Kub
 pub(crate) use keys::{KeyArgs, KeyCommand};
 pub(crate) use logs::{LogFormat, LogsArgs};
 pub(crate) use members::{AddMembersArgs, ClusterCommand, SetAddressArgs};
-pub(crate) use monitoring::{ConsoleArgs, NotifyCommand, StatusArgs};
+pub(crate) use monitoring::{NotifyCommand, StatusArgs};
 pub(crate) use mount::{InstantCommand, MountArgs, StoreAccessArgs};
 pub(crate) use plan::{FollowArgs, PlanCommand, ProtectPlanArgs, RunPlanArgs};
 pub(crate) use restore::{
@@ -262,8 +264,11 @@ pub(crate) enum Command {
     ///
     /// Prints a link that signs one browser in. The console acts with your identity and keys, and runs until you stop
     /// it. To use it from another machine, forward its port with SSH.
+    ///
+    /// With --shared, it serves a team through a single sign-on proxy instead. That needs the credentials of a user who
+    /// has neither vault keys nor the role admin.
     #[command(after_help = examples::CONSOLE)]
-    Console(ConsoleArgs),
+    Console(Box<ConsoleArgs>),
     /// Manage notification channels.
     #[command(subcommand)]
     Notify(NotifyCommand),

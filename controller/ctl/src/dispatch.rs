@@ -237,7 +237,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
         Command::Status(args) => {
             status::run(&connect(config_dir).await?, args.check, args.output.output).await
         }
-        Command::Console(args) => crate::console::run(connect(config_dir).await?, args.listen).await,
+        Command::Console(args) => crate::console::run(connect(config_dir).await?, *args).await,
         Command::Notify(command) => notify::run(&connect(config_dir).await?, command).await,
         // A drill report is verified without a connection.
         Command::Plan(PlanCommand::Drill(DrillCommand::VerifyReport { file, ca, output })) => {

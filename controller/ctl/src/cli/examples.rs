@@ -119,6 +119,8 @@ examples! {
     CONSOLE: [
         "holdfastctl console",
         "holdfastctl console --listen 127.0.0.1:7480",
+        "holdfastctl console --shared --socket /run/holdfast-console/console.sock \\",
+        "    --url https://backups.example.com --operator-group backup-operators",
     ]
     STORE_ADD: [
         "holdfastctl store add nas /mnt/nas/holdfast --yes",

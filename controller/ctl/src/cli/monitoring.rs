@@ -1,4 +1,4 @@
-//! Arguments of the monitoring commands `console`, `status` and `notify`.
+//! Arguments of the monitoring commands `status` and `notify`.
 
 use super::{
     OutputArgs, examples,
@@ -6,24 +6,6 @@ use super::{
 };
 use clap::{Args, Subcommand};
 use holdfast_core::Name;
-use std::net::SocketAddr;
-
-#[derive(Debug, Args)]
-pub(crate) struct ConsoleArgs {
-    /// Loopback address and port to listen on; port 0 selects a free port.
-    #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:0", value_parser = loopback)]
-    pub(crate) listen: SocketAddr,
-}
-
-fn loopback(text: &str) -> Result<SocketAddr, &'static str> {
-    match text.parse::<SocketAddr>() {
-        Ok(address) if address.ip().is_loopback() => Ok(address),
-        Ok(_) => {
-            Err("the console listens only on loopback; use an SSH tunnel to reach it from another machine")
-        }
-        Err(_) => Err("use an IP address and a port, such as 127.0.0.1:7480"),
-    }
-}
 
 #[derive(Debug, Args)]
 pub(crate) struct StatusArgs {

@@ -1,20 +1,23 @@
 //! The console's security layer: checks every request, and adds security headers to every response.
 
 use super::{
-    failure::Failure,
-    page::{Console, Page, Theme},
-    session::COOKIE,
+    access::{self, Decision},
+    failure::{Failure, Reply},
+    page::{Console, Mode, Page, Theme, Visitor},
+    session::{COOKIE, Session, matches_secret},
     zone,
 };
 use crate::error::{fault, invalid, not_found};
 use axum::{
     Router,
     body::{Body, to_bytes},
-    extract::Request,
-    http::{HeaderMap, HeaderValue, Method, StatusCode, header, uri::Authority},
+    extract::{Query, Request},
+    http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header, uri::Authority},
     response::{IntoResponse as _, Redirect, Response},
 };
-use holdfast_core::{ErrorKind, message, report};
+use holdfast_core::{ErrorKind, SnapshotId, SourceRef, message, report};
+use minijinja::context;
+use serde::Deserialize;
 use std::{net::IpAddr, sync::Arc, time::Duration};
 use tower::ServiceExt as _;
 
@@ -58,7 +61,7 @@ pub(super) async fn handle(console: Arc<Console>, routes: Router, request: Reque
     response
 }
 
-/// Authenticates the request and passes it to the routes. Fails if it does not come from the signed-in browser; the
+/// Authenticates the request and passes it to the routes. Fails if it does not come from a signed-in browser; the
 /// caller then shows an error page that contains no secret.
 async fn admit(
     console: &Arc<Console>,
@@ -67,9 +70,12 @@ async fn admit(
     mut request: Request,
 ) -> Result<Response, Failure> {
     let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
-    check_origin(request.headers(), is_read)?;
+    match &console.mode {
+        Mode::Personal(_) => check_origin(request.headers(), is_read)?,
+        Mode::Shared(shared) => shared.check_origin(request.headers(), is_read)?,
+    }
 
-    // The static assets and the sign-in link need no session.
+    // The static assets need no session.
     let asset =
         |kind: &'static str, text: &str| ([(header::CONTENT_TYPE, kind)], text.to_owned()).into_response();
     match request.uri().path() {
@@ -77,31 +83,39 @@ async fn admit(
             return Ok(asset("text/css; charset=utf-8", &console.templates.stylesheet));
         }
         "/icon.svg" if is_read => return Ok(asset("image/svg+xml", include_str!("templates/icon.svg"))),
-        "/login" if request.method() == Method::GET => return sign_in(console, request.uri().query()),
         _ => {}
     }
 
-    let session = &console.session;
-    let has_cookie = cookies(request.headers(), COOKIE).any(|value| session.is_cookie(value));
-    let target = request
+    let visitor = match &console.mode {
+        Mode::Personal(session) if request.method() == Method::GET && request.uri().path() == "/login" => {
+            return sign_in(session, request.uri().query());
+        }
+        Mode::Personal(session) => enter_session(session, &mut request)?,
+        Mode::Shared(shared) => shared.identify(request.headers())?,
+    };
+    let decision = visitor.person.as_ref().map_or(Decision::Allowed, |person| {
+        access::decide(person, request.method(), request.uri().path())
+    });
+    // A refused target must not become a link, because it may start with `//`.
+    let here = request
         .uri()
         .path_and_query()
-        .map_or("", |target| target.as_str());
-    // The browser must have the session's cookie, and request a path below the session's base path.
-    let target = match session.below_base(target) {
-        Some(target) if has_cookie => target.to_owned(),
-        _ => return Err(signed_out("This browser is not signed in to the console.")),
-    };
-    *request.uri_mut() = target.parse().map_err(|_| invalid("The address is not valid."))?;
-    let page = Page::new(console.clone(), theme, is_read.then_some(target));
+        .filter(|_| is_read && decision == Decision::Allowed)
+        .map(|target| target.as_str().to_owned());
+    let page = Page::new(console.clone(), visitor, theme, here);
     request.extensions_mut().insert(page.clone());
 
     let routed = async {
         let request = if is_read {
             request
         } else {
-            check_form(console, request).await?
+            check_form(&page.visitor.csrf, request).await?
         };
+        if decision != Decision::Allowed {
+            return Ok(
+                explain(&page, decision, request.uri()).unwrap_or_else(|failure| page.failure(&failure))
+            );
+        }
         // The router's error type is `Infallible`.
         let Ok(response) = routes.oneshot(request).await;
         Ok::<_, Failure>(response)
@@ -114,6 +128,52 @@ async fn admit(
                 .into(),
         ),
     })
+}
+
+/// Requires the session's cookie and a path below the session's base path, and removes the base path from the request.
+fn enter_session(session: &Session, request: &mut Request) -> Result<Visitor, Failure> {
+    let has_cookie = cookies(request.headers(), COOKIE).any(|value| session.is_cookie(value));
+    let target = request
+        .uri()
+        .path_and_query()
+        .map_or("", |target| target.as_str());
+    let target = match session.below_base(target) {
+        Some(target) if has_cookie => target.to_owned(),
+        _ => return Err(signed_out("This browser is not signed in to the console.")),
+    };
+    *request.uri_mut() = target.parse().map_err(|_| invalid("The address is not valid."))?;
+    Ok(Visitor {
+        base: session.base.clone(),
+        csrf: session.csrf.clone(),
+        person: None,
+    })
+}
+
+/// The objects that a refused request names. They are parsed, so they are safe in a shell command.
+#[derive(Default, Deserialize)]
+struct Subject {
+    source: Option<SourceRef>,
+    snapshot: Option<SnapshotId>,
+}
+
+/// The response to a request that the shared console refuses. For a page of the personal console, it shows the commands
+/// to run instead.
+fn explain(page: &Page, decision: Decision, uri: &Uri) -> Reply {
+    if decision == Decision::NeedsOperator {
+        let refusal = fault(ErrorKind::Denied, "Only an operator can start or cancel a job.");
+        return Err(refusal
+            .with_hint("Ask an administrator to add you to an operator group, and sign in again.")
+            .into());
+    }
+    let subject = Query::<Subject>::try_from_uri(uri)
+        .map(|query| query.0)
+        .unwrap_or_default();
+    let values = context! {
+        area => uri.path().split('/').nth(1).unwrap_or_default().to_owned(),
+        source => subject.source.map(|source| source.to_string()),
+        snapshot => subject.snapshot.map(|snapshot| snapshot.to_string()),
+    };
+    Ok((StatusCode::FORBIDDEN, page.render("personal.html", values)?).into_response())
 }
 
 /// Requires a loopback `Host`, which defeats DNS rebinding, and a matching `Origin`, which only a read may omit. Any
@@ -140,21 +200,21 @@ fn is_loopback(host: &str) -> bool {
         })
 }
 
-fn sign_in(console: &Console, query: Option<&str>) -> Result<Response, Failure> {
+fn sign_in(session: &Session, query: Option<&str>) -> Result<Response, Failure> {
     let token = query.and_then(|query| query.strip_prefix("token="));
-    let Some(cookie) = console.session.sign_in(token.unwrap_or_default())? else {
+    let Some(cookie) = session.sign_in(token.unwrap_or_default())? else {
         return Err(signed_out(
             "This link has already been used, or belongs to an earlier launch.",
         ));
     };
     message!("A browser signed in. To sign in another one, open this link:");
-    report(&format!("{}\n", console.session.link()));
-    let overview = Redirect::to(&format!("{}/", console.session.base));
+    report(&format!("{}\n", session.link()));
+    let overview = Redirect::to(&format!("{}/", session.base));
     Ok(([(header::SET_COOKIE, cookie)], overview).into_response())
 }
 
 /// Reads a form and requires its `csrf` field. The value is hexadecimal, so it needs no decoding.
-async fn check_form(console: &Console, request: Request) -> Result<Request, Failure> {
+async fn check_form(csrf: &str, request: Request) -> Result<Request, Failure> {
     let (head, body) = request.into_parts();
     let form = to_bytes(body, FORM_MAX)
         .await
@@ -162,7 +222,7 @@ async fn check_form(console: &Console, request: Request) -> Result<Request, Fail
     let offered = form
         .split(|byte| *byte == b'&')
         .find_map(|field| field.strip_prefix(b"csrf="));
-    if !offered.is_some_and(|offered| console.session.is_csrf(offered)) {
+    if !offered.is_some_and(|offered| matches_secret(offered, csrf)) {
         return Err(denied(
             "The form did not come from a page of this console. Reload the page and try again.",
         ));

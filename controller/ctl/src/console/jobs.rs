@@ -2,8 +2,8 @@
 
 use super::{failure::Reply, format, page::Page, paging::Paged, query};
 use crate::{
-    cluster::{Cluster, bytes_of, retry},
-    error::{Result, unavailable},
+    cluster::{Cluster, Control, bytes_of, request_id, retry},
+    error::{Result, denied, unavailable},
     rows::JobRow,
 };
 use axum::{Form, extract::Query};
@@ -18,6 +18,8 @@ const PAGE_SIZE: usize = 30;
 const PAGES_MAX: usize = 5;
 /// Maximum number of unfinished jobs shown. Each costs one call for its progress.
 const ACTIVE_MAX: usize = 30;
+/// The kinds of job that the shared console may cancel. Any other could leave a restore incomplete.
+const ROUTINE_KINDS: [&str; 3] = ["backup", "check", "test-restore"];
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -42,6 +44,7 @@ pub(super) struct Selection {
 struct JobView {
     job: JobRow,
     is_over: bool,
+    is_routine: bool,
     trouble: Option<String>,
     /// The run time so far, or in total, in milliseconds.
     duration: Option<u64>,
@@ -64,6 +67,7 @@ impl From<JobRow> for JobView {
         let end = millis(&job.finished_at).or_else(|| (!job.is_over()).then(format::now));
         Self {
             is_over: job.is_over(),
+            is_routine: ROUTINE_KINDS.contains(&job.kind.as_str()),
             trouble: job.trouble(),
             duration: millis(&job.started_at)
                 .zip(end)
@@ -125,7 +129,19 @@ pub(super) async fn show(page: Page, Query(Selection { id, paused }): Query<Sele
 }
 
 pub(super) async fn cancel(page: Page, Form(Selection { id, .. }): Form<Selection>) -> Reply {
-    page.cluster().cancel_job(id).await?;
+    let cluster = page.cluster();
+    if page.is_shared() && !retry(|| fetch_job_view(cluster, id)).await?.is_routine {
+        let refusal = denied("The shared console cancels only backups, checks and test restores.");
+        return Err(refusal
+            .with_hint(format!("Run `holdfastctl job cancel {id}`."))
+            .into());
+    }
+    let request = v1::CancelJobRequest {
+        request_id: request_id(),
+        job: bytes_of(id.as_bytes()),
+        on_behalf_of: page.on_behalf_of(),
+    };
+    cluster.call(Control::cancel_job, &request).await?;
     // The job's page shows whether it was cancelled or had already finished.
     page.redirect(&format!("/job?id={id}"))
 }

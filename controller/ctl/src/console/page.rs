@@ -1,8 +1,10 @@
 //! The state that requests share, and the extractor through which a handler uses it.
 
 use super::{
+    access::Person,
     failure::{Failure, Reply},
     session::Session,
+    shared::Shared,
     templates::Templates,
     zone,
 };
@@ -17,20 +19,26 @@ use axum::{
 };
 use holdfast_net::Fault;
 use minijinja::{Value, context};
-use std::{net::SocketAddr, sync::Arc};
+use std::sync::Arc;
 
 /// The state that all requests share while the console runs.
 pub(super) struct Console {
     pub(super) cluster: Cluster,
-    pub(super) session: Session,
+    pub(super) mode: Mode,
     pub(super) templates: Templates,
 }
 
+/// How the console authenticates requests.
+pub(super) enum Mode {
+    Personal(Session),
+    Shared(Box<Shared>),
+}
+
 impl Console {
-    pub(super) fn new(cluster: Cluster, address: SocketAddr) -> Result<Self> {
+    pub(super) fn new(cluster: Cluster, mode: Mode) -> Result<Self> {
         Ok(Self {
             cluster,
-            session: Session::new(address)?,
+            mode,
             templates: Templates::load()?,
         })
     }
@@ -69,25 +77,53 @@ impl Theme {
     }
 }
 
+/// The authenticated sender of a request.
+#[derive(Clone)]
+pub(super) struct Visitor {
+    /// The prefix of every page's path. It is empty in the shared console.
+    pub(super) base: String,
+    /// The value that this visitor's forms must carry in their `csrf` field.
+    pub(super) csrf: String,
+    /// `None` in the personal console.
+    pub(super) person: Option<Person>,
+}
+
 /// An admitted request. It is cheap to clone, and may be moved into a task.
 #[derive(Clone)]
 pub(super) struct Page {
     pub(super) console: Arc<Console>,
+    pub(super) visitor: Visitor,
     theme: Theme,
     /// The request's path and query below the base path, if the request can be repeated safely.
     here: Option<String>,
 }
 
 impl Page {
-    pub(super) fn new(console: Arc<Console>, theme: Theme, here: Option<String>) -> Self {
-        Self { console, theme, here }
+    pub(super) fn new(console: Arc<Console>, visitor: Visitor, theme: Theme, here: Option<String>) -> Self {
+        Self {
+            console,
+            visitor,
+            theme,
+            here,
+        }
     }
 
     pub(super) fn cluster(&self) -> &Cluster {
         &self.console.cluster
     }
 
-    /// Renders a template. Besides `values`, it sees `base` (the prefix of every link), `csrf`, `here` and `now`. A
+    pub(super) fn is_shared(&self) -> bool {
+        self.visitor.person.is_some()
+    }
+
+    /// The value for the field `on_behalf_of`. Every action of the shared console must send it, for the audit log.
+    pub(super) fn on_behalf_of(&self) -> String {
+        let person = self.visitor.person.as_ref();
+        person.map(|person| person.name.clone()).unwrap_or_default()
+    }
+
+    /// Renders a template. Besides `values`, it sees `base` (the prefix of every link), `csrf`, `here` and `now`. It
+    /// uses `is_shared`, `can_operate` and `can_audit` to omit the links and buttons that the visitor cannot use. A
     /// value named `refresh` reloads the page after that many seconds.
     pub(super) fn render(&self, template: &str, values: Value) -> Reply {
         Ok(Html(self.html(template, values)?).into_response())
@@ -102,7 +138,7 @@ impl Page {
 
     /// Redirects to a path below the base path, such as `/jobs`. The path must already be URL-encoded.
     pub(super) fn redirect(&self, path: &str) -> Reply {
-        Ok(Redirect::to(&format!("{}{path}", self.console.session.base)).into_response())
+        Ok(Redirect::to(&format!("{}{path}", self.visitor.base)).into_response())
     }
 
     pub(super) fn failure(&self, failure: &Failure) -> Response {
@@ -113,24 +149,31 @@ impl Page {
     }
 
     fn html(&self, template: &str, values: Value) -> Result<String> {
-        let Console {
-            cluster,
-            session,
-            templates,
-        } = &*self.console;
+        let (cluster, person) = (self.cluster(), self.visitor.person.as_ref());
+        let (program, identity) = match person {
+            // The person runs commands with their own configuration directory.
+            Some(person) => ("holdfastctl".to_owned(), person.name.clone()),
+            None => (
+                super::command::program(cluster),
+                cluster.context.tls.identity().name.to_string(),
+            ),
+        };
         let values = context! {
-            base => session.base.clone(),
-            csrf => session.csrf.clone(),
+            base => self.visitor.base.clone(),
+            csrf => self.visitor.csrf.clone(),
+            is_shared => self.is_shared(),
+            can_operate => person.is_none_or(|person| person.can_operate),
+            can_audit => person.is_none_or(|person| person.can_audit),
             here => self.here.clone(),
             now => super::format::now(),
             theme => self.theme.name(),
             zone => zone::name(&zone::current()),
-            program => super::command::program(cluster),
+            program,
             cluster_name => cluster.context.cluster_name.to_string(),
-            identity => cluster.context.tls.identity().name.to_string(),
+            identity,
             ..values
         };
-        templates.render(template, values)
+        self.console.templates.render(template, values)
     }
 }
 

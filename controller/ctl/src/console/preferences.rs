@@ -49,7 +49,10 @@ pub(super) async fn set_zone(page: Page, Form(choice): Form<Choice>) -> Reply {
 
 fn remember(page: &Page, name: &str, value: &str, back: &str) -> Reply {
     let cookie = format!("{name}={value}; Path=/; Max-Age={COOKIE_LIFETIME_SECONDS}; HttpOnly; SameSite=Lax");
-    let is_path = back.starts_with('/') && back.bytes().all(|byte| byte.is_ascii_graphic());
+    // The shared console has no base path, and a browser reads `//` or `/\` as the start of another site's address.
+    let is_path = back.starts_with('/')
+        && !back.starts_with("//")
+        && back.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'\\');
     let redirect = page.redirect(if is_path { back } else { "/" })?;
     Ok(([(header::SET_COOKIE, cookie)], redirect).into_response())
 }

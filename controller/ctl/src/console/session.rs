@@ -1,4 +1,4 @@
-//! The secrets of one launch of the console.
+//! The secrets of one launch of the personal console.
 //!
 //! Browsers send a host's cookies to all of its ports, so another local user's server could receive a cookie that was set
 //! for `/`. The pages therefore live below a random base path, and the cookie is limited to that path. A request needs
@@ -61,20 +61,16 @@ impl Session {
     pub(super) fn is_cookie(&self, offered: &str) -> bool {
         matches_secret(offered.as_bytes(), &self.cookie)
     }
-
-    pub(super) fn is_csrf(&self, offered: &[u8]) -> bool {
-        matches_secret(offered, &self.csrf)
-    }
 }
 
 /// 128 random bits in hexadecimal.
-fn random_secret() -> Result<String> {
+pub(super) fn random_secret() -> Result<String> {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes).map_err(|e| internal(format!("generate random bytes: {e}")))?;
     Ok(hex::encode(bytes))
 }
 
 /// Compares without revealing the length of the common prefix through timing.
-fn matches_secret(offered: &[u8], secret: &str) -> bool {
+pub(super) fn matches_secret(offered: &[u8], secret: &str) -> bool {
     blake3::hash(offered) == blake3::hash(secret.as_bytes())
 }

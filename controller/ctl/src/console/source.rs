@@ -1,4 +1,4 @@
-//! The console page of one source: its protection state, timeline, snapshots and jobs, and its "Back up now" button.
+//! The console page of one source: its protection state, timeline, snapshots and jobs, and the buttons that start jobs.
 
 use super::{
     chart::Bars,
@@ -13,12 +13,14 @@ use super::{
     timeline::{self, Archive, Timeline},
 };
 use crate::{
-    cluster::{Cluster, Control, job_id, request_id, wire_source},
+    address::{Address, At},
+    cluster::{Cluster, Control, bytes_of, job_id, request_id, wire_source},
     commands::{apply, status},
     error::{Result, not_found},
     rows::{PolicyRow, RetentionRow, ScheduleRow, SnapshotRow, SourceRow, StreamDescription},
 };
 use axum::{Form, extract::Query};
+use holdfast_client::latest::Purpose;
 use holdfast_core::{SourceRef, format_size};
 use holdfast_proto::v1;
 use minijinja::{Value, context, value::Serde};
@@ -43,11 +45,9 @@ pub(super) struct Selection {
 pub(super) async fn show(page: Page, Query(selection): Query<Selection>) -> Reply {
     let (cluster, name) = (page.cluster(), &selection.source);
     let history_start = history::start(format::now());
-    let source = apply::sources(cluster)
-        .await?
-        .into_iter()
-        .find(|source| source.name == *name);
-    let source = source.ok_or_else(|| not_found(format!("source {name} does not exist")))?;
+    let source = find(cluster, name).await?;
+    // The search needs vault keys.
+    let event_days = if page.is_shared() { 0 } else { selection.events };
     // Only the snapshots are required. If another request fails, its section of the page shows the error.
     let (snapshots, status, recent_jobs, schedule, retention, policies, journal, events) = tokio::join!(
         cluster.snapshots(Some(name), false),
@@ -57,7 +57,7 @@ pub(super) async fn show(page: Page, Query(selection): Query<Selection>) -> Repl
         retention_plan(cluster, name),
         policies(cluster),
         journal_coverage(cluster, &source),
-        events::search(cluster, name, selection.events),
+        events::search(cluster, name, event_days),
     );
     let (snapshots, source_name) = (snapshots?, name.to_string());
     let loaded_status = status.as_ref().ok();
@@ -121,7 +121,7 @@ pub(super) async fn show(page: Page, Query(selection): Query<Selection>) -> Repl
         // `goes` is set if retention will delete the snapshot.
         expiring => section(retention.map(|decisions| decisions.iter().filter(|decision| decision.goes).count())),
         events => section(events),
-        event_days => selection.events,
+        event_days,
         schedule => section(schedule),
         policies => section(policies),
         // The template needs only the errors of these two requests.
@@ -135,10 +135,42 @@ pub(super) async fn back_up(page: Page, Form(selection): Form<Selection>) -> Rep
     let request = v1::RunBackupRequest {
         request_id: request_id(),
         source: Some(wire_source(&selection.source)),
+        on_behalf_of: page.on_behalf_of(),
         ..v1::RunBackupRequest::default()
     };
     let answer = page.cluster().call(Control::run_backup, &request).await?;
     page.redirect(&format!("/job?id={}", job_id(&answer.job)?))
+}
+
+/// Starts a test restore of the latest snapshot. Like a scheduled test, and unlike `verify --test-restore`, it opens no
+/// snapshot here, and so needs no keys.
+pub(super) async fn test_restore(page: Page, Form(selection): Form<Selection>) -> Reply {
+    let cluster = page.cluster().for_request();
+    let replays_wal = find(&cluster, &selection.source).await?.kind == "postgres";
+    let address = Address::new(selection.source, At::Latest);
+    let snapshot = cluster
+        .resolve_to(Purpose::Examine, &address, replays_wal)
+        .await?;
+    let request = v1::RunTestRestoreRequest {
+        request_id: request_id(),
+        snapshot: bytes_of(snapshot.id.as_bytes()),
+        agent: String::new(),
+        // Without archived WAL, the agent stops at the end of the backup.
+        recovery: replays_wal.then(|| v1::RecoverySpec {
+            target: "latest".into(),
+            value: String::new(),
+            timeline: "latest".into(),
+        }),
+        on_behalf_of: page.on_behalf_of(),
+    };
+    let answer = cluster.call(Control::run_test_restore, &request).await?;
+    page.redirect(&format!("/job?id={}", job_id(&answer.job)?))
+}
+
+async fn find(cluster: &Cluster, name: &SourceRef) -> Result<SourceRow> {
+    let sources = apply::sources(cluster).await?;
+    let source = sources.into_iter().find(|source| source.name == *name);
+    source.ok_or_else(|| not_found(format!("source {name} does not exist")))
 }
 
 fn duration(snapshot: &SnapshotRow) -> Option<u64> {

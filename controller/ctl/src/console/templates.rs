@@ -27,6 +27,7 @@ const TEMPLATES: &[(&str, &str)] = embedded![
     "status.html",
     "error.html",
     "overview.html",
+    "personal.html",
     "refused.html",
     "ui.html",
     "undo.html",

@@ -9,4 +9,5 @@ mod plans;
 mod restore;
 mod roles;
 mod settings;
+mod shared;
 mod speed;

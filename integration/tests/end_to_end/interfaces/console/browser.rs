@@ -4,3 +4,4 @@ mod first_day;
 mod monitor;
 mod plans;
 mod restore;
+mod single_sign_on;
