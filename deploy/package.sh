@@ -24,6 +24,7 @@ declare -rA SUMMARY=(
     [holdfast-controller]="Controller for Holdfast backups"
     [holdfast-agent]="Agent for Holdfast backups"
 )
+declare -rA SERVICE=([holdfastctl]=holdfast-console [holdfast-controller]=holdfast-controller [holdfast-agent]=holdfast-agent)
 readonly DESCRIPTION="Holdfast makes encrypted, deduplicated backups of files and databases."
 
 fail() {
@@ -74,6 +75,9 @@ stage() {
             "$program" completion fish | install -Dm 644 /dev/stdin "$share/fish/vendor_completions.d/$name.fish"
             install -Dm 644 -t "$share/doc/$name/examples" deploy/examples/*.yaml
             install -Dm 644 -t "$share/doc/$name/examples/kubernetes" deploy/kubernetes/rbac.yaml
+            install -Dm 644 -t "$share/doc/$name/examples" deploy/examples/oauth2-proxy.cfg
+            install -Dm 644 -t "$usr/lib/systemd/system" deploy/systemd/holdfast-console.service
+            install -Dm 644 deploy/package/sysusers-console.conf "$usr/lib/sysusers.d/holdfast-console.conf"
             ;;
         holdfast-controller)
             install -Dm 644 -t "$usr/lib/systemd/system" deploy/systemd/holdfast-controller.service
@@ -91,10 +95,10 @@ stage() {
     gzip -9n "$share"/man/man1/*
 }
 
-# script PACKAGE FUNCTION CONDITION: prints a maintainer script that calls FUNCTION if CONDITION holds.
+# script PACKAGE FUNCTION CONDITION: prints a maintainer script that calls FUNCTION for its service if CONDITION holds.
 script() {
     cat deploy/package/service.sh
-    printf '\nif %s; then %s %s; fi\n' "$3" "$2" "$1"
+    printf '\nif %s; then %s %s; fi\n' "$3" "$2" "${SERVICE[$1]}"
 }
 
 # shellcheck disable=SC2016 # The package manager sets $1.
@@ -125,13 +129,11 @@ Description: ${SUMMARY[$name]}
  $DESCRIPTION
 TEXT
     (cd "$root" && find usr -type f -exec md5sum {} + >DEBIAN/md5sums)
-    if [ "$name" != holdfastctl ]; then
-        script "$name" after_install '[ "$1" = configure ]' >"$root/DEBIAN/postinst"
-        script "$name" before_remove '[ "$1" = remove ]' >"$root/DEBIAN/prerm"
-        script "$name" after_remove '[ "$1" = remove ] || [ "$1" = purge ]' >"$root/DEBIAN/postrm"
-        printf 'if [ "$1" = purge ]; then after_purge %s; fi\n' "$name" >>"$root/DEBIAN/postrm"
-        chmod 755 "$root"/DEBIAN/p*
-    fi
+    script "$name" after_install '[ "$1" = configure ]' >"$root/DEBIAN/postinst"
+    script "$name" before_remove '[ "$1" = remove ]' >"$root/DEBIAN/prerm"
+    script "$name" after_remove '[ "$1" = remove ] || [ "$1" = purge ]' >"$root/DEBIAN/postrm"
+    printf 'if [ "$1" = purge ]; then after_purge %s; fi\n' "${SERVICE[$name]}" >>"$root/DEBIAN/postrm"
+    chmod 755 "$root"/DEBIAN/p*
     dpkg-deb --root-owner-group --build "$root" "$out/${name}_${version}_$architecture.deb" >/dev/null
 }
 
@@ -145,11 +147,9 @@ build_rpm() {
         echo "%dir /usr/share/doc/$name"
         echo "%dir /usr/share/doc/$name/examples"
         find "$work/$name" -type f -printf '"/%P"\n'
-        if [ "$name" != holdfastctl ]; then
-            echo %post && script "$name" after_install true
-            echo %preun && script "$name" before_remove '[ "$1" = 0 ]'
-            echo %postun && script "$name" after_remove '[ "$1" = 0 ]'
-        fi
+        echo %post && script "$name" after_install true
+        echo %preun && script "$name" before_remove '[ "$1" = 0 ]'
+        echo %postun && script "$name" after_remove '[ "$1" = 0 ]'
     } >"$spec"
     rpmbuild --quiet -bb "$spec" --target "$machine" --define "_topdir $work/rpm" --define "_rpmdir $out" \
         --define '_rpmfilename %%{NAME}-%%{VERSION}-%%{RELEASE}.%%{ARCH}.rpm' \

@@ -31,6 +31,12 @@ test_values() {
     refused "needs metrics.enabled" render --set metrics.serviceMonitor.enabled=true
     refused podLabels render --set controller.podLabels.use=true
     refused seLinuxOptions render --set agent.seLinuxOptions.kind=spc_t
+    local console=(--values "$repo/integration/helm/console-values.yaml")
+    helm lint --strict --quiet "$chart" "${console[@]}"
+    refused console.url render "${console[@]}" --set console.url=
+    refused url render "${console[@]}" --set console.url=http://backups.example.com
+    refused emailDomains render "${console[@]}" --set console.proxy.emailDomains=null
+    render --set console=null >/dev/null
     # With `--reuse-values`, an upgrade lacks the values that the old chart did not have.
     render --set={controller,agent}.{secretName,serviceAccountAnnotations,podLabels,seLinuxOptions}=null >/dev/null
 }

@@ -35,7 +35,7 @@ boot() {
         "$root"/etc/holdfast "$root"/var/lib/holdfast* "$root/root/.config/holdfast"
     find "$root"/usr/lib/systemd/system -path '*.wants/*' ! -name 'systemd-journald*' -delete
     ln -sf /dev/null "$root/etc/systemd/system/network-online.target"
-    sed -i '/^holdfast:/d' "$root"/etc/{passwd,group,shadow,gshadow}
+    sed -i '/^holdfast\(-console\)\?:/d' "$root"/etc/{passwd,group,shadow,gshadow}
     # The test host is an ordinary server, whereas container images forbid packages to restart services.
     rm -f "$root/usr/sbin/policy-rc.d"
     cp -r "$dir/../files" "$root/root/files"

@@ -47,6 +47,18 @@ tutorial() {
     holdfastctl backup run web1/etc --wait || fail "no backup after the controller was opened"
 }
 
+# Runs the shared console in its sandbox, on the installation that `tutorial` made.
+shared_console() {
+    local request=(curl --silent --fail --unix-socket /run/holdfast-console/console.sock
+        --header 'X-Forwarded-Email: ann@example.com' http://backups.example.com/)
+    holdfastctl user create console --role operator --out /var/lib/holdfast-console
+    echo 'OPTIONS=--url https://backups.example.com --operator-group backup-operators' >/etc/holdfast/console.env
+    systemctl enable --now holdfast-console || fail "the console does not start"
+    setpriv --reuid nobody --regid holdfast-console --clear-groups "${request[@]}" | grep ann@example.com >/dev/null ||
+        fail "the console does not serve its group"
+    if setpriv --reuid nobody --regid nogroup --clear-groups "${request[@]}"; then fail "the console serves other accounts"; fi
+}
+
 # Installs the packages over the manual installation, purges them, and installs them again.
 upgrade() {
     local before
@@ -225,7 +237,7 @@ build_packages "$bin"
 # Extract the first code block of the section "One host".
 awk '/^## One host/ { section = 1 } section && /^```$/ { exit } block; section && /^```sh$/ { block = 1 }' \
     "$repo/docs/install.md" >"$dir/files/tutorial.sh"
-on_new_host "" tutorial
+on_new_host "" tutorial shared_console
 if [ $# -gt 1 ]; then
     on_new_host "$(realpath -e "$2")" manual upgrade
 else

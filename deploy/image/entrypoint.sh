@@ -11,6 +11,7 @@ usage: holdfast-container COMMAND
   enroll NAME [FILE…]          write a token for an agent that has not joined; wait for it, and apply the files
   enroll NAME --replace        write a token for an agent that has lost its state
   agent                        join with the token if necessary, and run the agent
+  console-user                 create or replace the credentials of the shared console
   probe healthz | readyz       exit with 0 if that endpoint of this container reports success
   PROGRAM [ARGUMENT…]          run another program, such as holdfastctl
 
@@ -22,7 +23,7 @@ TEXT
 }
 
 readonly CONTROLLER=/var/lib/holdfast-controller STORE=/var/lib/holdfast-store AGENT=/var/lib/holdfast-agent
-readonly ADMIN=/var/lib/holdfast-admin KIT_DIR=/var/lib/holdfast-kit
+readonly ADMIN=/var/lib/holdfast-admin KIT_DIR=/var/lib/holdfast-kit CONSOLE=/var/lib/holdfast-console
 readonly KIT=$KIT_DIR/recovery-kit.txt CONTEXT=$ADMIN/context
 # Holds a complete new cluster until all its files are in their volumes.
 readonly STAGED=$ADMIN/staged
@@ -31,7 +32,7 @@ readonly TOKEN=${HOLDFAST_TOKEN_FILE:-/var/lib/holdfast-tokens/agent.token}
 readonly WAIT_SECONDS=600
 readonly PROBE_SECONDS=5
 # The exit codes of the programs.
-readonly EXIT_FAILURE=1 EXIT_USAGE=2 EXIT_CONFLICT=11
+readonly EXIT_FAILURE=1 EXIT_USAGE=2 EXIT_NOT_FOUND=10 EXIT_CONFLICT=11
 readonly MANUAL=docs/operate/containers.md
 
 log() { printf 'holdfast-container: %s\n' "$*" >&2; }
@@ -188,6 +189,17 @@ agent() {
     exec holdfast-agent run "$@"
 }
 
+console_user() {
+    local output
+    require_mounts "$CONSOLE"
+    wait_for "the controller" holdfastctl get agents
+    output=$(holdfastctl user revoke console 2>&1) || [ $? = $EXIT_NOT_FOUND ] || fail $EXIT_FAILURE "$output"
+    rm -rf "$CONSOLE/context"
+    holdfastctl user create console --role operator --out "$CONSOLE/context" -o json >/dev/null
+    if [ $UID = 0 ]; then chown -R holdfast: "$CONSOLE"; fi
+    log "created the console's credentials, which are valid for up to a year; restart the console if it is running"
+}
+
 probe() {
     [[ $* = healthz || $* = readyz ]] || fail $EXIT_FAILURE "usage: probe healthz | readyz"
     local status
@@ -199,6 +211,7 @@ probe() {
 
 case ${1:---help} in
     init | controller | enroll | agent | probe) "$@" ;;
+    console-user) console_user ;;
     -h | --help) usage ;;
     *) exec "$@" ;;
 esac

@@ -10,9 +10,10 @@ In the admin Pod:
   kit              print the recovery kit
   delete-kit       delete the recovery kit, if standard input is a copy of it
   renew-token      replace the token with which new nodes join
+  renew-console    replace the credentials of the shared console
   recover-admin    recreate the administrator's keys from the recovery kit on standard input
 
-The chart runs admin, setup, join-controller and join-agent. See docs/operate/helm.md.
+The chart runs admin, setup, join-controller, join-agent and console. See docs/operate/helm.md.
 TEXT
 }
 
@@ -20,6 +21,9 @@ readonly CONTROLLER=/var/lib/holdfast-controller AGENT=/var/lib/holdfast-agent A
 # Created by a single rename. It contains SEED, the first controller's identity, until that controller has answered.
 readonly CLUSTER=$ADMIN/cluster
 readonly KIT=$CLUSTER/recovery-kit.txt SEED=$CLUSTER/controller NODE_TOKEN=$CLUSTER/node.token
+# The shared console's credentials. Their name changes with the role, so that an upgrade replaces them.
+readonly CONSOLE_ROLE=${HOLDFAST_CONSOLE_ROLE:-}
+readonly CONSOLE_USER=$CLUSTER/console-$CONSOLE_ROLE.tar CONSOLE_SOCKET=/run/holdfast-console/console.sock
 # File backups skip a directory with this file, such as a local volume within `agent.hostPaths`.
 readonly KEYS_MARKER=.holdfast-keys
 readonly READY=/tmp/ready JOIN_SECRET=/run/holdfast-join SERVICE_ACCOUNT=/var/run/secrets/kubernetes.io/serviceaccount
@@ -146,11 +150,15 @@ setup() {
     # The token is created only once, so that a restart does not undo its revocation or extend its limits.
     [[ -e $NODE_TOKEN || $HOLDFAST_TOKEN_USES = 0 ]] || create_node_token
     [ ! -s $NODE_TOKEN ] || publish agent-join token $NODE_TOKEN
+    [ ! -s "$CONSOLE_USER" ] || publish console-user context.tar "$CONSOLE_USER"
 }
 
 admin() {
     rm -f $READY
     until "$0" setup; do sleep $RETRY_SECONDS; done
+    # This is not repeated, because it may need approval, and the audit log records every attempt.
+    [[ -z $CONSOLE_ROLE || -e $CONSOLE_USER ]] || "$0" renew-console ||
+        log "warning: the console has no credentials; run \`holdfast-pod renew-console\`"
     touch $READY
     log "the cluster is set up"
     [ ! -e $KIT ] || log "warning: the recovery kit is still in this Pod; save it with \`holdfast-pod kit\`, then delete it"
@@ -179,6 +187,21 @@ renew_token() {
     create_node_token
     publish agent-join token $NODE_TOKEN
     holdfastctl token list
+}
+
+renew_console() {
+    [ -n "$CONSOLE_ROLE" ] || fail "this release has no console"
+    lock
+    rm -rf $CLUSTER/console-*.tar /tmp/console
+    holdfastctl user revoke console 2>/tmp/revoke.log || [ $? = $EXIT_NOT_FOUND ] || fail "$(</tmp/revoke.log)"
+    holdfastctl user create console --role "$CONSOLE_ROLE" --out /tmp/console -o json >/dev/null
+    tar --create --file $CLUSTER/console.tmp --directory /tmp/console .
+    rm -r /tmp/console
+    sync $CLUSTER/console.tmp
+    mv $CLUSTER/console.tmp "$CONSOLE_USER"
+    sync $CLUSTER
+    publish console-user context.tar "$CONSOLE_USER"
+    log "created the console's credentials, which are valid for up to a year"
 }
 
 # Replaces the unused cluster that `setup` has created on a new volume.
@@ -242,9 +265,23 @@ join_agent() {
     done
 }
 
+# console OPTION…: copies the credentials, because holdfastctl needs a private directory that it can write to.
+console() {
+    rm -rf $CONSOLE_SOCKET /tmp/context
+    until [ -s $JOIN_SECRET/context.tar ]; do
+        log "the console has no credentials; waiting for the admin Pod"
+        sleep $RETRY_SECONDS
+    done
+    cat $JOIN_SECRET/context.tar >/tmp/context.tar
+    mkdir /tmp/context
+    tar --extract --file /tmp/context.tar --directory /tmp/context
+    exec holdfastctl --config-dir /tmp/context console --shared --socket $CONSOLE_SOCKET "$@"
+}
+
 umask 077
 case $* in
-    admin | setup | kit | delete-kit | renew-token | recover-admin | join-controller | join-agent) "${1//-/_}" ;;
+    admin | setup | kit | delete-kit | renew-token | renew-console | recover-admin | join-controller | join-agent) "${1//-/_}" ;;
+    console\ *) "$@" ;;
     -h | --help) usage ;;
     *) usage >&2 && exit 2 ;;
 esac

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Functions of the Debian and RPM maintainer scripts. Each takes the name of the package, which is also its service.
+# Functions of the Debian and RPM maintainer scripts. Each takes the name of the package's service.
 # They never delete configuration, keys, backups or the account that owns them.
 set -e
 
@@ -17,6 +17,8 @@ disable() {
 
 after_install() {
     if [ "$1" = holdfast-controller ]; then systemd-sysusers holdfast.conf; fi
+    # holdfastctl also runs on machines without systemd, which need no account for the console.
+    if [ "$1" = holdfast-console ] && command -v systemd-sysusers >/dev/null; then systemd-sysusers holdfast-console.conf; fi
     if [ -f "/etc/systemd/system/$1.service" ]; then
         echo "$1: /etc/systemd/system/$1.service overrides the packaged unit. Delete it unless you have changed it."
     fi

@@ -77,6 +77,33 @@ agent:
   nodeSelector: {}
   tolerations: []
 
+# The shared web console, behind oauth2-proxy. See docs/operate/shared-console.md.
+console:
+  enabled: false
+  # Required: the HTTPS address that browsers use. Route it to port 80 of the Service RELEASE-console.
+  url: ""
+  # The groups whose members may start and cancel backups and test restores.
+  operatorGroups: []
+  # The groups whose members may view. If it is empty, everyone who can sign in may.
+  viewerGroups: []
+  proxy:
+    image: quay.io/oauth2-proxy/oauth2-proxy:v7.15.3
+    # Required: the OpenID Connect provider.
+    issuerUrl: ""
+    clientId: holdfast
+    # Required: an existing Secret with the keys client-secret and cookie-secret (32 random characters).
+    secretName: ""
+    # Required: the domains of the people who may sign in.
+    emailDomains: []
+    scope: openid email groups
+    extraArgs: []
+    resources:
+      requests: {cpu: 10m, memory: 32Mi}
+  resources:
+    requests: {cpu: 10m, memory: 64Mi}
+  nodeSelector: {}
+  tolerations: []
+
 metrics:
   # Serves the controllers' metrics on port 9443 of their Pods, without TLS or authentication.
   enabled: false

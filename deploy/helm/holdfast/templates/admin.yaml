@@ -9,7 +9,7 @@ metadata: {{- include "holdfast.metadata" $admin | nindent 2 }}
 rules:
   - apiGroups: [""]
     resources: [secrets]
-    resourceNames: [{{ .Release.Name }}-controller-join, {{ .Release.Name }}-agent-join]
+    resourceNames: [{{ .Release.Name }}-controller-join, {{ .Release.Name }}-agent-join{{ if (.Values.console).enabled }}, {{ .Release.Name }}-console-user{{ end }}]
     verbs: [patch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -51,6 +51,9 @@ spec:
             - {name: HOLDFAST_CONTROLLERS, value: {{ quote .Values.controller.replicas }}}
             - {name: HOLDFAST_TOKEN_USES, value: {{ ternary .Values.agent.token.uses 0 .Values.agent.enabled | quote }}}
             - {name: HOLDFAST_TOKEN_TTL, value: {{ quote .Values.agent.token.ttl }}}
+            {{- if (.Values.console).enabled }}
+            - {name: HOLDFAST_CONSOLE_ROLE, value: {{ empty .Values.console.operatorGroups | ternary "viewer" "operator" }}}
+            {{- end }}
           readinessProbe: {exec: {command: [test, -e, /tmp/ready]}, periodSeconds: 15, timeoutSeconds: 10}
           volumeMounts:
             - {name: data, mountPath: /var/lib/holdfast-admin}
