@@ -16,7 +16,7 @@ use holdfast_core::{
 use holdfast_driver_postgres::{
     restore::{
         self as postgres, Backup, Network, PostgresReport, RecoverTo, Request, ServerRole, Start, Started,
-        Until, instant,
+        Starting, Until, instant,
     },
     source::DEFAULT_PORT,
 };
@@ -73,18 +73,20 @@ pub async fn run(
         for_others: true,
     };
     let is_instant = spec.instant && spec.start;
-    let restored = if is_instant {
+    let (restored, launched) = if is_instant {
         let options = options(context, &Arc::default(), false);
-        let restoring = instant::restore(&opened.snapshot, &backup, request, options, server.clone());
+        let serve = Some(serve_command(&context.config).map_err(error_with_hint)?);
+        let restoring =
+            instant::restore_and_replay(&opened.snapshot, &backup, request, options, server.clone(), serve);
         restoring.await.map_err(error_with_hint)?
     } else {
-        restore(context, &opened, &backup, request).await?
+        (restore(context, &opened, &backup, request).await?, None)
     };
     let mut report = truncate_lists(restored.told(&backup));
     let mut result = completed_result(describe_incomplete(&restored, &backup));
     let mut socket_note = None;
     if restored.complete && spec.start {
-        match start(context, server, is_instant).await {
+        match start(context, server, launched, is_instant).await {
             Ok(started) => {
                 report.server = Some(started.into());
                 socket_note = note.filter(|_| until != Until::Stopped);
@@ -242,11 +244,20 @@ why: "the restored server listens only on a socket in its data directory, and no
     Ok((options, note))
 }
 
-/// Starts the restored server, and waits until it has recovered. The directory of an instant restore is mounted first.
-async fn start(context: &JobContext, server: Start, is_instant: bool) -> Result<Started, RestoreError> {
+/// Starts the restored server unless it is already `launched`, and waits until it has recovered. The directory of an
+/// instant restore is mounted first.
+async fn start(
+    context: &JobContext,
+    server: Start,
+    launched: Option<Starting>,
+    is_instant: bool,
+) -> Result<Started, RestoreError> {
     context.set_phase(Phase::Recover);
     let (cancel, config) = (Arc::clone(&context.cancel), Arc::clone(&context.config));
     let starting = tokio::task::spawn_blocking(move || {
+        if let Some(starting) = launched {
+            return starting.wait(|_| !cancel.load(Ordering::Relaxed));
+        }
         if is_instant {
             instant::launch(&server.dir, serve_command(&config)?)?;
         }

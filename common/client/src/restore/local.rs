@@ -7,14 +7,15 @@ use holdfast_restore::{
     Layout, Owners, RestoreOptions, RestoreReport, Snapshot,
     plan::IfExists,
     postgres::{
-        self, Backup, Network, Note, RecoverTo, RecoveryMode, ServerRole, Start, StartTrial, TrialReport,
-        Until,
+        self, Backup, Network, Note, RecoverTo, RecoveryMode, ServerRole, Start, StartTrial, Starting,
+        TrialReport, Until,
     },
     restore,
 };
 use std::{
     os::unix::ffi::OsStrExt as _,
     path::{Path, PathBuf},
+    process::Command,
 };
 
 /// A validated restore of one snapshot. It contacts a controller only to read the snapshot's data.
@@ -40,6 +41,8 @@ pub struct LocalOutcome {
     pub notes: Vec<Note>,
     /// The result of starting the server without its data. Set for a dry run that would start one.
     pub trial: Option<TrialReport>,
+    /// The server, if an instant restore has already launched it.
+    pub starting: Option<Starting>,
 }
 
 impl LocalOutcome {
@@ -119,6 +122,11 @@ impl LocalRestore {
 
     /// Restores the snapshot, or with `options.dry_run` only examines the target.
     pub async fn run(&self, options: RestoreOptions) -> Result<LocalOutcome> {
+        self.run_with(options, None).await
+    }
+
+    /// Like [`Self::run`]. Given the command of its background process, an instant restore may launch the server early.
+    pub async fn run_with(&self, options: RestoreOptions, serve: Option<Command>) -> Result<LocalOutcome> {
         let Some(backup) = &self.backup else {
             return Ok(LocalOutcome {
                 report: restore(&self.snapshot, &self.target, options)
@@ -128,6 +136,7 @@ impl LocalRestore {
                 is_standby: false,
                 notes: Vec::new(),
                 trial: None,
+                starting: None,
             });
         };
         let request = postgres::Request {
@@ -153,11 +162,14 @@ impl LocalRestore {
         });
         let outcome = match self.server().filter(|_| self.is_instant()) {
             Some(server) => {
-                postgres::instant::restore(&self.snapshot, backup, request, options, server).await
+                postgres::instant::restore_and_replay(&self.snapshot, backup, request, options, server, serve)
+                    .await
             }
-            None => postgres::restore(&self.snapshot, backup, request, options).await,
+            None => postgres::restore(&self.snapshot, backup, request, options)
+                .await
+                .map(|report| (report, None)),
         };
-        let outcome = outcome.map_err(lift)?;
+        let (outcome, starting) = outcome.map_err(lift)?;
         let trial = match trial.filter(|_| outcome.report.problems.count == 0) {
             Some(trial) => Some(
                 postgres::try_start(&self.snapshot, backup, trial)
@@ -175,6 +187,7 @@ impl LocalRestore {
             report: outcome.report,
             notes: outcome.notes,
             trial,
+            starting,
         })
     }
 

@@ -20,7 +20,7 @@ mod operations;
 mod page_map;
 
 pub use deferred_file::{DeferredFile, Pages};
-pub use operations::{Extras, Overlay};
+pub use operations::{Arrival, Extras, Overlay};
 pub use page_map::PageMap;
 
 /// Splits a path into its directory and its name.

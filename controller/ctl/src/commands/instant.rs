@@ -90,7 +90,7 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, command: InstantCommand) ->
 
 async fn start_and_report(dir: &Path, server: Option<Start>) -> Result<()> {
     if let Some(server) = server {
-        let started = start_and_wait(server, Arc::default()).await?;
+        let started = start_and_wait(server, None, Arc::default()).await?;
         message!("started the server; its output is in {}", started.log.display());
     }
     output::report(&format!("{}\n", instant::status(dir).map_err(lift)?));
@@ -144,7 +144,7 @@ pub(super) async fn unfinished(home: &Path) -> Vec<InstantRestore> {
 }
 
 /// The command of the background process, without its directory.
-fn serve_command(backups: &Backups) -> Result<Command> {
+pub(super) fn serve_command(backups: &Backups) -> Result<Command> {
     // The process runs in another working directory.
     let absolute = |path: &Path| std::path::absolute(path).map_err(io(format!("resolve {}", path.display())));
     let mut command = Command::new(std::env::current_exe().map_err(io("find this program"))?);

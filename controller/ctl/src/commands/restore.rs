@@ -146,6 +146,10 @@ pub(super) async fn restore_locally(
     backups: &instant::Backups,
     format: Format,
 ) -> Result<()> {
+    let serve = restore
+        .is_instant()
+        .then(|| instant::serve_command(backups))
+        .transpose()?;
     let origin = Origin::of(&restore.snapshot, this_host());
     origin.print(format);
     let (on_plan, mut planned) = confirm::channel();
@@ -165,7 +169,7 @@ pub(super) async fn restore_locally(
         },
         Arc::clone(&progress),
     );
-    let restoring = restore.run(options);
+    let restoring = restore.run_with(options, serve);
     tokio::pin!(restoring);
     let outcome = loop {
         tokio::select! {
@@ -196,7 +200,7 @@ pub(super) async fn restore_locally(
                 instant::launch(&start.dir, backups).await?;
                 instant::explain(&start.dir, postgres_cluster.deferred_bytes.unwrap_or(0));
             }
-            start_server(postgres_cluster, start, Arc::default()).await?;
+            start_server(postgres_cluster, start, outcome.starting, Arc::default()).await?;
         }
     }
     finish(

@@ -3,6 +3,7 @@
 mod benchmark;
 mod kills;
 mod messages;
+mod overlap;
 
 pub(crate) use benchmark::{median, peak_memory_mib};
 
@@ -31,14 +32,21 @@ struct Fixture {
     archiving: Archiving,
     /// While this file exists, nothing is fetched in the background.
     pause: tempfile::TempPath,
+    /// While this file exists, a restore that has launched its server withholds a WAL segment.
+    wal_pause: tempfile::TempPath,
 }
 
 impl Fixture {
     /// Starts a server with the tables of pgbench. The background fetch is paused.
     fn start(has_three_controllers: bool) -> Self {
-        let pause = tempfile::NamedTempFile::new().unwrap().into_temp_path();
+        let new_file = || tempfile::NamedTempFile::new().unwrap().into_temp_path();
+        let (pause, wal_pause) = (new_file(), new_file());
+        fs::remove_file(&wal_pause).unwrap();
         let mut cluster = Cluster::start_with(Options {
-            env: vec![("HOLDFAST_TEST_PAUSE_FILL".into(), pause.display().to_string())],
+            env: vec![
+                ("HOLDFAST_TEST_PAUSE_FILL".into(), pause.display().to_string()),
+                ("HOLDFAST_TEST_PAUSE_WAL".into(), wal_pause.display().to_string()),
+            ],
             ..Options::default()
         });
         let members = has_three_controllers.then(|| Members::three(&mut cluster));
@@ -49,6 +57,7 @@ impl Fixture {
             members,
             archiving,
             pause,
+            wal_pause,
         }
     }
 
@@ -63,16 +72,7 @@ impl Fixture {
     /// Restores into `dir` with `command`, and starts the server.
     fn restore(&self, dir: &Path, command: &[&str]) -> Restored {
         let restored = self.restored(dir);
-        let options = format!("{} -c fsync=on", restored.server.options());
-        let to = [
-            "--to",
-            dir.to_str().unwrap(),
-            "--instant",
-            "--start",
-            "--server-options",
-            &options,
-        ];
-        let _ = self.archiving.cluster.ctl([command, &to].concat()).ok();
+        let _ = Output::of(restored.restore_command(&self.archiving.cluster, command, "")).ok();
         restored
     }
 
@@ -100,6 +100,15 @@ impl Restored {
             ctl: archiving.cluster.command(&archiving.cluster.binaries().ctl()),
             server: Server::at(dir, &archiving.path("restored.socket")).adopt(),
         }
+    }
+
+    /// Completes `args` to the command that restores and starts this server, with these additional server options.
+    fn restore_command(&self, cluster: &Cluster, args: &[&str], options: &str) -> Command {
+        let mut command = cluster.command(&cluster.binaries().ctl());
+        command.args(args).arg("--to").arg(self.server.data());
+        command.args(["--instant", "--start", "--server-options"]);
+        command.arg(format!("{} -c fsync=on {options}", self.server.options()));
+        command
     }
 
     fn instant(&self, action: &str, options: &[&str]) -> Output {

@@ -1,7 +1,7 @@
 //! Reads, writes and syncs a deferred file according to the rules in the parent module. All methods may block.
 
 use super::{
-    page_map::{PageMap, whole_pages},
+    page_map::{PageMap, inner_pages, whole_pages},
     split,
 };
 use crate::{
@@ -12,11 +12,11 @@ use crate::{
 use parking_lot::Mutex;
 use rustix::{
     fs::{self, AtFlags, Mode, OFlags},
-    io::Errno,
+    io::{Errno, ReadWriteFlags, preadv2},
 };
 use std::{
     fs::File,
-    io,
+    io::{self, IoSliceMut},
     ops::Range,
     os::{
         fd::{BorrowedFd, OwnedFd},
@@ -24,9 +24,12 @@ use std::{
     },
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering::SeqCst},
+        atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
     },
 };
+
+/// Fetched data is stored in pieces of this size, so that requests for the same file wait only briefly.
+const PIECE_BYTES: usize = 256 * 1024;
 
 /// What the deferred files of one restore share: the snapshot, and the file with their page maps.
 pub struct Pages {
@@ -35,15 +38,22 @@ pub struct Pages {
     maps: Mutex<File>,
     has_sync_failed: AtomicBool,
     last_error: Mutex<Option<String>>,
+    keeps_fetched: bool,
+    /// The number of reads and writes through the mount.
+    pub(super) requests: AtomicU64,
 }
 
 impl Pages {
-    pub fn new(reader: RangeReader, maps: File) -> Self {
+    /// With `keeps_fetched`, the data that a read has fetched is stored in its file. Otherwise it is only cached, so
+    /// reading needs no disk space.
+    pub fn new(reader: RangeReader, maps: File, keeps_fetched: bool) -> Self {
         Self {
             reader,
             maps: Mutex::new(maps),
             has_sync_failed: AtomicBool::new(false),
             last_error: Mutex::default(),
+            keeps_fetched,
+            requests: AtomicU64::new(0),
         }
     }
 
@@ -103,6 +113,20 @@ struct State {
     is_saved: bool,
     /// The name is gone, and may now belong to another file. Open handles still need the map.
     is_removed: bool,
+}
+
+impl State {
+    /// Writes to the file. The rest of the pages that `data` overlaps must already be stored.
+    fn write(&mut self, file: &File, offset: u64, data: &[u8]) -> io::Result<()> {
+        file.write_all_at(data, offset)?;
+        if self
+            .map
+            .mark_present(whole_pages(&(offset..offset + data.len() as u64)))
+        {
+            self.is_saved = false;
+        }
+        Ok(())
+    }
 }
 
 impl DeferredFile {
@@ -197,7 +221,7 @@ impl DeferredFile {
         })
     }
 
-    /// Reads from `offset` on. Fetched pages are only cached, so reading needs no disk space.
+    /// Reads from `offset` on. Fetched pages are only cached.
     pub(super) fn read(&self, pages: &Pages, file: &File, offset: u64, len: usize) -> io::Result<Vec<u8>> {
         // Consult the map first. A page that is present now stays present, but a missing one may be filled at any time.
         let missing = self.missing(offset..offset + len as u64);
@@ -210,6 +234,36 @@ impl DeferredFile {
             rest[..len].copy_from_slice(&fetched[..len]);
         }
         Ok(data)
+    }
+
+    /// Stores the segments that a read of `range` has fetched. A read of one page decodes its whole segment, and the
+    /// cache holds few of them. Errors are left for the background fetch to report.
+    pub(super) fn keep(&self, pages: &Pages, file: &File, range: Range<u64>) {
+        if !pages.keeps_fetched {
+            return;
+        }
+        for mut part in self.missing(range) {
+            while !part.is_empty()
+                && let Some((start, content)) = pages.reader.cached_segment(&self.stored, part.start)
+            {
+                let end = start + content.len() as u64;
+                let inner = inner_pages(&(start..end), self.stored.size);
+                if !inner.is_empty() {
+                    let data = &content[(inner.start - start) as usize..(inner.end - start) as usize];
+                    let _ = self.fill(file, inner.start, data);
+                }
+                part.start = end;
+            }
+        }
+    }
+
+    /// Like [`Self::write`], but returns `None` instead of waiting for a fetch or for another change of the file.
+    pub(super) fn try_write(&self, file: &File, offset: u64, data: &[u8]) -> Option<io::Result<()>> {
+        let written = offset..offset + data.len() as u64;
+        if whole_pages(&written) != written {
+            return None;
+        }
+        Some(self.state.try_lock()?.write(file, offset, data))
     }
 
     pub(super) fn write(&self, pages: &Pages, file: &File, offset: u64, data: &[u8]) -> io::Result<()> {
@@ -226,19 +280,17 @@ impl DeferredFile {
         for (start, fetched) in &edges {
             write_missing(&state.map, file, *start, fetched)?;
         }
-        file.write_all_at(data, offset)?;
-        if state.map.mark_present(touched) {
-            state.is_saved = false;
-        }
-        Ok(())
+        state.write(file, offset, data)
     }
 
     /// Stores fetched data, which must consist of whole pages, in those that are still missing.
     pub(super) fn fill(&self, file: &File, offset: u64, fetched: &[u8]) -> io::Result<()> {
-        let mut state = self.state.lock();
-        write_missing(&state.map, file, offset, fetched)?;
-        if state.map.mark_present(offset..offset + fetched.len() as u64) {
-            state.is_saved = false;
+        for (start, piece) in (offset..).step_by(PIECE_BYTES).zip(fetched.chunks(PIECE_BYTES)) {
+            let mut state = self.state.lock();
+            write_missing(&state.map, file, start, piece)?;
+            if state.map.mark_present(start..start + piece.len() as u64) {
+                state.is_saved = false;
+            }
         }
         Ok(())
     }
@@ -295,6 +347,34 @@ fn write_missing(map: &PageMap, file: &File, offset: u64, fetched: &[u8]) -> io:
         file.write_all_at(data, part.start)?;
     }
     Ok(())
+}
+
+/// Reads `len` bytes if they are all in the kernel's cache, and so need neither a fetch nor the disk.
+pub(super) fn try_read(
+    file: &File,
+    deferred: Option<&DeferredFile>,
+    offset: u64,
+    len: usize,
+) -> Option<Vec<u8>> {
+    if let Some(deferred) = deferred {
+        let missing = deferred
+            .state
+            .try_lock()?
+            .map
+            .missing(offset..offset + len as u64);
+        if !missing.is_empty() {
+            return None;
+        }
+    }
+    let mut data = vec![0; len];
+    let count = preadv2(
+        file,
+        &mut [IoSliceMut::new(&mut data)],
+        offset,
+        ReadWriteFlags::NOWAIT,
+    )
+    .ok()?;
+    (count == len).then_some(data)
 }
 
 /// Reads `len` bytes, or fewer at the end of the file.

@@ -1,7 +1,11 @@
 //! Answers the FUSE requests of an overlay. Requests that may wait for a disk or a fetch run on other threads, so that
 //! they do not delay the WAL.
 
-use super::{Overlay, deferred_file::read_up_to, operations::NewEntry};
+use super::{
+    Arrival, Overlay,
+    deferred_file::{read_up_to, try_read},
+    operations::NewEntry,
+};
 use crate::fuse::{Access, Mount};
 use fuser::{
     FileAttr, Filesystem, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry,
@@ -24,7 +28,7 @@ use std::{
         },
     },
     path::Path,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::Relaxed},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 use tokio::runtime::Handle;
@@ -35,6 +39,8 @@ const LIFETIME: Duration = Duration::from_secs(60);
 const STATUS_INODE: u64 = 1 << 62;
 /// Maximum number of reads that the kernel sends at once. During an outage, those of missing pages must not take all places.
 const BACKGROUND_REQUESTS_MAX: u16 = 256;
+/// Reads up to this length are answered on the receiving thread if possible, because a thread switch takes longer.
+const SHORT_READ_MAX: usize = 32 * 1024;
 /// The unit of `st_blocks`.
 const SECTOR: u64 = 512;
 
@@ -186,6 +192,10 @@ impl Filesystem for OverlayFs {
     }
 
     fn lookup(&mut self, _: &Request<'_>, parent: u64, name: &OsStr, reply: ReplyEntry) {
+        if self.overlay.arrival(parent, name.as_bytes()) != Arrival::NotExpected {
+            let name = name.as_bytes().to_vec();
+            return self.spawn(move |overlay| reply_entry(overlay.wait_for(parent, &name), reply));
+        }
         let status_name = self.overlay.extras.as_ref().map(|extras| extras.status_name);
         if parent != fuser::FUSE_ROOT_ID || status_name != Some(name.as_bytes()) {
             return reply_entry(self.overlay.lookup(parent, name.as_bytes()), reply);
@@ -385,14 +395,27 @@ impl Filesystem for OverlayFs {
             let rest = status.get(offset as usize..).unwrap_or_default();
             return reply.data(&rest[..rest.len().min(len)]);
         }
+        self.overlay.pages.requests.fetch_add(1, Relaxed);
+        let (file, deferred) = match self.overlay.file(ino) {
+            Ok(open) => open,
+            Err(error) => return reply.error(errno(&error)),
+        };
+        if len <= SHORT_READ_MAX
+            && let Some(data) = try_read(&file, deferred.as_deref(), offset, len)
+        {
+            return reply.data(&data);
+        }
         self.spawn(move |overlay| {
-            let data = overlay.file(ino).and_then(|(file, deferred)| match deferred {
+            let data = match &deferred {
                 Some(deferred) => deferred.read(&overlay.pages, &file, offset, len),
                 None => read_up_to(&file, offset, len),
-            });
+            };
             match data {
                 Ok(data) => reply.data(&data),
                 Err(error) => reply.error(errno(&error)),
+            }
+            if let Some(deferred) = deferred {
+                deferred.keep(&overlay.pages, &file, offset..offset + len as u64);
             }
         });
     }
@@ -411,10 +434,14 @@ impl Filesystem for OverlayFs {
         reply: ReplyWrite,
     ) {
         let offset = offset as u64;
+        self.overlay.pages.requests.fetch_add(1, Relaxed);
         self.overlay.nodes.lock().mark_changed(ino);
         match self.overlay.file(ino) {
             Ok((file, None)) => reply_written(file.write_all_at(data, offset), data.len(), reply),
             Ok((file, Some(deferred))) => {
+                if let Some(written) = deferred.try_write(&file, offset, data) {
+                    return reply_written(written, data.len(), reply);
+                }
                 let data = data.to_vec();
                 self.spawn(move |overlay| {
                     reply_written(

@@ -1,4 +1,4 @@
-//! Fetches the missing pages of all deferred files in the background.
+//! Fetches the missing pages of all deferred files in the background, with pauses while the mount is in use.
 
 use super::{DeferredFile, Overlay, Pages};
 use crate::{RestoreError, Result, bounds::REGION_BYTES, read::content::SegmentReader, shown};
@@ -7,12 +7,18 @@ use std::{
     os::fd::{AsFd as _, BorrowedFd},
     sync::atomic::{AtomicBool, Ordering::Relaxed},
     thread,
+    time::{Duration, Instant},
 };
 
 /// Number of files that are fetched at once. It is small, because the server needs the same disk and network.
 const THREADS: usize = 2;
 /// A file is synced after this many regions, which bounds both the work that a crash loses and the wait of an `fsync`.
 const REGIONS_PER_SYNC: usize = 16;
+/// While the mount is in use, each step is followed by a pause of this many times its duration. Unlike a lower CPU
+/// priority, pauses also leave the disk and the network to the server, and cannot starve the fetch.
+const PAUSE_FACTOR: u32 = 7;
+/// The longest such pause. A slower step has mostly waited, for example for a controller.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 impl Overlay {
     /// Makes one attempt to fetch everything that is missing. Returns whether all files are now complete and durable.
@@ -80,6 +86,7 @@ fn fill_file(
         let (Some(first), Some(last)) = (missing.first(), missing.last()) else {
             continue;
         };
+        let step = Step::begin(pages);
         match pages
             .reader
             .read_uncached(&deferred.stored, first.start..last.end, loader, &mut fetched)
@@ -91,6 +98,51 @@ fn fill_file(
         if (index + 1) % REGIONS_PER_SYNC == 0 {
             deferred.sync(pages, &file).map_err(failed)?;
         }
+        step.end(pages);
     }
-    deferred.sync(pages, &file).map_err(failed)
+    let step = Step::begin(pages);
+    deferred.sync(pages, &file).map_err(failed)?;
+    step.end(pages);
+    Ok(())
+}
+
+/// The start of a unit of background work, and the number of requests at that time.
+struct Step {
+    started: Instant,
+    requests: u64,
+}
+
+impl Step {
+    fn begin(pages: &Pages) -> Self {
+        Self {
+            started: Instant::now(),
+            requests: pages.requests.load(Relaxed),
+        }
+    }
+
+    fn end(self, pages: &Pages) {
+        let is_in_use = pages.requests.load(Relaxed) != self.requests;
+        thread::park_timeout(pause_after(self.started.elapsed(), is_in_use));
+    }
+}
+
+fn pause_after(step: Duration, is_in_use: bool) -> Duration {
+    if is_in_use {
+        step.saturating_mul(PAUSE_FACTOR).min(PAUSE_MAX)
+    } else {
+        Duration::ZERO
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_fetch_pauses_only_while_the_mount_is_in_use_and_never_for_long() {
+        let step = Duration::from_millis(10);
+        assert_eq!(pause_after(step, false), Duration::ZERO);
+        assert_eq!(pause_after(step, true), step * PAUSE_FACTOR);
+        assert_eq!(pause_after(Duration::MAX, true), PAUSE_MAX);
+    }
 }

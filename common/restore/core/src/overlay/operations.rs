@@ -14,13 +14,31 @@ use rustix::{
 };
 use std::{
     fs::{File, Metadata},
-    io::Result,
+    io::{ErrorKind, Result},
     os::fd::{AsRawFd as _, OwnedFd},
     sync::Arc,
+    thread,
+    time::Duration,
 };
 
 /// The mode bits that callers may set. Set-ID bits would take effect below the mount.
 const PERMITTED_MODE: u32 = 0o1777;
+/// Interval between checks for a file that is still to arrive.
+const ARRIVAL_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Whether another process is still to add a file below the mount. Only `Pending` may change to another value.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Arrival {
+    /// If the file is absent, it does not exist.
+    NotExpected,
+    /// If it is absent, its lookup waits.
+    Pending,
+    /// If it is absent, its lookup fails with `EIO`.
+    Failed,
+}
+
+/// Determines the [`Arrival`] of a path below the mounted directory.
+type ArrivalOf = Box<dyn Fn(&[u8]) -> Arrival + Send + Sync>;
 
 /// The differences between the mounted view and the directory below it.
 pub struct Extras {
@@ -31,6 +49,7 @@ pub struct Extras {
     /// The top-level name of a read-only file that is not listed, and the function that generates its content.
     pub status_name: &'static [u8],
     pub status: Box<dyn Fn() -> Vec<u8> + Send + Sync>,
+    pub arrival: ArrivalOf,
 }
 
 /// One mounted directory.
@@ -174,6 +193,30 @@ impl Overlay {
         let path = self.child_path(parent, name)?;
         let metadata = self.entry(&path)?.handle()?.metadata()?;
         Ok((self.nodes.lock().remember(path), metadata))
+    }
+
+    pub(super) fn arrival(&self, parent: u64, name: &[u8]) -> Arrival {
+        match (&self.extras, self.child_path(parent, name)) {
+            (Some(extras), Ok(path)) => (extras.arrival)(&path),
+            _ => Arrival::NotExpected,
+        }
+    }
+
+    /// Like [`Self::lookup`], for a file that may still arrive. The wait ends at the latest with the process that adds it.
+    pub(super) fn wait_for(&self, parent: u64, name: &[u8]) -> Result<(u64, Metadata)> {
+        loop {
+            // Ask first, because the file could arrive between a failed lookup and the answer.
+            let arrival = self.arrival(parent, name);
+            let found = self.lookup(parent, name);
+            let is_absent = found
+                .as_ref()
+                .is_err_and(|error| error.kind() == ErrorKind::NotFound);
+            match arrival {
+                Arrival::Pending if is_absent => thread::park_timeout(ARRIVAL_POLL_INTERVAL),
+                Arrival::Failed if is_absent => return Err(Errno::IO.into()),
+                _ => return found,
+            }
+        }
     }
 
     pub(super) fn metadata(&self, ino: u64) -> Result<Metadata> {

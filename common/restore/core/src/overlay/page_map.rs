@@ -108,6 +108,12 @@ pub(super) fn whole_pages(range: &Range<u64>) -> Range<u64> {
     range.start - range.start % PAGE..range.end.next_multiple_of(PAGE)
 }
 
+/// The pages that are entirely within `range`, in a file of this size. Its last page may be short.
+pub(super) fn inner_pages(range: &Range<u64>, size: u64) -> Range<u64> {
+    let excess = if range.end == size { 0 } else { range.end % PAGE };
+    range.start.next_multiple_of(PAGE)..range.end - excess
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -147,6 +153,16 @@ mod tests {
         assert_eq!(PageMap::decode(size, &map.encode()), Some(map.clone()));
         assert!(map.mark_present(0..size));
         assert_eq!(map.missing_bytes(), 0);
+    }
+
+    #[test]
+    fn inner_pages_omit_partial_pages_except_at_the_end_of_the_file() {
+        let size = 4 * PAGE + 5;
+        assert_eq!(inner_pages(&(0..2 * PAGE), size), 0..2 * PAGE);
+        assert_eq!(inner_pages(&(1..3 * PAGE - 1), size), PAGE..2 * PAGE);
+        assert_eq!(inner_pages(&(PAGE + 1..size), size), 2 * PAGE..size);
+        assert!(inner_pages(&(1..PAGE - 1), size).is_empty());
+        assert!(inner_pages(&(size - 1..size), size).is_empty());
     }
 
     #[test]

@@ -185,6 +185,12 @@ impl RangeReader {
         self.read_with(file, range, Access::CachedOnly).ok()
     }
 
+    /// The start and the content of the segment that contains `offset`, if it is cached. Never blocks.
+    pub(crate) fn cached_segment(&self, file: &StoredFile, offset: u64) -> Option<(u64, Bytes)> {
+        let (start, segment) = self.locate(file, offset, Access::CachedOnly).ok()?;
+        Some((start, self.content(&segment, Access::CachedOnly).ok()?))
+    }
+
     fn read_with(&self, file: &Arc<StoredFile>, range: Range<u64>, access: Access) -> Result<Bytes> {
         let (mut offset, end) = (range.start, range.end.min(file.size));
         let mut out = Vec::new();

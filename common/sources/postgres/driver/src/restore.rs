@@ -52,7 +52,8 @@ pub use saved_config::{ConfigPaths, SavedConfig};
 pub use server::scratch::SUPERUSER as SCRATCH_SUPERUSER;
 pub use server::scratch::{ScratchServer, Stop};
 pub use server::{
-    ServerState, Start, Started, Until, preload::preloaded_extensions, programs, scratch_settings, start,
+    ServerState, Start, Started, Starting, Until, preload::preloaded_extensions, programs, scratch_settings,
+    start,
 };
 pub use trial::{StartTrial, TrialReport, try_start};
 pub use wal::{

@@ -10,7 +10,7 @@ use holdfast_proto::v1;
 use holdfast_restore::{
     RestoreError,
     postgres::PostgresError,
-    postgres::{self, Note, Start, Started},
+    postgres::{self, Lsn, Note, Start, Started, Starting},
     shown,
 };
 use std::{
@@ -56,22 +56,31 @@ pub(super) fn trial_lines(outcome: &LocalOutcome) -> Vec<String> {
 }
 
 /// If the restore is complete, starts the server and waits until it has recovered or `stop` is set.
-pub(crate) async fn start(cluster: &mut ClusterReportRow, start: Start, stop: Arc<AtomicBool>) -> Result<()> {
+pub(crate) async fn start(
+    cluster: &mut ClusterReportRow,
+    start: Start,
+    launched: Option<Starting>,
+    stop: Arc<AtomicBool>,
+) -> Result<()> {
     if !cluster.complete {
         return Ok(());
     }
-    cluster.server = Some(v1::StartedServer::from(start_and_wait(start, stop).await?).into());
+    cluster.server = Some(v1::StartedServer::from(start_and_wait(start, launched, stop).await?).into());
     Ok(())
 }
 
-/// Starts the server, and waits until it has recovered or `stop` is set.
-pub(crate) async fn start_and_wait(start: Start, stop: Arc<AtomicBool>) -> Result<Started> {
+/// Starts the server unless it is already `launched`, and waits until it has recovered or `stop` is set.
+pub(crate) async fn start_and_wait(
+    start: Start,
+    launched: Option<Starting>,
+    stop: Arc<AtomicBool>,
+) -> Result<Started> {
     let dir = start.dir.clone();
     let stopping = Arc::clone(&stop);
     // The time and the LSN of the last progress message.
     let mut last_report = (Instant::now(), None);
     let starting = tokio::task::spawn_blocking(move || {
-        postgres::start(&start, |lsn| {
+        let on_progress = |lsn: Lsn| {
             let interval = if last_report.1 == Some(lsn) {
                 STALLED_PROGRESS_INTERVAL
             } else {
@@ -82,7 +91,11 @@ pub(crate) async fn start_and_wait(start: Start, stop: Arc<AtomicBool>) -> Resul
                 last_report = (Instant::now(), Some(lsn));
             }
             !stopping.load(Ordering::Relaxed)
-        })
+        };
+        match launched {
+            Some(starting) => starting.wait(on_progress),
+            None => postgres::start(&start, on_progress),
+        }
     });
     tokio::pin!(starting);
     let started = tokio::select! {

@@ -156,7 +156,7 @@ async fn restore_locally(
     let mut started = Ok(());
     if let (Some(cluster), Some(start)) = (&mut cluster, restore.server()) {
         controls.is_starting_server.store(true, Relaxed);
-        started = start_server(cluster, start, Arc::clone(&controls.cancel)).await;
+        started = start_server(cluster, start, None, Arc::clone(&controls.cancel)).await;
     }
     let mut description = Description::of_local(&outcome, cluster.as_ref(), is_dry_run);
     description.outcome = started.and(description.outcome);

@@ -5,7 +5,10 @@
 //! WAL in replay order. It records commits, new tablespaces and any *break*: a damaged record that ends replay early.
 
 mod defer;
+mod overlap;
 mod simulate;
+
+pub(super) use overlap::EarlyStart;
 
 use super::{
     Backup, DATA, Request, SavedConfig, TablespaceTarget, WAL,
@@ -27,13 +30,14 @@ use super::{
 };
 use holdfast_core::UnixMillis;
 use holdfast_fs::open_dir;
-use holdfast_postgres::{MadeTablespace, StandbyLimits, WalSurvey};
+use holdfast_postgres::{MadeTablespace, Segment, StandbyLimits, WalSurvey};
 use holdfast_restore_core::{
     BlobOpener, Layout, Owners, Renumbered, RestoreOptions, RestoreReport, Result, Snapshot,
     error::{check_cancelled, postgres::PostgresError},
     files::Destination,
 };
 use std::{
+    collections::BTreeSet,
     os::fd::{AsFd as _, BorrowedFd, OwnedFd},
     path::{Path, PathBuf},
 };
@@ -81,10 +85,19 @@ pub(super) fn run(
     request: &Request,
     options: &RestoreOptions,
 ) -> Result<PostgresReport> {
-    run_deferring(opener, snapshot, backup, request, options, &Deferral::Nothing)
+    run_deferring(
+        opener,
+        snapshot,
+        backup,
+        request,
+        options,
+        &Deferral::Nothing,
+        None,
+    )
 }
 
-/// Like [`run`]. If files are deferred, the directory must be mounted before a server can start.
+/// Like [`run`]. If files are deferred, the directory must be mounted before a server can start. With `early`, this
+/// function may mount it and launch the server itself.
 pub(super) fn run_deferring(
     opener: &mut BlobOpener,
     snapshot: &Snapshot,
@@ -92,6 +105,7 @@ pub(super) fn run_deferring(
     request: &Request,
     options: &RestoreOptions,
     deferral: &Deferral,
+    early: Option<&mut EarlyStart>,
 ) -> Result<PostgresReport> {
     let segment_size = backup.manifest.wal_segment_size;
     let request = &Request {
@@ -125,6 +139,7 @@ pub(super) fn run_deferring(
         options,
         request,
         recovery_path: recovery_path.as_ref(),
+        late_segments: BTreeSet::new(),
         owner,
         notes: recovery_path.iter().flat_map(|path| path.notes.clone()).collect(),
         renumbered,
@@ -136,7 +151,7 @@ pub(super) fn run_deferring(
         restore.check_restore_could_begin(opener, old_wal.as_ref())?;
         WriteOutcome::default()
     } else {
-        restore.write_cluster(opener, old_wal.as_mut(), relocated_map.as_deref())?
+        restore.write_cluster(opener, old_wal.as_mut(), relocated_map.as_deref(), early)?
     };
 
     let ClusterRestore { report, notes, .. } = restore;
@@ -204,6 +219,8 @@ struct ClusterRestore<'w> {
     deferral: &'w Deferral,
     deferred: &'w [defer::DeferredTree],
     recovery_path: Option<&'w RecoveryPath>,
+    /// The segments that are fetched after the server has been launched.
+    late_segments: BTreeSet<Segment>,
     owner: Owner,
     notes: Vec<Note>,
     renumbered: Renumbered,
@@ -217,7 +234,11 @@ impl ClusterRestore<'_> {
         opener: &mut BlobOpener,
         mut old_wal: Option<&mut OldWal>,
         relocated_map: Option<&[u8]>,
+        early: Option<&mut EarlyStart>,
     ) -> Result<WriteOutcome> {
+        if early.is_some() {
+            self.late_segments = self.select_late_segments();
+        }
         let (backup, plan, owner) = (self.backup, self.plan, self.owner);
         let allowed = self.request.allowed.as_ref();
         let mut outcome = WriteOutcome::default();
@@ -231,22 +252,19 @@ impl ClusterRestore<'_> {
         }
 
         let pg_wal = self.restore_pg_wal(opener, &locked_dir, separate_wal_dir, old_wal.as_deref())?;
-        let survey = match early_survey {
+        let first_late = self.late_segments.first().copied();
+        let mut survey = match early_survey {
             Some(survey) => survey,
-            None => loss::survey_pg_wal(&pg_wal, &backup.manifest, self.recovery_path, || {
+            None => loss::survey_pg_wal(&pg_wal, &backup.manifest, self.recovery_path, first_late, || {
                 check_cancelled(&self.options.cancel)
             })?,
         };
-        outcome.external_tablespaces = wal_tablespaces::external_tablespaces(&survey).cloned().collect();
-        outcome.last_commit_at = loss::last_commit_at(&survey, &backup.manifest, self.recovery_path);
-        outcome.is_wal_intact = survey.wal_break().is_none();
 
         self.restore_files(opener, &locked_dir, &survey)?;
         outcome.is_startable = self.report.problems.count == 0;
         if outcome.is_startable {
             let recovery = self.recovery_path.map(|path| &path.recovery);
-            let all_limits = backup.standby_limits().into_iter().chain(survey.limits());
-            let limits = all_limits.reduce(StandbyLimits::highest);
+            let limits = self.required_limits(&survey);
             outcome.limits = limits;
             let settings = ConfigWriter {
                 dir: locked_dir.dir(),
@@ -258,11 +276,10 @@ impl ClusterRestore<'_> {
                 notes: &mut self.notes,
             };
             settings.write(saved_config.as_ref(), recovery, limits)?;
-            let control_name = if self.deferred.is_empty() {
-                "pg_control"
+            let (control_name, pending) = if self.deferred.is_empty() {
+                ("pg_control", None)
             } else {
-                self.write_deferred(&locked_dir)?;
-                instant::state::CONTROL_NAME
+                (instant::state::CONTROL_NAME, self.write_deferred(&locked_dir)?)
             };
             let control = (control_name, &backup.control[..]);
             locked_dir.make_startable(
@@ -273,8 +290,26 @@ impl ClusterRestore<'_> {
                 recovery,
                 self.is_disposable(),
             )?;
+            match early.zip(pending) {
+                Some((early, pending)) => {
+                    self.fetch_during_replay(opener, early, pending, &locked_dir, &pg_wal, &mut survey)?;
+                }
+                None => locked_dir.remove_marker()?,
+            }
         }
+        // Otherwise the survey lacks the late segments.
+        if outcome.is_startable || first_late.is_none() {
+            outcome.last_commit_at = loss::last_commit_at(&survey, &backup.manifest, self.recovery_path);
+            outcome.is_wal_intact = survey.wal_break().is_none();
+        }
+        outcome.external_tablespaces = wal_tablespaces::external_tablespaces(&survey).cloned().collect();
         Ok(outcome)
+    }
+
+    /// The highest limits in the backup and in the surveyed WAL.
+    fn required_limits(&self, survey: &WalSurvey) -> Option<StandbyLimits> {
+        let all_limits = self.backup.standby_limits().into_iter().chain(survey.limits());
+        all_limits.reduce(StandbyLimits::highest)
     }
 
     /// The last steps before the first write: reads the saved configuration and, if a cluster is replaced, checks the
@@ -474,7 +509,9 @@ impl ClusterRestore<'_> {
             report.bytes += len;
             Ok(())
         };
-        placement::place(opener, &recover_to.journal, recovery_path, wal, &mut count_file)?;
+        let late: BTreeSet<String> = self.late_segments.iter().map(Segment::to_string).collect();
+        let names = recovery_path.files.iter().filter(|name| !late.contains(*name));
+        placement::place(opener, &recover_to.journal, names, wal, &mut count_file)?;
         if let Some(old_wal) = old_wal {
             // Copy the files that only the replaced cluster has.
             for timeline in &recovery_path.unarchived_histories {

@@ -4,9 +4,12 @@
 //! mounts an overlay over the data directory ([`serve`]), which fetches their pages on demand and in
 //! the background. Until all pages are durable, the control file has its real name only in the mount, so no server can
 //! start without it.
+//!
+//! [`restore_and_replay`] can also launch the server before it has fetched the WAL.
 
 mod control;
 pub(super) mod deferred;
+mod gate;
 mod registry;
 pub(super) mod served;
 pub(super) mod state;
@@ -15,11 +18,14 @@ pub use control::{Phase, Status, finish, launch, resume, snapshot_of, status, st
 pub use registry::Record;
 pub use served::serve;
 
-use super::{Backup, PostgresReport, Request, Start, Until, apply};
+use super::{
+    Backup, PostgresReport, Request, Start, Starting, Until,
+    apply::{self, EarlyStart},
+};
 use holdfast_restore_core::{
     RestoreError, RestoreOptions, Result, Snapshot, fuse, read::verify::CancelOnDrop,
 };
-use std::sync::Arc;
+use std::{path::Path, process::Command, sync::Arc};
 
 /// Which files a cluster restore leaves to be fetched later.
 #[derive(Debug, Clone)]
@@ -52,6 +58,23 @@ pub async fn restore(
     options: RestoreOptions,
     server: Start,
 ) -> Result<PostgresReport> {
+    let (report, _) = restore_and_replay(snapshot, backup, request, options, server, None).await?;
+    Ok(report)
+}
+
+/// Like [`restore`]. Given `serve`, which is the command for [`launch`], it may mount the directory and let the server
+/// replay WAL while the rest is fetched. It then returns that server, for which the caller waits instead of starting one.
+///
+/// # Errors
+/// As [`restore`]. If WAL cannot be fetched, the server is stopped and the directory is emptied.
+pub async fn restore_and_replay(
+    snapshot: &Snapshot,
+    backup: &Backup,
+    request: Request,
+    options: RestoreOptions,
+    server: Start,
+    serve: Option<Command>,
+) -> Result<(PostgresReport, Option<Starting>)> {
     if server.until == Until::Stopped {
         return Err(RestoreError::Invalid(
             "an instant restore leaves the server running, so it cannot be combined with the action `shutdown`",
@@ -62,16 +85,24 @@ pub async fn restore(
     let reader = snapshot.reader().clone();
     let restoring = reader.blocking(move |opener| {
         check_mount()?;
-        apply::run_deferring(
-            opener,
-            &snapshot,
-            &backup,
-            &request,
-            &options,
-            &Deferral::Instant(server),
-        )
+        let mut early = serve.map(|serve| EarlyStart::new(server.clone(), serve));
+        let deferral = Deferral::Instant(server);
+        let mut run = |early: Option<&mut EarlyStart>| {
+            apply::run_deferring(opener, &snapshot, &backup, &request, &options, &deferral, early)
+        };
+        let report = run(early.as_mut())?;
+        if early.as_ref().is_some_and(|early| early.is_discarded) {
+            return Ok((run(None)?, None));
+        }
+        Ok((report, early.and_then(|early| early.starting)))
     });
     let outcome = restoring.await;
     guard.disarm();
     outcome
+}
+
+/// Whether the file that an environment variable names exists. Always false in release builds.
+pub(super) fn is_paused_by_test(variable: &str) -> bool {
+    let file = std::env::var_os(variable).filter(|_| cfg!(debug_assertions));
+    file.is_some_and(|file| Path::new(&file).exists())
 }

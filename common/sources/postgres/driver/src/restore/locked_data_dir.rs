@@ -7,7 +7,6 @@ use super::{
     instant,
     marker::{self, Marker, Phase},
     plan::{Plan, StartMode, inspect},
-    wal::directory,
 };
 use holdfast_fs::{open_below, open_dir};
 use holdfast_postgres::{CONTROL_FILE_LEN, Recovery, RecoveryMode, SystemId};
@@ -19,8 +18,9 @@ use rustix::{
     io::Errno,
 };
 use std::{
+    ffi::OsStr,
     os::{
-        fd::{AsFd as _, BorrowedFd, OwnedFd},
+        fd::{AsFd as _, AsRawFd as _, BorrowedFd, OwnedFd},
         unix::ffi::OsStrExt as _,
     },
     path::Path,
@@ -78,7 +78,10 @@ impl LockedDataDir {
             StartMode::Resume => {
                 let found = files::read(locked.dir(), marker::NAME.as_bytes(), marker::LEN_MAX)?;
                 match found.as_deref().and_then(Marker::parse) {
-                    Some((found_id, phase)) if found_id == system_id => phase,
+                    Some((found_id, phase)) if found_id == system_id => {
+                        instant::state::discard(locked.dir())?;
+                        phase
+                    }
                     _ => return Err(PostgresError::Foreign { dir: shown() }.into()),
                 }
             }
@@ -132,16 +135,28 @@ impl LockedDataDir {
         Ok(())
     }
 
-    /// Empties a directory that was empty before the restore. Only WAL may have been written to it.
+    /// Empties a directory that was empty before the restore.
     pub(super) fn roll_back(&self) -> Result<()> {
-        let wal = make_dir(self.dir(), directory::NAME.as_bytes())?;
-        directory::clear(wal.as_fd())?;
-        for (parent, name) in [
-            (&wal, directory::ARCHIVE_STATUS),
-            (&self.dir, directory::NAME.as_bytes()),
-        ] {
-            fs::unlinkat(parent, name, AtFlags::REMOVEDIR).map_err(failed("remove", name))?;
+        instant::state::discard(self.dir())?;
+        // Go through the open handle, in case the path is swapped. Symlinks below it are not followed.
+        let handle = format!("/proc/self/fd/{}", self.dir.as_raw_fd());
+        for (name, _) in files::list(self.dir()).map_err(failed("list", b"the data directory"))? {
+            if name == marker::NAME.as_bytes() || name == files::LOST_AND_FOUND {
+                continue;
+            }
+            match fs::unlinkat(&self.dir, &name[..], AtFlags::empty()) {
+                Err(Errno::ISDIR) => std::fs::remove_dir_all(
+                    Path::new(&handle).join(OsStr::from_bytes(&name)),
+                )
+                .map_err(|source| RestoreError::io("remove", holdfast_restore_core::shown(&name), source))?,
+                outcome => outcome.map_err(failed("remove", &name))?,
+            }
         }
+        self.remove_marker()
+    }
+
+    /// Records that the restore has ended.
+    pub(super) fn remove_marker(&self) -> Result<()> {
         files::remove(self.dir(), marker::NAME.as_bytes())
     }
 
@@ -204,7 +219,7 @@ impl LockedDataDir {
     /// Writes the files that make the directory a startable cluster. The control file is written last, once everything
     /// else is on disk. `control` is its name and content.
     pub(super) fn make_startable(
-        self,
+        &self,
         label: &[u8],
         map: Option<&[u8]>,
         control: (&str, &[u8]),
@@ -232,8 +247,7 @@ impl LockedDataDir {
         }
         let global = open_dir(&self.dir, b"global").map_err(failed("enter", b"global"))?;
         files::write(global.as_fd(), control.0.as_bytes(), control.1, owner)?;
-        files::remove(global.as_fd(), CONTROL_ASIDE.as_bytes())?;
-        files::remove(self.dir(), marker::NAME.as_bytes())
+        files::remove(global.as_fd(), CONTROL_ASIDE.as_bytes())
     }
 }
 

@@ -32,7 +32,7 @@ use std::{
     path::{Path, PathBuf},
     process::{Child, Stdio},
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 const PID_FILE: &str = "postmaster.pid";
@@ -45,6 +45,8 @@ const PG_CTL_TIMEOUT_SECS: &str = "8640000";
 const PID_FILE_LEN_MAX: usize = 4096;
 /// Maximum number of attempts to read the control file. Its checksum can be wrong while the server is writing it.
 const CONTROL_READ_ATTEMPTS: usize = 20;
+/// How long `pg_ctl` may take to create the server's process.
+const SPAWN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The first major version with the setting `recovery_prefetch`.
 const RECOVERY_PREFETCH_SINCE: u32 = 15;
 
@@ -112,80 +114,136 @@ pub enum ServerState {
 /// If the server programs are not installed, or if the server exits, in which case the error quotes the end of its log.
 /// `Interrupted` if `on_progress` returns false, and `Corrupt` if replay ended before the last commit; in these two
 /// cases the server keeps running.
-pub fn start(start: &Start, mut on_progress: impl FnMut(Lsn) -> bool) -> Result<Started> {
-    let dir = &DataDir::open(&start.dir)?;
-    if start.for_others {
-        dir.refuse_replaceable()?;
+pub fn start(start: &Start, on_progress: impl FnMut(Lsn) -> bool) -> Result<Started> {
+    Starting::begin(start)?.wait(on_progress)
+}
+
+/// A server that has been launched, and may still be recovering. It keeps running when this is dropped.
+pub struct Starting {
+    start: Start,
+    dir: DataDir,
+    bin: PathBuf,
+    old_timelines: BTreeSet<TimelineId>,
+    /// The last commit in the WAL, which replay must reach.
+    pub(super) last_commit: Option<Lsn>,
+    logs: StartLog,
+    pg_ctl: Child,
+}
+
+impl Drop for Starting {
+    fn drop(&mut self) {
+        // This kills only the waiting `pg_ctl`, not the server.
+        let _ = self.pg_ctl.kill();
+        let _ = self.pg_ctl.wait();
     }
-    let owner = dir.owner();
-    let bin = programs(start.major, owner).ok_or(PostgresError::NoPrograms { major: start.major })?;
-    let log = start.dir.join(LOG);
-    let old_timelines = timelines_with_history(dir)?;
-    // The last commit in the WAL, which replay must reach.
-    let last_commit = replay_end::last_commit(dir, control_file(dir)?.wal_segment_size)?;
-    if let Some(pid) = dir
-        .read(PID_FILE, PID_FILE_LEN_MAX)?
-        .as_deref()
-        .and_then(parse_pid)
-    {
-        process::wait_until_reaped(pid);
+}
+
+impl Starting {
+    pub(super) fn begin(start: &Start) -> Result<Self> {
+        let dir = DataDir::open(&start.dir)?;
+        if start.for_others {
+            dir.refuse_replaceable()?;
+        }
+        let owner = dir.owner();
+        let bin = programs(start.major, owner).ok_or(PostgresError::NoPrograms { major: start.major })?;
+        let old_timelines = timelines_with_history(&dir)?;
+        let last_commit = replay_end::last_commit(&dir, control_file(&dir)?.wal_segment_size)?;
+        if let Some(pid) = dir
+            .read(PID_FILE, PID_FILE_LEN_MAX)?
+            .as_deref()
+            .and_then(parse_pid)
+        {
+            process::wait_until_reaped(pid);
+        }
+        let logs = StartLog::before_start(&dir);
+        let pg_ctl = launch(start, &dir, &bin, &start.dir.join(LOG))?;
+        Ok(Self {
+            start: start.clone(),
+            dir,
+            bin,
+            old_timelines,
+            last_commit,
+            logs,
+            pg_ctl,
+        })
     }
-    let mut logs = StartLog::before_start(dir);
-    let mut pg_ctl = launch(start, dir, &bin, &log)?;
-    let mut has_pg_ctl_failed = false;
-    loop {
-        let control = control_file(dir)?;
-        let replayed_lsn = control.recovery.min_lsn.max(control.checkpoint.redo);
-        let exit_status = pg_ctl.try_wait().map_err(io_error("wait for", &bin))?;
-        // `pg_ctl` exits once the server answers queries or has exited.
-        has_pg_ctl_failed |= exit_status.is_some_and(|status| !status.success());
-        let accepts_standby =
-            start.until == Until::Reading || (start.until == Until::Paused && logs.has_paused(dir)?);
-        // Whether `pg_ctl` has exited, and the server's state. The state is `None` if no server is running.
-        match (exit_status.is_some(), read_state(dir)?) {
-            // A server reports "ready" as soon as it answers queries, so also check that recovery has ended.
-            (true, Some(PidFileState::Ready)) if control.state == DbState::InProduction => {
-                let started = describe_ready(dir, &control, &old_timelines, log)?;
-                let started = replay_end::check(started, last_commit)?;
-                if let Err(error) = running::forget_target(dir, &bin, &start.dir) {
-                    tracing::warn!(%error, "cannot reset the recovery target; `holdfastctl check` gives the statement");
+
+    /// Whether the server is running or about to run, and its directory is still accessible.
+    pub(super) fn is_alive(&mut self) -> bool {
+        let is_launching = matches!(self.pg_ctl.try_wait(), Ok(None));
+        read_state(&self.dir).is_ok_and(|state| is_launching || state.is_some())
+    }
+
+    /// Waits until the server's process exists or has failed. Before that, an attempt to stop it could miss it.
+    pub(super) fn wait_until_spawned(&mut self) {
+        let deadline = Instant::now() + SPAWN_TIMEOUT;
+        while self.is_alive() && matches!(read_state(&self.dir), Ok(None)) && Instant::now() < deadline {
+            thread::park_timeout(POLL_INTERVAL);
+        }
+    }
+
+    /// Waits for the server as [`start`] does. Blocking.
+    ///
+    /// # Errors
+    /// As [`start`].
+    pub fn wait(mut self, mut on_progress: impl FnMut(Lsn) -> bool) -> Result<Started> {
+        let (start, dir, bin) = (&self.start, &self.dir, &self.bin);
+        let (logs, pg_ctl) = (&mut self.logs, &mut self.pg_ctl);
+        let log = start.dir.join(LOG);
+        let mut has_pg_ctl_failed = false;
+        loop {
+            let control = control_file(dir)?;
+            let replayed_lsn = control.recovery.min_lsn.max(control.checkpoint.redo);
+            let exit_status = pg_ctl.try_wait().map_err(io_error("wait for", bin))?;
+            // `pg_ctl` exits once the server answers queries or has exited.
+            has_pg_ctl_failed |= exit_status.is_some_and(|status| !status.success());
+            let accepts_standby =
+                start.until == Until::Reading || (start.until == Until::Paused && logs.has_paused(dir)?);
+            // Whether `pg_ctl` has exited, and the server's state. The state is `None` if no server is running.
+            match (exit_status.is_some(), read_state(dir)?) {
+                // A server reports "ready" as soon as it answers queries, so also check that recovery has ended.
+                (true, Some(PidFileState::Ready)) if control.state == DbState::InProduction => {
+                    let started = describe_ready(dir, &control, &self.old_timelines, log)?;
+                    let started = replay_end::check(started, self.last_commit)?;
+                    if let Err(error) = running::forget_target(dir, bin, &start.dir) {
+                        tracing::warn!(%error, "cannot reset the recovery target; `holdfastctl check` gives the statement");
+                    }
+                    return Ok(started);
                 }
-                return Ok(started);
+                (true, Some(PidFileState::Ready | PidFileState::Standby)) if accepts_standby => {
+                    return Ok(Started {
+                        state: ServerState::Reading,
+                        timeline: control
+                            .recovery
+                            .min_timeline
+                            .unwrap_or(control.checkpoint.timeline),
+                        lsn: replayed_lsn,
+                        reason: (start.until == Until::Paused).then(|| "paused at its target".to_owned()),
+                        log,
+                    });
+                }
+                (true, None)
+                    if control.state == DbState::ShutDownInRecovery && start.until == Until::Stopped =>
+                {
+                    return Ok(Started {
+                        state: ServerState::Stopped,
+                        timeline: control.checkpoint.timeline,
+                        lsn: replayed_lsn,
+                        reason: None,
+                        log,
+                    });
+                }
+                (true, None) => return Err(start_failure(start, dir, logs, &pg_ctl_stderr(pg_ctl))),
+                (true, Some(_)) if has_pg_ctl_failed => {
+                    return Err(start_failure(start, dir, logs, &pg_ctl_stderr(pg_ctl)));
+                }
+                _ => {}
             }
-            (true, Some(PidFileState::Ready | PidFileState::Standby)) if accepts_standby => {
-                return Ok(Started {
-                    state: ServerState::Reading,
-                    timeline: control
-                        .recovery
-                        .min_timeline
-                        .unwrap_or(control.checkpoint.timeline),
-                    lsn: replayed_lsn,
-                    reason: (start.until == Until::Paused).then(|| "paused at its target".to_owned()),
-                    log,
-                });
+            if !on_progress(replayed_lsn) {
+                return Err(RestoreError::Interrupted);
             }
-            (true, None) if control.state == DbState::ShutDownInRecovery && start.until == Until::Stopped => {
-                return Ok(Started {
-                    state: ServerState::Stopped,
-                    timeline: control.checkpoint.timeline,
-                    lsn: replayed_lsn,
-                    reason: None,
-                    log,
-                });
-            }
-            (true, None) => return Err(start_failure(start, dir, &logs, &pg_ctl_stderr(&mut pg_ctl))),
-            (true, Some(_)) if has_pg_ctl_failed => {
-                return Err(start_failure(start, dir, &logs, &pg_ctl_stderr(&mut pg_ctl)));
-            }
-            _ => {}
+            thread::park_timeout(POLL_INTERVAL);
         }
-        if !on_progress(replayed_lsn) {
-            // This kills only the waiting `pg_ctl`, not the server.
-            let _ = pg_ctl.kill();
-            let _ = pg_ctl.wait();
-            return Err(RestoreError::Interrupted);
-        }
-        thread::park_timeout(POLL_INTERVAL);
     }
 }
 

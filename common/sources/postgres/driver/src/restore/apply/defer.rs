@@ -7,7 +7,7 @@ use crate::restore::{
     instant::{
         Deferral,
         deferred::{self, DeferredFiles},
-        state::{State, Tree},
+        state::{PendingState, State, Tree},
     },
     locked_data_dir::{self, LockedDataDir},
 };
@@ -63,8 +63,9 @@ impl ClusterRestore<'_> {
         files.map(|(path, _)| names(path)).collect()
     }
 
-    /// Creates the placeholders and the state from which the directory is mounted.
-    pub(super) fn write_deferred(&self, locked_dir: &LockedDataDir) -> Result<()> {
+    /// Creates the placeholders and the state from which the directory is mounted. The state is pending if there are
+    /// late segments.
+    pub(super) fn write_deferred(&self, locked_dir: &LockedDataDir) -> Result<Option<PendingState>> {
         let mut trees = Vec::new();
         for DeferredTree { path, dir, files } in self.deferred {
             let root = match path.as_str() {
@@ -87,6 +88,7 @@ impl ClusterRestore<'_> {
             self.snapshot.root().clear.snapshot,
             server,
             trees,
+            !self.late_segments.is_empty(),
         )
     }
 }

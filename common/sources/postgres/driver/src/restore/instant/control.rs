@@ -199,7 +199,7 @@ pub fn status(dir: &Path) -> Result<Status> {
                 "{} is not the data directory of an instant restore",
                 dir.display()
             ),
-            "if a restore was interrupted before it started the server, repeat it with --in-place",
+            "if a restore was interrupted while it was writing files or WAL, repeat it with --in-place",
         ));
     };
     Ok(Status {

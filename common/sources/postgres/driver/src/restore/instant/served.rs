@@ -3,6 +3,8 @@
 use super::{
     control::{LiveStatus, Phase, Status},
     deferred,
+    gate::WalGate,
+    is_paused_by_test,
     state::{self, State},
 };
 use crate::restore::{files, marker, server::running};
@@ -12,9 +14,9 @@ use holdfast_restore_core::{
     RestoreError, Result, Snapshot,
     error::io_error,
     fuse::{self, MARK_INTERVAL, Mount, refusal},
-    overlay::{DeferredFile, Extras, Overlay, PageMap, Pages},
+    overlay::{Arrival, DeferredFile, Extras, Overlay, PageMap, Pages},
     read::ranges::{ContentCache, RangeReader},
-    target_dir,
+    scratch_processes, target_dir,
 };
 use rustix::{
     fs::{self, FlockOperation, OFlags},
@@ -46,6 +48,8 @@ pub(crate) struct Served {
     overlays: Vec<Arc<Overlay>>,
     pages: Arc<Pages>,
     state: State,
+    /// Set if WAL was still being fetched when the directory was mounted.
+    gate: Option<Arc<WalGate>>,
     is_complete: Arc<AtomicBool>,
     marking: tokio::task::JoinHandle<()>,
 }
@@ -77,10 +81,9 @@ impl Served {
                 "stop the programs that use its earlier mount, and try again",
             ));
         }
-        // The restore may have been interrupted just before it removed its marker.
-        files::remove(data_dir.as_fd(), marker::NAME.as_bytes())?;
+        let gate = WalGate::new(&state_dir)?.map(Arc::new);
         let reader = RangeReader::new(snapshot.reader(), &ContentCache::new()?);
-        let pages = Arc::new(Pages::new(reader, maps));
+        let pages = Arc::new(Pages::new(reader, maps, state.server.is_some()));
         let (mut opener, mut map_offset, mut loaded) = (snapshot.reader().opener()?, 0, Vec::new());
         let mut total_bytes = 0;
         for tree in &state.trees {
@@ -116,6 +119,7 @@ impl Served {
             all_files,
             &pages,
             &is_complete,
+            gate.clone(),
         ));
         let overlays = loaded.into_iter();
         let overlays: Vec<_> = overlays
@@ -138,6 +142,7 @@ impl Served {
             overlays,
             pages,
             state,
+            gate,
             is_complete,
             marking,
         })
@@ -161,7 +166,7 @@ impl Served {
             while started.elapsed() < START_WAIT && !running::answers_queries(overlay.root.as_fd()) {
                 thread::park_timeout(POLL_INTERVAL);
             }
-            while is_paused_by_test() {
+            while is_paused_by_test("HOLDFAST_TEST_PAUSE_FILL") {
                 thread::park_timeout(POLL_INTERVAL);
             }
             let mut backoff = Backoff::between(RETRY_PAUSE);
@@ -183,8 +188,29 @@ impl Served {
         Ok(())
     }
 
+    /// Waits until all WAL has arrived. Returns false if that has failed, or if the process must stop first.
+    fn wait_for_wal(&self, should_stop: impl Fn() -> bool) -> bool {
+        let Some(gate) = &self.gate else {
+            return true;
+        };
+        while gate.arrival() == Arrival::Pending {
+            thread::park_timeout(POLL_INTERVAL);
+            if should_stop() || self.mounts[0].has_ended() {
+                gate.abandon();
+            }
+        }
+        gate.arrival() == Arrival::NotExpected
+    }
+
     /// Fetches in the background until the mount has ended, or the server has been stopped on request.
     fn run(&self, should_stop: impl Fn() -> bool) -> Result<()> {
+        if !self.wait_for_wal(&should_stop) {
+            // The server is still recovering, so it needs no clean shutdown.
+            let dir = &self.state.trees[0].dir;
+            return scratch_processes::stop(dir).map_err(io_error("stop the server in", dir));
+        }
+        // The restore may have been interrupted just before it removed its marker.
+        files::remove(self.data_dir(), marker::NAME.as_bytes())?;
         let (mount, mut filling) = (&self.mounts[0], Some(self.start_filling()));
         while !mount.has_ended() {
             if self.pages.has_sync_failed() {
@@ -216,12 +242,6 @@ impl Served {
     }
 }
 
-/// Whether the file that `HOLDFAST_TEST_PAUSE_FILL` names exists.
-fn is_paused_by_test() -> bool {
-    let file = std::env::var_os("HOLDFAST_TEST_PAUSE_FILL").filter(|_| cfg!(debug_assertions));
-    file.is_some_and(|file| Path::new(&file).exists())
-}
-
 fn open(dir: &Path) -> Result<OwnedFd> {
     target_dir::open_existing(dir, None)?.ok_or_else(|| io_error("open", dir)(Errno::NOENT.into()))
 }
@@ -232,6 +252,7 @@ fn extras(
     files: Vec<Arc<DeferredFile>>,
     pages: &Arc<Pages>,
     is_complete: &Arc<AtomicBool>,
+    gate: Option<Arc<WalGate>>,
 ) -> Extras {
     let (state, pages, is_complete) = (state.clone(), Arc::clone(pages), Arc::clone(is_complete));
     let status = move || {
@@ -260,6 +281,10 @@ fn extras(
         alias: (state::CONTROL_PATH.as_bytes(), state::CONTROL_NAME.as_bytes()),
         status_name: state::STATUS_FILE.as_bytes(),
         status: Box::new(status),
+        arrival: Box::new(move |path: &[u8]| {
+            gate.as_ref()
+                .map_or(Arrival::NotExpected, |gate| gate.arrival_of(path))
+        }),
     }
 }
 

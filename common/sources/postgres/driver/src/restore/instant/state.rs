@@ -1,4 +1,7 @@
 //! The files that an unfinished instant restore keeps in its data directory. The mount hides them.
+//!
+//! While WAL is still being fetched, the state is *pending*: it has another name, and the restore holds a lock on it. A
+//! pending state without that lock is *abandoned*. Its server has never committed, so the restore is simply repeated.
 
 use super::deferred::DeferredFiles;
 use crate::restore::{
@@ -13,7 +16,7 @@ use holdfast_restore_core::{
     overlay::PageMap,
 };
 use rustix::{
-    fs::{self, AtFlags, Mode, OFlags},
+    fs::{self, AtFlags, FlockOperation, Mode, OFlags},
     io::Errno,
 };
 use serde::{Deserialize, Serialize};
@@ -26,6 +29,8 @@ use std::{
 /// The directory with the state, the page maps and the log of the background process.
 pub(super) const DIR: &str = ".holdfast-instant";
 pub(super) const STATE_FILE: &str = "state.json";
+/// The name of a pending state. Versions that do not know it cannot mount the directory.
+pub(super) const PENDING_FILE: &str = "pending.json";
 pub(super) const MAPS_FILE: &str = "pages";
 pub(super) const LOG_FILE: &str = "log";
 /// The file in which the mount reports its progress. It is not stored.
@@ -64,6 +69,21 @@ pub(crate) struct Tree {
     pub dir: PathBuf,
 }
 
+/// The lock on a pending state. Dropping it abandons the state.
+pub(crate) struct PendingState {
+    dir: OwnedFd,
+    _lock: File,
+}
+
+impl PendingState {
+    /// Lets the server finish its recovery. All WAL must be durable.
+    pub(crate) fn complete(self) -> Result<()> {
+        fs::renameat(&self.dir, PENDING_FILE, &self.dir, STATE_FILE)
+            .and_then(|()| fs::fsync(&self.dir))
+            .map_err(failed("rename", PENDING_FILE.as_bytes()))
+    }
+}
+
 impl Server {
     pub(super) fn start(&self, dir: &Path) -> Start {
         Start {
@@ -79,12 +99,13 @@ impl Server {
 
 impl State {
     /// Writes the state, and page maps in which every page is missing.
-    pub fn create(
+    pub(crate) fn create(
         data_dir: BorrowedFd<'_>,
         snapshot: SnapshotId,
         server: Option<&Start>,
         trees: Vec<(Tree, &DeferredFiles)>,
-    ) -> Result<()> {
+        is_pending: bool,
+    ) -> Result<Option<PendingState>> {
         let all_files = trees.iter().flat_map(|(_, files)| files.iter());
         let maps_len: u64 = all_files.map(|(_, file)| PageMap::stored_len(file.size)).sum();
         let state = Self {
@@ -116,7 +137,14 @@ impl State {
             gid: 0,
             group_reads: false,
         };
-        files::write(dir.as_fd(), STATE_FILE.as_bytes(), &bytes, root)
+        if !is_pending {
+            return files::write(dir.as_fd(), STATE_FILE.as_bytes(), &bytes, root).map(|()| None);
+        }
+        files::write(dir.as_fd(), PENDING_FILE.as_bytes(), &bytes, root)?;
+        let lock = open(&dir, PENDING_FILE, OFlags::RDWR)?;
+        // On a file system without locks, the state looks abandoned, which only prevents the early start.
+        let _ = fs::flock(&lock, FlockOperation::NonBlockingLockExclusive);
+        Ok(Some(PendingState { dir, _lock: lock }))
     }
 
     /// Reads the state of the unmounted directory at `path`. Also returns the handle of the state's directory.
@@ -138,7 +166,11 @@ impl State {
                 ));
             }
         };
-        let bytes = files::read(dir.as_fd(), STATE_FILE.as_bytes(), LEN_MAX)?.unwrap_or_default();
+        // In this order, a state that is renamed meanwhile is still found.
+        let bytes = match files::read(dir.as_fd(), PENDING_FILE.as_bytes(), LEN_MAX)? {
+            Some(bytes) => bytes,
+            None => files::read(dir.as_fd(), STATE_FILE.as_bytes(), LEN_MAX)?.unwrap_or_default(),
+        };
         match serde_json::from_slice::<Self>(&bytes) {
             Ok(state) if state.version == VERSION && !state.trees.is_empty() => Ok((state, dir)),
             _ => Err(unusable(
@@ -175,9 +207,29 @@ pub(super) fn remove(data_dir: BorrowedFd<'_>) -> Result<()> {
     fs::unlinkat(data_dir, DIR, AtFlags::REMOVEDIR).map_err(failed())
 }
 
-/// Whether the unmounted directory at `path` lacks pages.
+/// Removes any control file and state of an instant restore whose server has never committed.
+pub(crate) fn discard(data_dir: BorrowedFd<'_>) -> Result<()> {
+    if let Ok(global) = open_dir(data_dir, b"global") {
+        files::remove(global.as_fd(), CONTROL_NAME.as_bytes())?;
+    }
+    remove(data_dir)
+}
+
+/// Whether a restore holds the lock on a pending state.
+pub(super) fn is_locked(pending: BorrowedFd<'_>) -> bool {
+    fs::flock(pending, FlockOperation::NonBlockingLockShared) == Err(Errno::WOULDBLOCK)
+}
+
+fn is_abandoned(path: &Path) -> bool {
+    let name = format!("{DIR}/{PENDING_FILE}");
+    let pending = File::open(path).and_then(|dir| holdfast_fs::open_file(dir, name.as_bytes()));
+    // The restore may have completed the state since it was opened.
+    pending.is_ok_and(|file| !is_locked(file.as_fd())) && !path.join(DIR).join(STATE_FILE).exists()
+}
+
+/// Whether the unmounted directory at `path` lacks pages, and its restore can continue.
 pub(super) fn is_unfinished(path: &Path) -> bool {
-    path.join("global").join(CONTROL_NAME).symlink_metadata().is_ok()
+    path.join("global").join(CONTROL_NAME).symlink_metadata().is_ok() && !is_abandoned(path)
 }
 
 /// Refuses to restore over an instant restore, which may have commits that exist nowhere else.

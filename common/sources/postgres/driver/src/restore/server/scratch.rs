@@ -183,8 +183,15 @@ impl ScratchServer {
                 Deferral::Nothing
             }
         };
-        let restored =
-            apply::run_deferring(job.opener, &job.snapshot, backup, &request, &options, &deferral)?;
+        let restored = apply::run_deferring(
+            job.opener,
+            &job.snapshot,
+            backup,
+            &request,
+            &options,
+            &deferral,
+            None,
+        )?;
         if !restored.complete {
             let message = "files of the backup could not be restored; run `holdfastctl verify --read-data`, or select another snapshot";
             return Err(DumpError::new(ErrorKind::Corrupt, message).into());

@@ -10,10 +10,11 @@ use super::{
 };
 use crate::restore::{Manifest, Note, Plan, RecoverTo, RecoveryPath, Request, WAL, files};
 use holdfast_core::UnixMillis;
-use holdfast_postgres::{Lsn, RecoveryMode, RecoveryTarget, Segment, WalSurvey};
+use holdfast_postgres::{Lsn, RecoveryMode, RecoveryTarget, Segment, SegmentSize, WalSurvey};
 use holdfast_restore_core::{BlobOpener, Result, Snapshot, error::postgres::PostgresError};
 use std::{
     collections::BTreeSet,
+    ops::Range,
     os::fd::{AsFd as _, OwnedFd},
 };
 
@@ -146,25 +147,46 @@ pub(crate) fn refuse_break(survey: &WalSurvey, request: &Request) -> Result<Opti
     }))
 }
 
-/// Surveys the segments in `pg_wal`.
+/// Surveys the segments in `pg_wal`, or only those that precede the segment `before`.
 pub(crate) fn survey_pg_wal(
     wal: &OwnedFd,
     manifest: &Manifest,
     recovery_path: Option<&RecoveryPath>,
+    before: Option<Segment>,
     check_cancelled: impl Fn() -> Result<()>,
 ) -> Result<WalSurvey> {
+    let mut survey = new_survey(manifest, recovery_path);
+    let numbers = 0..before.map_or(u64::MAX, Segment::number);
+    continue_survey(
+        &mut survey,
+        wal,
+        manifest.wal_segment_size,
+        numbers,
+        check_cancelled,
+    )?;
+    Ok(survey)
+}
+
+/// Adds the segments in `pg_wal` that have these numbers to a survey.
+pub(crate) fn continue_survey(
+    survey: &mut WalSurvey,
+    wal: &OwnedFd,
+    size: SegmentSize,
+    numbers: Range<u64>,
+    check_cancelled: impl Fn() -> Result<()>,
+) -> Result<()> {
     let names = files::list(wal.as_fd()).map_err(files::failed("list", b"pg_wal"))?;
     let names = names
         .into_iter()
         .filter_map(|(name, _)| String::from_utf8(name).ok());
-    let mut survey = new_survey(manifest, recovery_path);
-    for segment in segments_to_replay(names, manifest.wal_segment_size) {
+    let segments = segments_to_replay(names, size).into_iter();
+    for segment in segments.filter(|segment| numbers.contains(&segment.number())) {
         check_cancelled()?;
         survey_segment(
-            &mut survey,
+            survey,
             segment,
             holdfast_fs::open_file(wal, segment.to_string().as_bytes()),
         )?;
     }
-    Ok(survey)
+    Ok(())
 }

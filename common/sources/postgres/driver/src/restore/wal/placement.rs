@@ -1,6 +1,6 @@
 //! Writes the WAL that a recovery needs into `pg_wal`.
 
-use crate::restore::{RecoveryPath, files::failed};
+use crate::restore::files::failed;
 use holdfast_fs::{open_below, open_file};
 use holdfast_postgres::{LastPart, SegmentSize, Switch};
 use holdfast_restore_core::{BlobOpener, RestoreError, Result, read::journal::Journal};
@@ -14,43 +14,62 @@ use std::{
     os::fd::BorrowedFd,
 };
 
-/// Writes the journal files of a recovery path into `pg_wal`. Each gets its final name only when it is complete. Other
+/// Writes journal files into `pg_wal`. Each gets its final name only when it is complete. Other
 /// files there are kept.
-pub(crate) fn place(
+pub(crate) fn place<'n>(
     opener: &mut BlobOpener,
     journal: &Journal,
-    path: &RecoveryPath,
+    names: impl Iterator<Item = &'n String>,
     wal: BorrowedFd<'_>,
     mut on_written: impl FnMut(u64) -> Result<()>,
 ) -> Result<()> {
-    for name in &path.files {
-        let Some(expected) = journal.files().get(name) else {
-            continue;
-        };
-        let temporary = format!(".holdfast-{name}");
-        // PostgreSQL does not look for `.partial` files.
-        let final_name = name.strip_suffix(".partial").unwrap_or(name);
-        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC;
-        let file = open_below(wal, temporary.as_bytes(), flags, Mode::RUSR | Mode::WUSR)
-            .map_err(failed("create", name.as_bytes()))?;
-        let mut file = File::from(file);
-        let len = journal.write(opener, name, &mut file)?;
-        if len != expected.len {
-            return Err(RestoreError::Protocol(
-                "the length of a file differs from that in the catalog",
-            ));
-        }
-        fs::renameat(wal, &temporary, wal, final_name).map_err(failed("rename", name.as_bytes()))?;
+    for name in names.filter(|name| journal.files().contains_key(*name)) {
+        let (_, len) = stage(opener, journal, name, wal)?;
+        let final_name = publish(name, wal)?;
         if journal.streamed_file(name).is_some() && final_name != name.as_str() {
             // Mark a streamed partial segment as archived. Otherwise the server would archive the zero-padded file as a
             // finished segment.
             let done = format!("archive_status/{final_name}.done");
+            let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC;
             open_below(wal, done.as_bytes(), flags, Mode::RUSR | Mode::WUSR)
                 .map_err(failed("create", done.as_bytes()))?;
         }
         on_written(len)?;
     }
     Ok(())
+}
+
+/// Writes a journal file into `pg_wal` under a temporary name. Returns the file, open for reading, and its length.
+pub(crate) fn stage(
+    opener: &mut BlobOpener,
+    journal: &Journal,
+    name: &str,
+    wal: BorrowedFd<'_>,
+) -> Result<(File, u64)> {
+    // `EXCL`, because the directory may already belong to the cluster's owner, who could have put a link there.
+    let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL;
+    let file = open_below(wal, staged_name(name).as_bytes(), flags, Mode::RUSR | Mode::WUSR)
+        .map_err(failed("create", name.as_bytes()))?;
+    let mut file = File::from(file);
+    let len = journal.write(opener, name, &mut file)?;
+    if journal.files().get(name).map(|expected| expected.len) != Some(len) {
+        return Err(RestoreError::Protocol(
+            "the length of a file differs from that in the catalog",
+        ));
+    }
+    Ok((file, len))
+}
+
+/// Gives a staged file the name under which the server reads it, and returns that name.
+pub(crate) fn publish<'n>(name: &'n str, wal: BorrowedFd<'_>) -> Result<&'n str> {
+    // PostgreSQL does not look for `.partial` files.
+    let final_name = name.strip_suffix(".partial").unwrap_or(name);
+    fs::renameat(wal, staged_name(name), wal, final_name).map_err(failed("rename", name.as_bytes()))?;
+    Ok(final_name)
+}
+
+fn staged_name(name: &str) -> String {
+    format!(".holdfast-{name}")
 }
 
 /// Zeroes the part of the last segment that is not on the recovery path, as a promotion does in its copy. The server

@@ -42,7 +42,7 @@ pub(super) fn segments_to_replay(names: impl IntoIterator<Item = String>, size: 
 }
 
 /// Feeds a segment file to `survey` until the valid WAL in it ends.
-pub(super) fn survey_segment(survey: &mut WalSurvey, segment: Segment, file: io::Result<File>) -> Result<()> {
+pub(crate) fn survey_segment(survey: &mut WalSurvey, segment: Segment, file: io::Result<File>) -> Result<()> {
     survey.begin(segment);
     let read = file.and_then(|file| {
         let mut file = BufReader::with_capacity(READ_BUFFER_LEN, file);
