@@ -3,6 +3,7 @@
 pub(crate) mod compare;
 pub(crate) mod find;
 mod gather;
+mod secrets;
 
 use super::data;
 use crate::{

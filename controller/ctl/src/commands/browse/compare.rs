@@ -1,6 +1,5 @@
 //! `diff`: lists the differences between two snapshots.
 
-mod secrets;
 mod text;
 
 use super::{

@@ -1,6 +1,6 @@
 //! The differences between two versions of a text file, in the unified format.
 
-use super::secrets;
+use super::super::secrets;
 use crate::error::{Result, lift};
 use holdfast_core::escape_lines;
 use holdfast_repo::{Entry, EntryKind};
