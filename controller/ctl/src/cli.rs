@@ -199,6 +199,9 @@ pub(crate) enum Command {
         source: String,
         /// File within the snapshot.
         path: OsString,
+        /// Show values that look like secrets on a terminal. A pipe or file always receives the exact content.
+        #[arg(long)]
+        show_secrets: bool,
     },
     /// Print the lines of a log source, or write them to files.
     ///

@@ -153,9 +153,13 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
         }
         Command::Logs(args) => logs::run(&connect(config_dir).await?, &args).await,
         Command::Find(args) => find::run(&connect(config_dir).await?, &args).await,
-        Command::Cat { source, path } => {
+        Command::Cat {
+            source,
+            path,
+            show_secrets,
+        } => {
             let (cluster, address) = connect_and_resolve(config_dir, &source).await?;
-            browse::cat(&cluster, &address, &path).await
+            browse::cat(&cluster, &address, &path, show_secrets).await
         }
         Command::Verify {
             source: Some(source),

@@ -8,4 +8,5 @@ mod mount;
 mod on_change;
 mod restore_in_place;
 mod round_trip;
+mod secrets;
 mod target_confinement;

@@ -4,6 +4,7 @@ pub(crate) mod compare;
 pub(crate) mod find;
 mod gather;
 mod secrets;
+mod terminal;
 
 use super::data;
 use crate::{
@@ -18,9 +19,10 @@ use holdfast_restore::{RestoreError, TreeEntry, shown};
 use serde::Serialize;
 use std::{
     ffi::OsStr,
-    io::{BufWriter, ErrorKind as IoKind},
+    io::{BufWriter, ErrorKind as IoKind, IsTerminal as _, Write},
     os::unix::ffi::OsStrExt as _,
 };
+use terminal::HidingWriter;
 
 /// Size of the buffer between decryption and standard output.
 const OUT_BUFFER: usize = 1024 * 1024;
@@ -139,9 +141,20 @@ pub(crate) async fn ls(
     output::print(&output::rows(&rows, format)?)
 }
 
-pub(crate) async fn cat(cluster: &Cluster, address: &Address, path: &OsStr) -> Result<()> {
+/// Prints a file. A pipe or file always receives the exact content.
+pub(crate) async fn cat(
+    cluster: &Cluster,
+    address: &Address,
+    path: &OsStr,
+    show_secrets: bool,
+) -> Result<()> {
     let snapshot = data::open_address(cluster, address).await?;
-    let out = BufWriter::with_capacity(OUT_BUFFER, std::io::stdout());
+    let stdout = std::io::stdout();
+    let out: Box<dyn Write + Send> = if stdout.is_terminal() && !show_secrets {
+        Box::new(HidingWriter::new(path.as_bytes(), stdout))
+    } else {
+        Box::new(BufWriter::with_capacity(OUT_BUFFER, stdout))
+    };
     match snapshot.read_file(path.as_bytes(), out).await {
         // The reader closed the pipe, which is not an error.
         Err(error) if is_io(&error, |kind| kind == IoKind::BrokenPipe) => Ok(()),

@@ -120,6 +120,10 @@ fn changes_start_backups_and_diff_hides_secrets() {
     let json = diff("--text -o json");
     assert!(json.contains("-port = 80") && !(text + &json + &diff("")).contains("planted"));
     assert!(diff("--text --show-secrets").contains("-password = planted-old\n"));
+    for (options, has_note) in [("--text", true), ("--text --show-secrets", false), ("", false)] {
+        let stderr = ctl(&cluster, &format!("diff {first} {second} {options}")).stderr;
+        assert_eq!(stderr.contains("add --show-secrets"), has_note, "{stderr}");
+    }
 
     // The clock continues from the offset that the second `wait_for_snapshot` set.
     let (path, mut seconds) = (root.join("new/binary"), 2 * 61);

@@ -4,7 +4,7 @@ mod text;
 
 use super::{
     gather::{Collector, bounded},
-    kind_and_size, modified_at,
+    kind_and_size, modified_at, secrets,
 };
 use crate::{
     address::Address,
@@ -14,7 +14,7 @@ use crate::{
     output::{self, Format, columns, count_of},
 };
 use holdfast_client::latest::Purpose;
-use holdfast_core::ErrorKind;
+use holdfast_core::{ErrorKind, message};
 use holdfast_repo::Entry;
 use holdfast_restore::{Change, Difference, Snapshot, TreeEntry, compare, shown};
 use serde::Serialize;
@@ -181,6 +181,10 @@ pub(crate) async fn run(
         }
     } else {
         output::report(&output::rows(&rows, format)?);
+    }
+    let hides_secrets = text_options.is_some_and(|options| !options.show_secrets) && format != Format::Name;
+    if hides_secrets && rows.iter().any(|row| row.text.contains(secrets::HIDDEN)) {
+        message!("{}", secrets::NOTE);
     }
     match rows.len() {
         0 => Ok(()),

@@ -2,8 +2,13 @@
 //!
 //! A value is hidden if its setting's name contains a keyword, if it is a password in a command or URL, or if it looks
 //! like a random token. A hidden value may continue on the following lines (see [`Continuation`]).
+//!
+//! Each line is scanned a fixed number of times, so time and memory are linear in the input, which the callers limit.
 
 pub(super) const HIDDEN: &str = "[hidden]";
+/// Printed on standard error after output in which something was hidden.
+pub(super) const NOTE: &str =
+    "note: values that look like secrets are hidden; add --show-secrets to see them";
 /// Substrings that mark a setting's name as secret, in lower case.
 const KEYWORDS: [&str; 18] = [
     "pass",
@@ -43,6 +48,12 @@ const SECRET_FILES: [&str; 13] = [
 ];
 /// The line that identifies a Kubernetes Secret, in YAML and in JSON.
 const SECRET_KINDS: [&str; 2] = ["kind: Secret", "\"kind\": \"Secret\","];
+/// The lines of a Kubernetes Secret that start a mapping whose names are shown.
+const SECRET_MAPPINGS: [&str; 3] = ["data:", "stringData:", "metadata:"];
+/// The beginnings of password hashes in files such as `shadow` and `htpasswd`, which may have any name.
+const HASH_PREFIXES: [&str; 10] = [
+    "$1$", "$2a$", "$2b$", "$2y$", "$5$", "$6$", "$y$", "$apr1$", "{SHA", "{SSHA",
+];
 /// Values that are shown although their setting's name contains a keyword.
 const SWITCHES: [&str; 7] = ["yes", "no", "true", "false", "on", "off", "prohibit-password"];
 /// Minimum lengths from which a word with digits counts as a token: `MIXED_TOKEN_MIN` if it mixes upper and lower case,
@@ -98,7 +109,8 @@ impl Continuation<'_> {
     }
 }
 
-/// Returns each of `lines` with its secrets hidden. `name` is the file's name without its directory.
+/// Returns each of `lines` with its secrets hidden and without trailing whitespace. `name` is the file's name without
+/// its directory.
 pub(super) fn hide<'t>(name: &str, lines: &[&'t str]) -> Vec<String> {
     let name = name.to_ascii_lowercase();
     // A secret file is hidden completely. In `.env` files and Kubernetes Secrets, the names stay visible and all values
@@ -113,8 +125,13 @@ pub(super) fn hide<'t>(name: &str, lines: &[&'t str]) -> Vec<String> {
             return String::new();
         }
         let (pam_rule, rest) = line.trim_end().split_at(pam_rule_len(line));
-        let (shown, started) = hide_setting_value(rest, hides_all_values);
-        let shown = format!("{pam_rule}{}", hide_password_arguments(&shown));
+        let (shown, started) = if hides_all_values && SECRET_MAPPINGS.contains(&text) {
+            (rest.to_owned(), Continuation::None)
+        } else {
+            hide_setting_value(rest, hides_all_values)
+        };
+        let shown = hide_account_password(&hide_password_arguments(&shown));
+        let shown = format!("{pam_rule}{shown}");
         let (is_continued, next) = continuation.advance(text, indent, started);
         continuation = next;
         // `authorized_keys` matches `_key`, but holds only public keys.
@@ -181,7 +198,7 @@ fn hide_setting_value(line: &str, hides_all_values: bool) -> (String, Continuati
         .into_iter()
         .find(|quote| value.starts_with(quote));
     // An unclosed quote or a here-document continues until its terminator. Any other value may continue as an indented
-    // block.
+    // block. In XML, the value of a `<name>` element is usually on the next line.
     let continuation = match quote {
         Some(quote) if is_name && !value[quote.len()..].contains(quote) => Continuation::Until(quote),
         _ if value.starts_with("<<") => {
@@ -189,7 +206,9 @@ fn hide_setting_value(line: &str, hides_all_values: bool) -> (String, Continuati
         }
         _ => Continuation::Block {
             indent,
-            includes_next_line: value.is_empty() || value.ends_with(['\\', '[', '{', '(']),
+            includes_next_line: value.is_empty()
+                || value.ends_with(['\\', '[', '{', '('])
+                || value.ends_with("</name>"),
         },
     };
     let hidden = if visible_len < line.len() { HIDDEN } else { "" };
@@ -230,6 +249,26 @@ fn hide_password_arguments(line: &str) -> String {
     match user_password_starts.chain(mysql_password_start).min() {
         Some(visible_len) if visible_len < line.len() => format!("{}{HIDDEN}", &line[..visible_len]),
         _ => line.into(),
+    }
+}
+
+/// Hides the password, and everything after it, in `USER:HASH`, in a Redis ACL rule such as `user app on >PASSWORD`,
+/// and in a connection string such as `USER:PASSWORD@tcp(HOST)`.
+fn hide_account_password(line: &str) -> String {
+    if line.trim_start().starts_with("user ")
+        && let Some((rule, _)) = line.split_once(" >")
+    {
+        return format!("{rule} >{HIDDEN}");
+    }
+    let Some((user, rest)) = line.split_once(':') else {
+        return line.into();
+    };
+    // The hash of a locked account starts with `!`.
+    let hash = rest.trim_start_matches('!');
+    if HASH_PREFIXES.iter().any(|prefix| hash.starts_with(prefix)) || rest.contains("@tcp(") {
+        format!("{user}:{HIDDEN}")
+    } else {
+        line.into()
     }
 }
 
@@ -301,11 +340,34 @@ mod tests {
             "{\n  \"data\": {\n    \"db\": \"hunter2\"\n  },\n  \"kind\": \"Secret\",",
             "kubectl.kubernetes.io/last-applied-configuration: |\n  {\"a\":\"hunter2\"}",
             "CREATE USER a IDENTIFIED BY 'hunter2';",
+            "[client]\r\npassword=hunter2\r\n",
+            "export API_TOKEN='one\nhunter2'",
+            "db:\n  password: >-\n    one\n    hunter2",
+            "{\n  \"password\":\n  \"hunter2\"\n}",
+            "db = { user = \"a\", password = \"hunter2\" }",
+            "<password>\n  hunter2\n</password>",
+            "<name>db.password</name>\n<value>hunter2</value>",
+            "cache = redis://:hunter2@cache:6379/0",
+            "Server=db;User Id=app;Password=hunter2;",
+            "url = jdbc:mysql://db/shop?user=app&password=hunter2",
+            "url = app:hunter2@tcp(db:3306)/shop",
+            "user app on >hunter2 ~* +@all",
+            "ann:$apr1$a.b$hunter2.",
+            "ann:{SHA}hunter2=",
+            "root:!$6$a.b$hunter2.:19000:0:99999:7:::",
+            "kind: Secret\nstringData:\n  app.conf: |\n    data:\n    hunter2: a",
         ] {
             let shown = hidden("app.conf", text);
             assert!(!shown.contains("hunter2") && shown.contains(HIDDEN), "{shown}");
         }
-        for name in ["shadow", ".pgpass", "tls.key", "redis.password", ".env"] {
+        for name in [
+            "shadow",
+            ".pgpass",
+            ".htpasswd",
+            "tls.key",
+            "redis.password",
+            ".env",
+        ] {
             assert!(!hidden(name, "a:hunter2").contains("hunter2"), "{name}");
         }
     }
@@ -318,5 +380,18 @@ mod tests {
             hidden("app.yaml", "db:\n  password: a\n  port: 5432"),
             "db:\n  password: [hidden]\n  port: 5432"
         );
+        assert_eq!(
+            hidden("db.yaml", "data:\n  url: YQ==\nkind: Secret"),
+            "data:\n  url: [hidden]\nkind: [hidden]"
+        );
+    }
+
+    #[test]
+    fn long_repetitive_input_keeps_its_lines() {
+        for piece in ["a", "é", "pw", ":", "://", "@", " -u", "\"", "key=\\\n"] {
+            let text = format!("a {}", piece.repeat(100_000 / piece.len()));
+            let lines: Vec<&str> = text.lines().collect();
+            assert_eq!(hide("app.conf", &lines).len(), lines.len());
+        }
     }
 }
