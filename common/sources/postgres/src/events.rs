@@ -20,7 +20,7 @@ mod heap;
 mod image;
 mod incident;
 mod mark;
-mod record;
+pub(crate) mod record;
 mod rows;
 mod scan;
 #[cfg(test)]

@@ -11,6 +11,7 @@
 #![forbid(unsafe_code)]
 
 mod archive;
+mod changes;
 mod compat;
 mod config;
 mod control_file;
@@ -32,6 +33,7 @@ pub use archive::{
     contents::{TimelineContents, contents},
     gaps::{Archive, ArchivedSegments, Coverage, NeededRange, SegmentRun, needed_segments},
 };
+pub use changes::{ChangeScan, ChangedPages, PAGES_PER_MASK, RelationId, UnusableWal};
 pub use compat::*;
 pub use config::{
     includes::{ConfigFiles, ConfigSyntax, FlatConfig},

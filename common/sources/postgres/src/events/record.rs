@@ -15,20 +15,20 @@ const BLOCK_ID_MAX: u8 = 32;
 
 /// The identity of a relation's file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct FileId {
+pub(crate) struct FileId {
     /// Zero for a relation that all databases share.
-    pub(super) database: u32,
-    pub(super) number: u32,
+    pub(crate) database: u32,
+    pub(crate) number: u32,
     pub(super) tablespace: u32,
 }
 
 /// A page that a record changes.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Block<'r> {
+pub(crate) struct Block<'r> {
     pub(super) id: u8,
-    pub(super) file: FileId,
-    pub(super) is_main_fork: bool,
-    pub(super) number: u32,
+    pub(crate) file: FileId,
+    pub(crate) is_main_fork: bool,
+    pub(crate) number: u32,
     /// Whether the record starts from an empty page.
     pub(super) is_new: bool,
     /// The page after the change.
@@ -38,15 +38,15 @@ pub(super) struct Block<'r> {
 
 /// The parts of a record that follow its header.
 #[derive(Debug)]
-pub(super) struct Body<'r> {
-    pub(super) blocks: Vec<Block<'r>>,
+pub(crate) struct Body<'r> {
+    pub(crate) blocks: Vec<Block<'r>>,
     /// The main data, as far as it was captured.
-    pub(super) main: &'r [u8],
+    pub(crate) main: &'r [u8],
 }
 
 impl<'r> Body<'r> {
     /// Decodes a record, including its header. Only the end of the main data may be missing.
-    pub(super) fn parse(record: &'r [u8], version: PgVersion) -> Option<Self> {
+    pub(crate) fn parse(record: &'r [u8], version: PgVersion) -> Option<Self> {
         let total_len = Reader(record).u32()? as usize;
         let mut reader = Reader(record.get(HEADER_LEN..)?);
         let (mut blocks, mut lengths) = (Vec::<Block<'r>>::new(), [(0, 0); BLOCK_ID_MAX as usize + 1]);
@@ -184,7 +184,7 @@ impl TransactionEnd {
 
 /// Reads little-endian fields from the front of a slice.
 #[derive(Debug)]
-pub(super) struct Reader<'r>(pub(super) &'r [u8]);
+pub(crate) struct Reader<'r>(pub(crate) &'r [u8]);
 
 impl<'r> Reader<'r> {
     pub(super) fn at(bytes: &'r [u8], offset: usize) -> Self {
@@ -205,11 +205,11 @@ impl<'r> Reader<'r> {
         self.take(2)?.first_chunk().copied().map(u16::from_le_bytes)
     }
 
-    pub(super) fn u32(&mut self) -> Option<u32> {
+    pub(crate) fn u32(&mut self) -> Option<u32> {
         self.take(4)?.first_chunk().copied().map(u32::from_le_bytes)
     }
 
-    pub(super) fn file(&mut self) -> Option<FileId> {
+    pub(crate) fn file(&mut self) -> Option<FileId> {
         Some(FileId {
             tablespace: self.u32()?,
             database: self.u32()?,
