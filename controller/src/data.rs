@@ -13,6 +13,7 @@ mod fetch;
 #[cfg(test)]
 pub(crate) mod fixture;
 mod in_use;
+mod increments;
 pub(crate) mod journal;
 mod one_store;
 mod reads;
@@ -201,7 +202,10 @@ impl Data {
             },
             None => Bytes::new(),
         };
+        let full_read_reason = increments::full_read_reason(&catalog.view(), parent.as_deref())?;
         Ok(pb::OpenSessionResponse {
+            allows_increment: full_read_reason.is_none(),
+            full_read_reason: full_read_reason.unwrap_or_default(),
             session: Some(pb::SessionRef {
                 session: Bytes::copy_from_slice(session.id.as_bytes()),
                 fence: session.fence,

@@ -11,6 +11,7 @@ use crate::{
 };
 use holdfast_core::{SnapshotId, SourceRef, UnixMillis, VaultId};
 use holdfast_policy::{
+    Anomaly,
     items::Scope,
     selection::{Candidate, Counts, Measure, Rule, select},
 };
@@ -94,8 +95,9 @@ impl SnapshotFacts {
 
     /// Whether the snapshot was taken after an unaccepted anomaly of the whole source.
     pub fn follows_incident(&self, snapshot: &Snapshot) -> bool {
-        let anomalies = self.shortfall.anomalies.as_ref();
-        let oldest = anomalies.and_then(|anomalies| anomalies.incidents.first());
+        let mut incidents = self.shortfall.anomalies.iter().flat_map(|found| &found.incidents);
+        // The backups that follow missed changes are full reads, and lack nothing.
+        let oldest = incidents.find(|incident| incident.anomaly != Anomaly::MissedChanges);
         oldest.is_some_and(|incident| incident.since < snapshot.finished_at)
     }
 
@@ -133,6 +135,7 @@ pub(crate) fn candidate_from_record(snapshot: &Snapshot, accepted_loss: Accepted
         }),
         loss_accepted: passed_assessment || accepted_loss.covers(snapshot),
         anomaly: snapshot.anomaly.is_some(),
+        missed_changes: snapshot.anomaly == Some(Anomaly::MissedChanges),
         restored_in_test: (snapshot.last_test.as_ref()).map(|test| test.verdict != Verdict::Failed),
         partial: snapshot.partial,
         ..Candidate::default()

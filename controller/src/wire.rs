@@ -115,6 +115,7 @@ fn postgres_spec(wire: v1::PostgresSpec) -> Result<PostgresSpec> {
         members,
         streaming,
         method,
+        options,
     } = wire;
     let parse_member = |member: &String| {
         member
@@ -132,6 +133,11 @@ fn postgres_spec(wire: v1::PostgresSpec) -> Result<PostgresSpec> {
             "" | "local" => PostgresMethod::Local,
             "replication" => PostgresMethod::Replication,
             _ => return Err(invalid("spec.postgres.method must be local or replication")),
+        },
+        options: if options.is_empty() {
+            options
+        } else {
+            opaque::json_object(options)?
         },
     })
 }
@@ -179,7 +185,7 @@ pub fn wire_files(spec: &FilesSpec) -> v1::FilesSpec {
 #[must_use]
 pub fn wire_postgres(spec: &PostgresSpec) -> v1::PostgresSpec {
     convert!(spec, PostgresSpec { streaming, method } => v1::PostgresSpec {
-        cluster, fast_checkpoint, members;
+        cluster, fast_checkpoint, members, options;
         streaming: streaming.map_or("", Streaming::as_str).into(),
         method: if method.is_local() { "" } else { "replication" }.into(),
     })

@@ -449,6 +449,8 @@ impl BackupRun<'_> {
             unused_excludes: outcome.unused_excludes.clone(),
             partial,
             wal: outcome.wal.clone(),
+            is_increment: outcome.is_increment,
+            found_missed_changes: outcome.found_missed_changes,
             position,
             measures: Some(measures::to_wire(&outcome.measures, selection_hash)),
             inventory: (outcome.inventory.as_ref())

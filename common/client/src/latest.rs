@@ -124,15 +124,16 @@ pub fn is_base(row: &SnapshotRow) -> bool {
     row.is_visible() && candidate(row, Purpose::Restore).is_usable(Rule::complete(Measure::None))
 }
 
-/// Returns the base snapshots to try for a replay: the one that `rule` selects, then the older usable ones. `rows` must
-/// be visible and sorted newest first.
+/// Returns the base snapshots to try for a replay: the one that `rule` selects, then the older usable ones that lack
+/// no changes. `rows` must be visible and sorted newest first.
 pub(crate) fn bases(rows: &[SnapshotRow], rule: Rule, purpose: Purpose) -> Vec<SnapshotRow> {
     let candidates: Vec<Candidate> = rows.iter().map(|row| candidate(row, purpose)).collect();
     let index = select(&candidates, rule).chosen.unwrap_or(rows.len());
     rows.iter()
+        .enumerate()
         .skip(index)
-        .filter(|row| is_base(row))
-        .cloned()
+        .filter(|(position, row)| is_base(row) && (*position == index || !row.findings.missed_changes))
+        .map(|(_, row)| row.clone())
         .collect()
 }
 
@@ -164,7 +165,7 @@ fn describe_anomaly_or_failed_test(row: &SnapshotRow) -> Option<String> {
         Rule::interactive(Measure::Files),
     );
     let mut flaws = selection.doubts.into_iter();
-    let flaw = flaws.find(|flaw| matches!(flaw, Flaw::FailedTest | Flaw::Anomaly))?;
+    let flaw = flaws.find(|flaw| matches!(flaw, Flaw::FailedTest | Flaw::Anomaly | Flaw::MissedChanges))?;
     let flaws = describe_flaws(row, &[flaw])?;
     Some(format!("snapshot {} of {} {flaws}", row.id, row.source))
 }
@@ -203,6 +204,7 @@ fn candidate(row: &SnapshotRow, purpose: Purpose) -> Candidate {
         gap: false,
         anomaly: is_restore && row.anomaly.is_some(),
         follows_anomaly: is_restore && row.findings.follows_anomaly,
+        missed_changes: row.findings.missed_changes,
     }
 }
 

@@ -139,13 +139,32 @@ impl Caches {
     /// node is known to be stored, so the node cache starts empty.
     #[must_use]
     pub fn open(path: &Path, has_parent: bool) -> Self {
+        Self::open_within(path, has_parent, SIGNATURE_CACHE_MAX)
+    }
+
+    /// As [`Self::open`], for a database whose trees in the parent snapshot are `parent`. An increment needs a signature
+    /// for each segment, so the signature cache grows with the database.
+    pub(crate) fn open_for_database(path: &Path, parent: &[RootTree]) -> Self {
+        let sizes = parent.iter().map(|tree| match tree.entry.kind {
+            EntryKind::Dir { bytes, .. } => bytes,
+            _ => 0,
+        });
+        // Signatures take 1/256 of the data. The rest of the space holds outdated ones until the next compaction.
+        let wanted = sizes
+            .reduce(u64::saturating_add)
+            .map_or(u64::MAX, |bytes| bytes / 256 * 3);
+        let max = wanted.clamp(SIGNATURE_CACHE_MAX, DATABASE_SIGNATURES_MAX);
+        Self::open_within(path, !parent.is_empty(), max)
+    }
+
+    fn open_within(path: &Path, has_parent: bool, signatures_max: u64) -> Self {
         let (nodes, signatures) = (path.with_extension("nodes"), path.with_extension("signatures"));
         if !has_parent {
             let _ = std::fs::remove_file(&nodes);
         }
         Self {
             nodes: RecordCache::open(&nodes, Keep::Used, NODE_CACHE_MAX),
-            signatures: RecordCache::open(&signatures, Keep::Newest, SIGNATURE_CACHE_MAX),
+            signatures: RecordCache::open(&signatures, Keep::Newest, signatures_max),
         }
     }
 }
@@ -155,6 +174,8 @@ const NODE_CACHE_MAX: u64 = 1 << 30;
 /// Maximum size of the signature cache in bytes, enough for 256 GiB of files that are rewritten in place. A changed
 /// segment without a cached signature is stored in full.
 const SIGNATURE_CACHE_MAX: u64 = 1 << 30;
+/// The same for a database, enough for 880 GiB. The cache's index has no space for more records.
+const DATABASE_SIGNATURES_MAX: u64 = 7 << 29;
 
 /// Counts a path that could not be read, and adds it to `problems` unless the list is full.
 pub fn record_problem(stats: &Stats, problems: &mut Vec<Problem>, mut path: Vec<u8>, reason: &str) {
@@ -196,6 +217,10 @@ pub struct Outcome {
     pub gids: BTreeSet<u32>,
     /// For a PostgreSQL cluster, the WAL range that makes the backup consistent.
     pub wal: Option<WalRange>,
+    /// Whether only the data that the source's log names was read. The code for the source's kind sets this.
+    pub is_increment: bool,
+    /// Whether a change was found that earlier increments had missed. The code for the source's kind sets this.
+    pub found_missed_changes: bool,
     /// The input of anomaly detection. The number of items is added later, by the code for the source's kind.
     pub measures: Measures,
     /// The items whose loss the controller tracks. They are added later, by the code for the source's kind.
@@ -396,6 +421,8 @@ fn into_outcome(shared: Shared, entries: RootEntries) -> Result<Outcome> {
     let file_counts = std::mem::take(&mut *shared.file_counts.lock());
     Ok(Outcome {
         wal: None,
+        is_increment: false,
+        found_missed_changes: false,
         measures: shared.density.into_measures(),
         inventory: None,
         trees,

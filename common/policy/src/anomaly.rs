@@ -101,6 +101,9 @@ pub enum Anomaly {
         /// How much was replaced.
         replaced: u64,
     },
+    /// The backup is an increment, and a later full read found a change that the increments had missed. [`History`]
+    /// never reports this.
+    MissedChanges,
 }
 
 /// The result of a comparison.
@@ -325,6 +328,7 @@ fn persisting_anomaly(anomaly: Anomaly, good: &Profile, now: &Profile) -> Option
         Anomaly::Incompressible { .. } if now.is_comparable_to(good) => detect_encryption(good, now),
         Anomaly::Zeroed { .. } if now.is_comparable_to(good) => detect_zeros(good, now),
         Anomaly::Incompressible { .. } | Anomaly::Zeroed { .. } => Some(anomaly),
+        Anomaly::MissedChanges => None,
     }
 }
 
@@ -409,6 +413,7 @@ fn is_rewritten(good: &Profile, now: &Profile) -> bool {
 fn is_former_data_back(anomaly: Anomaly, good: &Profile, suspect: &Profile, now: &Profile) -> bool {
     let (missing, appeared) = match anomaly {
         Anomaly::Collapse { .. } if is_tiny(good) => return true,
+        Anomaly::MissedChanges => return false,
         Anomaly::Collapse { .. } => (
             good.bytes.total.saturating_sub(suspect.bytes.total),
             now.bytes.total.saturating_sub(suspect.bytes.total),
@@ -447,6 +452,7 @@ impl Assessment {
 impl fmt::Display for Anomaly {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
+            Self::MissedChanges => f.write_str("a full read found a changed page that increments had missed"),
             Self::Collapse { unit, before, now } => {
                 let noun = match unit {
                     Unit::Bytes | Unit::Output => {

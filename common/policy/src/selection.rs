@@ -85,7 +85,7 @@ impl Rule {
             Flaw::Partial => self.accepts_partial,
             Flaw::Anomaly => self.accepts_loss,
             Flaw::Shrunk => self.accepts_loss || self.measure == Measure::Repositories,
-            Flaw::FailedTest | Flaw::Gap | Flaw::DamagedRoot => false,
+            Flaw::FailedTest | Flaw::Gap | Flaw::MissedChanges | Flaw::DamagedRoot => false,
         }
     }
 }
@@ -123,6 +123,8 @@ pub struct Candidate {
     pub anomaly: bool,
     /// See [`Flaw::AfterAnomaly`].
     pub follows_anomaly: bool,
+    /// See [`Flaw::MissedChanges`].
+    pub missed_changes: bool,
 }
 
 impl Candidate {
@@ -144,9 +146,10 @@ impl Candidate {
         let all = [
             (self.damaged_root, Flaw::DamagedRoot),
             (self.partial, Flaw::Partial),
+            (self.missed_changes, Flaw::MissedChanges),
             (self.gap, Flaw::Gap),
             (self.restored_in_test == Some(false), Flaw::FailedTest),
-            (self.anomaly, Flaw::Anomaly),
+            (self.anomaly && !self.missed_changes, Flaw::Anomaly),
             (self.follows_anomaly && !self.anomaly, Flaw::AfterAnomaly),
             (self.damaged_packs, Flaw::DamagedPacks),
         ];
@@ -171,6 +174,8 @@ pub enum Flaw {
     Shrunk,
     /// The archived WAL has a gap or a fork after it.
     Gap,
+    /// It is an increment that may lack a changed page. Replaying WAL does not repair that.
+    MissedChanges,
     /// Some files could not be read during the backup.
     Partial,
     /// Its root object is corrupt or missing.
@@ -194,6 +199,7 @@ impl Flaw {
             Self::FailedTest => "failed its test restore",
             Self::Shrunk => "has lost most of its data",
             Self::Gap => "is followed by a gap or a fork in the archived WAL",
+            Self::MissedChanges => "may lack a changed page, which a later full read found",
             Self::Partial => "is partial",
             Self::DamagedRoot => "is damaged",
         }
@@ -313,8 +319,17 @@ mod tests {
             gap: word.contains('g'),
             anomaly: word.contains('a'),
             follows_anomaly: word.contains('l'),
+            missed_changes: word.contains('m'),
         };
         words.split_whitespace().map(candidate).collect()
+    }
+
+    #[test]
+    fn missed_changes_are_not_accepted_like_a_loss() {
+        let rule = Rule::complete(Measure::None).accepting_loss(true);
+        let selection = select(&candidates("am a -"), rule);
+        assert_eq!(selection.chosen, Some(1));
+        assert_eq!(selection.skipped, [(0, Flaw::MissedChanges)]);
     }
 
     #[test]

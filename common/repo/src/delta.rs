@@ -147,7 +147,8 @@ impl Signature {
 }
 
 /// Hashes the block at `offset` of a segment as a subtree of the segment's keyed hash.
-pub(crate) fn chaining_value(keys: &VaultKeys, offset: usize, block: &[u8]) -> [u8; HASH_LEN] {
+#[must_use]
+pub fn chaining_value(keys: &VaultKeys, offset: usize, block: &[u8]) -> [u8; HASH_LEN] {
     let mut hasher = blake3::Hasher::new_keyed(keys.data_key());
     hasher.set_input_offset(offset as u64);
     hasher.update(block);
@@ -156,7 +157,8 @@ pub(crate) fn chaining_value(keys: &VaultKeys, offset: usize, block: &[u8]) -> [
 
 /// Merges the chaining values of a segment's blocks into its keyed hash. Returns `None` for a single block, whose value
 /// is not an inner node.
-pub(crate) fn merge_chaining_values(keys: &VaultKeys, values: &[[u8; HASH_LEN]]) -> Option<ChunkId> {
+#[must_use]
+pub fn merge_chaining_values(keys: &VaultKeys, values: &[[u8; HASH_LEN]]) -> Option<ChunkId> {
     let mode = Mode::KeyedHash(keys.data_key());
     let mut level = values.to_vec();
     // In BLAKE3, each left subtree is the largest possible power of two. Pairing neighbours and promoting an odd last
@@ -179,11 +181,18 @@ pub(crate) fn merge_chaining_values(keys: &VaultKeys, values: &[[u8; HASH_LEN]])
 /// Compares two versions of one segment of the same length, block by block.
 #[must_use]
 pub fn compare_aligned(old: &[[u8; HASH_LEN]], new: &[[u8; HASH_LEN]], len: usize) -> Vec<Part> {
+    aligned_parts(len, |index| {
+        old.len() == new.len() && old.get(index).is_some_and(|value| new.get(index) == Some(value))
+    })
+}
+
+/// Divides a segment of `len` bytes into parts, given for the index of each block whether it is unchanged.
+#[must_use]
+pub fn aligned_parts(len: usize, is_old: impl Fn(usize) -> bool) -> Vec<Part> {
     let mut parts = PartList::default();
-    for (index, value) in new.iter().enumerate() {
+    for index in 0..len.div_ceil(BLOCK_LEN) {
         let (start, end) = (index * BLOCK_LEN, len.min((index + 1) * BLOCK_LEN));
-        let is_old = old.len() == new.len() && old.get(index) == Some(value);
-        parts.add(is_old.then_some((0, start)), start..end);
+        parts.add(is_old(index).then_some((0, start)), start..end);
     }
     parts.0
 }

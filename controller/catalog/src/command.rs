@@ -122,6 +122,12 @@ pub struct NewSnapshot {
     /// The input for anomaly detection; `None` below cluster level 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub comparison: Option<Box<Comparison>>,
+    /// Whether only the data that the source's log names was read.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_increment: bool,
+    /// Whether this full read found a change that the increments before it had missed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub found_missed_changes: bool,
 }
 
 /// A journal page as its session submits it.

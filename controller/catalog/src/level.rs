@@ -49,6 +49,8 @@ pub const APPLICATIONS: u8 = 7;
 pub const STORE_FINDINGS: u8 = 8;
 /// The level that adds the person on whose behalf a user acts to audit records and jobs.
 pub const ON_BEHALF_OF: u8 = 9;
+/// The level that adds increments, the record of the changes that they missed, and the options of PostgreSQL sources.
+pub const INCREMENTS: u8 = 9;
 
 /// Returns the level at which entries are applied. A single controller always uses the highest level that its version
 /// supports.
@@ -111,6 +113,7 @@ impl Command {
     pub fn level(&self) -> u8 {
         let has_ranges = |page: &NewPage| page.files.iter().any(|file| is_range_entry(&file.name));
         match self {
+            _ if self.uses_increments() => INCREMENTS,
             _ if self.field_level() == APPLICATIONS => APPLICATIONS,
             Self::AppendJournal { page, .. } | Self::TakeOverPage { page, .. } if has_ranges(page) => STREAMS,
             // An older member could not decode a log entry with such a plan, nor read its document after becoming
@@ -175,6 +178,7 @@ impl Command {
     /// never refuses its entries. It can, however, propose a file name that looks like a range entry.
     pub(super) fn field_level(&self) -> u8 {
         let uses_streams = match self {
+            _ if self.uses_increments() => return INCREMENTS,
             Self::Registration(RegistrationChange::Successor(_)) => return APPLICATIONS,
             Self::Recovery(RecoveryChange::Start(run)) | Self::Drill(DrillChange::Start(run))
                 if !run.replaced_agents.is_empty() =>
@@ -221,6 +225,21 @@ impl Command {
             _ => false,
         };
         if uses_streams { STREAMS } else { FIRST }
+    }
+
+    /// Whether the command sets a field of level [`INCREMENTS`].
+    fn uses_increments(&self) -> bool {
+        let has_options = |spec: Option<&PostgresSpec>| spec.is_some_and(|spec| !spec.options.is_empty());
+        match self {
+            Self::PutSource { postgres, .. } => has_options(postgres.as_ref()),
+            Self::Registration(RegistrationChange::Register(new)) => has_options(new.postgres.as_ref()),
+            Self::TakeOverSource { source, findings, .. } => {
+                has_options(source.postgres.as_ref()) || findings.shortfall.has_missed_changes()
+            }
+            Self::CommitSnapshot { snapshot, .. } => snapshot.is_increment || snapshot.found_missed_changes,
+            Self::TakeBackSnapshot { snapshot, .. } => snapshot.full_read != 0,
+            _ => false,
+        }
     }
 }
 

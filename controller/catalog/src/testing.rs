@@ -245,6 +245,8 @@ pub fn register(session: SessionId, fence: u64, pack: u8) -> Command {
 pub fn commit(session: SessionId, fence: u64, as_of_index: u64) -> Command {
     let snapshot = NewSnapshot {
         comparison: None,
+        is_increment: false,
+        found_missed_changes: false,
         file_counts: Vec::new(),
         inventory: None,
         position: None,

@@ -48,6 +48,8 @@ impl Data {
             position,
             measures,
             inventory,
+            is_increment,
+            found_missed_changes,
         } = request;
         let session = self.referenced_session(peer, session.as_ref()).await?;
         let guard = CommitGuard::acquire(&self.commits, session.id)?;
@@ -66,6 +68,8 @@ impl Data {
             comparison: comparison::for_commit(&self.parts.catalog.view(), &session.source, measures)?
                 .map(Box::new),
             inventory: comparison::inventory(&self.parts.catalog.view(), inventory)?,
+            is_increment,
+            found_missed_changes,
         };
         if let Some(existing) = self.earlier_commit(&session, snapshot.root_hash).await? {
             drop(guard);

@@ -362,6 +362,7 @@ impl World {
                 members: Vec::new(),
                 streaming: None,
                 method: Default::default(),
+                options: String::new(),
             }),
             limits: holdfast_core::HostLimits::default(),
             policy: crate::catalog::model::PolicyChange::Keep,

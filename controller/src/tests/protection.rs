@@ -79,6 +79,7 @@ impl Scenario {
                 members: members.iter().copied().map(name).collect(),
                 streaming: None,
                 method: Default::default(),
+                options: String::new(),
             }),
             limits: HostLimits::default(),
             policy,

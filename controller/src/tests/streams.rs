@@ -49,6 +49,7 @@ fn put_postgres(streaming: Option<Streaming>) -> Command {
             members: Vec::new(),
             streaming,
             method: Default::default(),
+            options: String::new(),
         }),
         limits: HostLimits::default(),
         policy: PolicyChange::Keep,

@@ -71,7 +71,7 @@ pub fn wire_source_restore(spec: &SourceRestoreSpec) -> v1::SourceRestoreSpec {
     })
 }
 
-fn json_object(text: String) -> Result<String> {
+pub(super) fn json_object(text: String) -> Result<String> {
     if text.len() <= TEXT_MAX
         && serde_json::from_str(&text).is_ok_and(|value: serde_json::Value| value.is_object())
     {

@@ -93,6 +93,7 @@ pub(crate) fn new_source(
                 members: Vec::new(),
                 streaming: continuous.then_some(Streaming::Async),
                 method,
+                options: String::new(),
             });
             let streaming = if *continuous {
                 r#","streaming":"async""#

@@ -1,5 +1,6 @@
 //! Reads files and streams, splits them into chunks and writes the chunks to packs.
 
+mod changed_pages;
 mod cutter;
 mod database;
 pub(super) mod density;
@@ -8,6 +9,7 @@ mod large_file;
 mod old_file;
 pub(super) mod packer;
 pub(super) mod parts;
+mod patch;
 pub(super) mod piece;
 pub(super) mod reader;
 pub(super) mod store_chunk;

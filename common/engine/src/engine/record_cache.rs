@@ -189,13 +189,18 @@ impl RecordCache {
             .filter(|location| location.used)
             .map(|location| u64::from(location.len))
             .sum();
+        let used_count = locations.iter().filter(|location| location.used).count();
+        let is_index_full = locations.len() >= RECORDS_MAX;
         // The bytes of unused records that may be kept, newest first.
         let mut budget = match self.keep {
             Keep::Used if state.end <= used_bytes.saturating_mul(COMPACTION_RATIO) + WRITE_BUFFER as u64 => {
                 return None;
             }
             Keep::Used => 0,
-            Keep::Newest if state.end + WRITE_BUFFER as u64 <= self.max_len => return None,
+            Keep::Newest if state.end + WRITE_BUFFER as u64 <= self.max_len && !is_index_full => return None,
+            // Do not copy the whole file in every run to free almost nothing.
+            Keep::Newest if used_count > locations.len() - locations.len() / 16 => return None,
+            Keep::Newest if is_index_full => (state.end / 2).saturating_sub(used_bytes),
             Keep::Newest => (self.max_len / 2).saturating_sub(used_bytes),
         };
         locations.sort_unstable_by_key(|location| std::cmp::Reverse(location.offset));

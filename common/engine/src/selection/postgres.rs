@@ -1,8 +1,15 @@
 //! Decides which entries of a PostgreSQL cluster's directories are backed up, and which files consist of pages.
 
+pub mod increments;
 pub mod pages;
 
-use crate::selection::{EntryAction, postgres::pages::PageWatch};
+use crate::selection::{
+    EntryAction,
+    postgres::{
+        increments::{MainFork, ReadPlan},
+        pages::PageWatch,
+    },
+};
 use holdfast_postgres::{EntryKind, Fork, Layout, PgVersion, Place, RelationFile, Treatment};
 use rustix::fs::{Access, AtFlags, FileType};
 use std::{
@@ -22,6 +29,8 @@ pub struct ClusterRules {
     blocks_per_file: u32,
     /// The checksum verifier, or `None` if the cluster has no page checksums.
     watch: Option<Arc<PageWatch>>,
+    /// Without a plan, every changed file is read.
+    pub(super) plan: Option<Arc<ReadPlan>>,
 }
 
 /// A relation file, which consists of pages.
@@ -29,9 +38,11 @@ pub struct ClusterRules {
 pub struct RelationPages<'r> {
     pub(super) watch: Option<&'r PageWatch>,
     /// The file's name in the list of damaged pages.
-    pub(super) name: String,
+    pub(crate) name: String,
     /// The block number of the file's first page within its fork.
     pub(super) first_block: u32,
+    /// Set if the file is part of a main fork, and the backup has a plan.
+    pub(crate) main_fork: Option<MainFork<'r>>,
 }
 
 impl ClusterRules {
@@ -50,7 +61,14 @@ impl ClusterRules {
             name,
             blocks_per_file,
             watch,
+            plan: None,
         }
+    }
+
+    /// Sets how much of the files is read.
+    #[must_use]
+    pub fn with_plan(self, plan: Option<Arc<ReadPlan>>) -> Self {
+        Self { plan, ..self }
     }
 
     /// Returns the action for the entry at `path`, which has type `kind` and is in the directory `dir`.
@@ -101,6 +119,8 @@ impl ClusterRules {
             watch: self.watch.as_deref(),
             name: format!("{}/{}", self.name, path.display()),
             first_block: file.first_block(self.blocks_per_file)?,
+            main_fork: (self.plan.as_deref())
+                .and_then(|plan| MainFork::new(plan, path, file, self.blocks_per_file)),
         })
     }
 }

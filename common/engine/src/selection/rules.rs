@@ -3,7 +3,7 @@
 use super::Excludes;
 use crate::selection::{
     git::{GitRules, StagedRead},
-    postgres::{ClusterRules, RelationPages},
+    postgres::{ClusterRules, RelationPages, increments::ReadPlan},
 };
 use rustix::fs::FileType;
 use std::{
@@ -107,6 +107,14 @@ impl Rules {
         match self {
             Self::Cluster(rules) => rules.is_moved_part(path),
             Self::Ignore(_) | Self::Only(_) | Self::Git(_) => false,
+        }
+    }
+
+    /// Returns how much of a database's files is read, if the backup has decided that.
+    pub(crate) fn read_plan(&self) -> Option<&ReadPlan> {
+        match self {
+            Self::Cluster(rules) => rules.plan.as_deref(),
+            Self::Ignore(_) | Self::Only(_) | Self::Git(_) => None,
         }
     }
 

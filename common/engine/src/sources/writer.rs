@@ -129,7 +129,12 @@ impl SnapshotWriter<'_> {
         let (stats, cancel) = (Arc::clone(&context.stats), Arc::clone(&context.cancel));
         blocking(move || {
             let copy_dir = Some(caches.with_extension("sqlite"));
-            let caches = Caches::open(&caches, !settings.parent.is_empty());
+            let roots = &settings.selection.roots;
+            let caches = if roots.iter().any(|root| root.rules.read_plan().is_some()) {
+                Caches::open_for_database(&caches, &settings.parent)
+            } else {
+                Caches::open(&caches, !settings.parent.is_empty())
+            };
             engine::run_in_agent(settings, producer, copy_dir, remote, caches, stats, cancel)
         })
         .await

@@ -3,6 +3,7 @@
 //! A single Raft entry makes a snapshot visible. A deletion only hides the snapshot, so that it can be undone.
 
 pub(super) mod anomalies;
+mod increments;
 pub(super) mod shortfalls;
 
 use super::{Context, Outcome, policies, refuse, sessions, storage::gc};
@@ -101,7 +102,9 @@ pub(super) fn commit<R: Read>(
         anomaly: None,
         is_assessed: false,
         used_at: None,
+        full_read: 0,
     };
+    increments::record(cx, &session, &mut snapshot, details)?;
     anomalies::assess(cx, &mut snapshot, details.comparison.as_deref())?;
     shortfalls::update_losses(cx, &session, details, cx.now)?;
     source.latest = Some(snapshot.id);
@@ -149,6 +152,7 @@ fn repeat_commit<R: Read>(
         .is_some_and(|found| found.tracks_items);
     let at = if tracks_items { updated.finished_at } else { cx.now };
     shortfalls::update_losses(cx, session, details, at)?;
+    increments::record(cx, session, &mut updated, details)?;
     anomalies::assess(cx, &mut updated, details.comparison.as_deref())?;
     cx.txn.put(keys::snapshot(updated.id), &updated)?;
     Ok(Reply::Snapshot(Box::new(updated)))

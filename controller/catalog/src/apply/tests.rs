@@ -20,6 +20,7 @@ mod clusters;
 mod damage;
 mod determinism;
 mod host_limits;
+mod increments;
 mod journal;
 mod members;
 mod policies;

@@ -42,6 +42,13 @@ impl Shortfall {
         (self.losses.iter()).filter(move |loss| loss.until.is_some_and(|until| until <= at))
     }
 
+    /// Whether increments have missed a change, and no operator has accepted that since.
+    #[must_use]
+    pub fn has_missed_changes(&self) -> bool {
+        let mut incidents = self.anomalies.iter().flat_map(|found| &found.incidents);
+        incidents.any(|incident| incident.anomaly == Anomaly::MissedChanges)
+    }
+
     /// Whether the record has content that a controller below cluster level 7 would drop, or could not decode.
     pub(crate) fn needs_level_7(&self) -> bool {
         !self.items.is_empty()

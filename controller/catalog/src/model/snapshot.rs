@@ -124,6 +124,10 @@ pub struct Snapshot {
     /// When a mount or an instant restore last reported that it uses the snapshot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub used_at: Option<Now>,
+    /// For an increment, the sequence number of the full read on which it builds, directly or through other increments;
+    /// otherwise 0.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub full_read: u64,
 }
 
 impl Now {

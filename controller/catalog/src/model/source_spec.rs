@@ -37,6 +37,9 @@ pub struct PostgresSpec {
     /// How a backup obtains the server's files.
     #[serde(default, skip_serializing_if = "PostgresMethod::is_local")]
     pub method: PostgresMethod,
+    /// A JSON object with the settings that have no field, as the kind defines them; empty for the defaults.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub options: String,
 }
 
 /// How a backup obtains the files of a PostgreSQL server.

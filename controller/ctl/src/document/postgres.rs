@@ -22,6 +22,7 @@ pub(super) fn spec(settings: &Settings, source: &SourceRef) -> PostgresSpec {
             Some(Method::Replication) => "replication",
         }
         .into(),
+        options: settings.options().to_wire(),
     }
 }
 
@@ -88,6 +89,21 @@ mod tests {
         }
         assert!(with("true").is_err());
         assert!(!parse(GOOD).unwrap()[0].to_json().unwrap().contains("streaming"));
+    }
+
+    #[test]
+    fn only_settings_other_than_the_defaults_are_sent_as_options() {
+        let options = |settings: &str| {
+            let document = parse(&GOOD.replace("cluster: main", settings)).ok()?.remove(0);
+            match document.spec().ok()? {
+                SourceSpec::Postgres(spec) => Some(spec.options),
+                _ => panic!("expected a PostgreSQL source"),
+            }
+        };
+        assert_eq!(options("increments: true").unwrap(), "");
+        assert_eq!(options("increments: false").unwrap(), r#"{"increments":false}"#);
+        assert_eq!(options("full_read: 1d").unwrap(), r#"{"full_read":"1d"}"#);
+        assert_eq!(options("full_read: often"), None);
     }
 
     #[test]

@@ -221,6 +221,7 @@ fn with_findings<'s>(
             findings: Some(v1::SnapshotFindings {
                 damaged_root: candidate.damaged_root,
                 damaged_packs: candidate.damaged_packs,
+                missed_changes: candidate.missed_changes,
                 loss_accepted: candidate.loss_accepted,
                 follows_anomaly: candidate.follows_anomaly,
                 only_items_suspect: is_list_complete && snapshot.anomaly.is_none(),

@@ -132,6 +132,7 @@ pub(crate) fn register(
     }
     if let (Some(postgres), Some(old)) = (&mut new.postgres, &original.postgres) {
         postgres.fast_checkpoint = old.fast_checkpoint;
+        postgres.options.clone_from(&old.options);
     }
     if let Some(spec) = &mut new.spec {
         spec.settings = document[&new_kind].to_string();

@@ -129,7 +129,7 @@ impl SnapshotChoice {
             let skipped = &self.snapshots[index];
             let (prefix, has_choice) = match flaw {
                 Flaw::Gap | Flaw::DamagedRoot => ("", false),
-                Flaw::FailedTest => (Finding::SUSPICION, false),
+                Flaw::FailedTest | Flaw::MissedChanges => (Finding::SUSPICION, false),
                 Flaw::Partial => (Finding::SUSPICION, lacks_only_lost_files(skipped)),
                 _ => (Finding::SUSPICION, true),
             };

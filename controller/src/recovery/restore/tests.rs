@@ -34,6 +34,7 @@ impl Fixture {
                     members: Vec::new(),
                     streaming: None,
                     method: Default::default(),
+                    options: String::new(),
                 });
             }
             kind => {

@@ -105,6 +105,7 @@ impl History {
             anomaly: None,
             is_assessed: false,
             used_at: None,
+            full_read: 0,
         };
         if position.is_some() && !partial {
             self.bases.push((snapshot.clone(), self.run));

@@ -308,6 +308,7 @@ impl Gc {
             anomaly: None,
             is_assessed: false,
             used_at: None,
+            full_read: 0,
         })
     }
 

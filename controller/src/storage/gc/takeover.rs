@@ -573,6 +573,7 @@ fn bare_source(name: &SourceRef, history: &History<'_>, now: u64) -> Source {
                 members: Vec::new(),
                 streaming: None,
                 method: Default::default(),
+                options: String::new(),
             })
         }
     }

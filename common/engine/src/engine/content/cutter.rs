@@ -14,7 +14,10 @@ use crate::{
 };
 use holdfast_core::limits::CHUNK_MAX;
 use holdfast_repo::{Segment, Strategy};
-use std::sync::{Arc, atomic::Ordering};
+use std::{
+    os::fd::OwnedFd,
+    sync::{Arc, atomic::Ordering},
+};
 
 /// The size of the read window. With space for two maximum-size chunks, the chunker always sees enough data, and moving
 /// the unchunked remainder to the front never copies more bytes than were read.
@@ -33,6 +36,8 @@ pub(super) struct Cutter<'c> {
     pub strategy: Strategy,
     /// Whether signatures are kept for deltas against the next version.
     pub keeps_signatures: bool,
+    /// Whether the file belongs to a database, whose segments may use fewer chunks.
+    pub is_database: bool,
     /// The previous version of the file.
     pub old: OldFile,
     pub probe: Probe,
@@ -48,11 +53,16 @@ impl Cutter<'_> {
         if to <= self.offset {
             return Ok(());
         }
-        let hole = Draft::Done(Segment::Hole(to - self.offset));
+        let len = to - self.offset;
+        self.add_segment(Draft::Done(Segment::Hole(len)), len)
+    }
+
+    /// Adds a segment of `len` bytes that needs no worker.
+    pub fn add_segment(&mut self, draft: Draft, len: u64) -> Result<()> {
         self.file
-            .add(self.shared, self.sink, self.next_piece, vec![hole])?;
+            .add(self.shared, self.sink, self.next_piece, vec![draft])?;
         self.next_piece += 1;
-        self.offset = to;
+        self.offset += len;
         Ok(())
     }
 
@@ -126,6 +136,7 @@ impl Cutter<'_> {
             strategy: self.strategy,
             old,
             keeps_signatures: self.keeps_signatures,
+            is_database: self.is_database,
         };
         self.next_piece += 1;
         self.offset += len;
@@ -134,6 +145,39 @@ impl Cutter<'_> {
             None => Ok(()),
         }
     }
+}
+
+/// Extends `bytes`, which starts at `offset`, to `wanted` bytes. Returns whether the file ended.
+pub(super) fn read_into(
+    shared: &Shared,
+    fd: &OwnedFd,
+    offset: u64,
+    bytes: &mut Vec<u8>,
+    wanted: usize,
+) -> Result<bool> {
+    while bytes.len() < wanted {
+        let remaining = wanted - bytes.len();
+        bytes.reserve_exact(remaining);
+        let read_offset = offset + bytes.len() as u64;
+        let start = bytes.len();
+        // A rate limit may require shorter reads.
+        let read_len = shared.settings.limits.read.piece(remaining);
+        let read = if read_len < remaining {
+            shared.check_cancelled()?;
+            bytes.resize(start + read_len, 0);
+            rustix::io::pread(fd, &mut bytes[start..], read_offset)?
+        } else {
+            rustix::io::pread(fd, rustix::buffer::spare_capacity(bytes), read_offset)?
+        };
+        // The read may have filled more of the buffer's capacity than was requested.
+        let read = read.min(remaining);
+        bytes.truncate(start + read);
+        shared.throttle_read(read);
+        if read == 0 {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Cuts chunks from the front of the window until they fill a piece or more input is needed. Returns their lengths and

@@ -71,6 +71,8 @@ pub(crate) struct Probe {
     /// For each threshold in `DENSITY_PERCENT`, the number of bytes whose sample retained at least that share of its
     /// size when compressed.
     dense: [u64; 4],
+    /// The number of bytes that were taken from the previous snapshot instead of being read.
+    kept: u64,
 }
 
 impl Probe {
@@ -81,7 +83,18 @@ impl Probe {
             is_compressed: false,
             has_data: false,
             dense: [0; 4],
+            kept: 0,
         }
+    }
+
+    /// Counts bytes that are taken from the previous snapshot instead of being read.
+    pub fn skip(&mut self, len: u64) {
+        self.kept += len;
+    }
+
+    /// Whether any bytes were not read.
+    pub fn has_skipped(&self) -> bool {
+        self.kept > 0
     }
 
     /// Examines the bytes at an offset of the input.
@@ -151,7 +164,10 @@ impl Density {
 
     /// Adds the result for an input that was read to its end.
     pub fn add(&self, probe: &Probe, size: u64) {
-        if !probe.has_data && size > 0 && probe.method != Method::Skip {
+        if probe.method != Method::Skip {
+            self.bytes.kept.fetch_add(probe.kept, Ordering::Relaxed);
+        }
+        if !probe.has_data && !probe.has_skipped() && size > 0 && probe.method != Method::Skip {
             self.bytes.zeroed.fetch_add(size, Ordering::Relaxed);
             let files = u64::from(probe.method == Method::Head);
             self.files.zeroed.fetch_add(files, Ordering::Relaxed);

@@ -206,7 +206,10 @@ impl Assembly {
             });
         }
         self.waiting.insert(number, pending);
-        if self.open_patch.len() >= PATCH_TARGET || self.waiting.len() > WAITING_PIECES_MAX {
+        // Sealing releases nothing while an earlier piece is missing, and would give each segment a tiny patch.
+        let has_backlog =
+            self.waiting.len() > WAITING_PIECES_MAX && self.waiting.contains_key(&self.next_piece);
+        if self.open_patch.len() >= PATCH_TARGET || has_backlog {
             full_patches.extend(self.seal_patch(keys));
         }
         self.drain(keys)?;
@@ -350,6 +353,17 @@ mod tests {
         let mut patches = assembly.add(&keys, 0, vec![delta(1, 9)]).unwrap();
         for number in 1..=WAITING_PIECES_MAX as u32 {
             patches.extend(assembly.add(&keys, number, vec![whole(1)]).unwrap());
+        }
+        assert_eq!((patches.len(), assembly.waiting.len()), (1, 0));
+    }
+
+    #[test]
+    fn pieces_that_wait_for_an_earlier_one_share_a_patch() {
+        let keys = VaultKeys::from_secrets(VaultId([1; 16]), [2; 32], [3; 32]);
+        let mut assembly = Assembly::default();
+        let mut patches = Vec::new();
+        for number in (1..2 * WAITING_PIECES_MAX as u32).chain([0]) {
+            patches.extend(assembly.add(&keys, number, vec![delta(1, 9)]).unwrap());
         }
         assert_eq!((patches.len(), assembly.waiting.len()), (1, 0));
     }

@@ -17,9 +17,13 @@ use holdfast_repo::{
     delta::{self, Part, Signature},
 };
 use std::{
-    collections::HashSet,
+    collections::HashMap,
     sync::{Arc, atomic::Ordering},
 };
+
+/// Maximum number of chunks in a segment of a database. Databases are backed up often, and each backup can add a chunk
+/// that every restore must fetch. A lower limit makes restores faster, but stores whole segments again more often.
+const DATABASE_CHUNKS_MAX: usize = 12;
 
 /// A run of consecutive segments of a large file, held in memory.
 pub(crate) struct Piece {
@@ -35,6 +39,8 @@ pub(crate) struct Piece {
     pub old: Vec<OldSegment>,
     /// Whether signatures of the segments are kept for deltas against the next version.
     pub keeps_signatures: bool,
+    /// Whether the file belongs to a database, whose segments may use fewer chunks.
+    pub is_database: bool,
 }
 
 /// The result of comparing a segment with the previous version.
@@ -99,7 +105,9 @@ impl Piece {
             && old.segment.hash() == Some(id)
             && is_stored(shared, &old.segment)
         {
-            shared.signatures.touch(&id);
+            if !shared.signatures.touch(&id) && self.is_database {
+                shared.signatures.put(&id, &[&signature.encode(keys, &id)]);
+            }
             return Ok(Comparison::Draft(Draft::Done(Segment::clone(&old.segment))));
         }
         if !self.keeps_signatures {
@@ -107,7 +115,7 @@ impl Piece {
         }
         let mut draft = None;
         if let Some(old) = old
-            && let Some(Signature::Aligned(old_signature)) = self.cached_signature(shared, old)
+            && let Some(Signature::Aligned(old_signature)) = cached_signature(shared, old)
             && let Signature::Aligned(new_signature) = &signature
         {
             let parts = delta::compare_aligned(&old_signature, new_signature, bytes.len());
@@ -141,9 +149,7 @@ impl Piece {
         let candidates: Vec<_> = self
             .old
             .iter()
-            .filter_map(|old_segment| {
-                Some((self.cached_signature(shared, old_segment)?, old_segment.clone()))
-            })
+            .filter_map(|old_segment| Some((cached_signature(shared, old_segment)?, old_segment.clone())))
             .collect();
         if candidates.is_empty() {
             return Ok(Comparison::New(id));
@@ -164,15 +170,7 @@ impl Piece {
         Ok(draft.map_or(Comparison::New(id), Comparison::Draft))
     }
 
-    /// Returns the cached signature of an old segment.
-    fn cached_signature(&self, shared: &Shared, old: &OldSegment) -> Option<Signature> {
-        let hash = old.segment.hash()?;
-        let record = shared.signatures.get(&hash)?;
-        Signature::decode(&shared.settings.keys, &hash, &record)
-    }
-
-    /// Builds a delta from `parts`. Returns `None` if more than half of the bytes are new, if the delta refers to a
-    /// missing chunk, or if a restore would have to read too many extents or chunks.
+    /// Builds a delta from `parts`, unless [`plan_delta`] rejects them.
     fn build_delta(
         &self,
         shared: &Shared,
@@ -181,34 +179,65 @@ impl Piece {
         parts: &[Part],
         bytes: &[u8],
     ) -> Option<Draft> {
-        let (mut draft_parts, mut literals, mut chunks) = (Vec::new(), Vec::new(), HashSet::new());
+        let draft_parts = plan_delta(shared, old, parts, bytes.len(), self.is_database)?;
+        let mut literals = Vec::new();
         for part in parts {
-            match *part {
-                Part::New { offset, len } => {
-                    literals.extend_from_slice(bytes.get(offset as usize..(offset + len) as usize)?);
-                    draft_parts.push(DraftPart::New(len));
-                }
-                Part::Old { segment, offset, len } => {
-                    for extent in old.get(segment)?.segment.slice(offset, len)? {
-                        if shared.settings.missing.contains(&extent.chunk) {
-                            return None;
-                        }
-                        chunks.insert(extent.chunk);
-                        draft_parts.push(DraftPart::Old(extent));
-                    }
-                }
-            }
-            if literals.len() > bytes.len() / 2 || draft_parts.len() > SEGMENT_EXTENTS_MAX {
-                return None;
+            if let Part::New { offset, len } = *part {
+                literals.extend_from_slice(bytes.get(offset as usize..(offset + len) as usize)?);
             }
         }
-        // `<` rather than `<=`, because the patch with the new bytes is one more chunk.
-        (chunks.len() < shared.settings.segment_chunks).then_some(Draft::Delta {
+        Some(Draft::Delta {
             hash,
             parts: draft_parts,
             literals,
         })
     }
+}
+
+/// Returns the cached signature of an old segment.
+pub(super) fn cached_signature(shared: &Shared, old: &OldSegment) -> Option<Signature> {
+    let hash = old.segment.hash()?;
+    let record = shared.signatures.get(&hash)?;
+    Signature::decode(&shared.settings.keys, &hash, &record)
+}
+
+/// Locates the old `parts` of a segment in stored chunks. Returns `None` if more than half of the bytes are new, if the
+/// delta would refer to a missing chunk, or if a restore would have to read too many extents or chunks.
+pub(super) fn plan_delta(
+    shared: &Shared,
+    old: &[OldSegment],
+    parts: &[Part],
+    segment_len: usize,
+    is_database: bool,
+) -> Option<Vec<DraftPart>> {
+    let (mut draft_parts, mut new_len) = (Vec::new(), 0);
+    // The number of bytes that each chunk supplies.
+    let mut chunks = HashMap::<ChunkId, usize>::new();
+    for part in parts {
+        match *part {
+            Part::New { len, .. } => {
+                new_len += len as usize;
+                draft_parts.push(DraftPart::New(len));
+            }
+            Part::Old { segment, offset, len } => {
+                for extent in old.get(segment)?.segment.slice(offset, len)? {
+                    if shared.settings.missing.contains(&extent.chunk) {
+                        return None;
+                    }
+                    *chunks.entry(extent.chunk).or_default() += extent.len as usize;
+                    draft_parts.push(DraftPart::Old(extent));
+                }
+            }
+        }
+        if new_len > segment_len / 2 || draft_parts.len() > SEGMENT_EXTENTS_MAX {
+            return None;
+        }
+    }
+    // A restore is fastest if it can edit one chunk that has most of the bytes.
+    let has_base = chunks.values().any(|len| *len >= segment_len / 2);
+    // `<` rather than `<=`, because the patch with the new bytes is one more chunk.
+    let is_compact = !is_database || (has_base && chunks.len() < DATABASE_CHUNKS_MAX);
+    (is_compact && chunks.len() < shared.settings.segment_chunks).then_some(draft_parts)
 }
 
 /// How far the longest reused part of the segment at `position` is from its previous offset.
@@ -226,7 +255,7 @@ fn shift_of_longest_match(mut position: u64, old: &[OldSegment], parts: &[Part])
 }
 
 /// Whether a segment can be assumed to be stored, because the controllers have reported none of its chunks as missing.
-fn is_stored(shared: &Shared, segment: &Segment) -> bool {
+pub(super) fn is_stored(shared: &Shared, segment: &Segment) -> bool {
     let missing = &shared.settings.missing;
     missing.is_empty()
         || match segment {

@@ -3,7 +3,8 @@
 //! directory's entries.
 
 use super::{
-    cutter::Cutter,
+    changed_pages::{self, ChangedPageReader},
+    cutter::{Cutter, read_into},
     database,
     density::{Method, Probe},
     hard_links::{LinkAction, LinkKey, fill_from_link},
@@ -23,7 +24,7 @@ use crate::{
         stats::add,
         walk::{
             directory::Directory,
-            entries::{entry_after_read, entry_from_stat},
+            entries::{entry_after_read, entry_from_stat, mtime},
             section::Section,
         },
     },
@@ -176,7 +177,8 @@ pub(super) struct FileReader<'r> {
     index: u32,
     /// Set if other hard links to the file reuse this entry.
     link: Option<LinkKey>,
-    /// Until the file is read, its entry holds the content from the parent snapshot.
+    /// Until the file is read, its entry holds the content from the parent snapshot. With a read plan, it also holds the
+    /// inode number and the modification time from there.
     listed: &'r Entry,
     pub fd: &'r OwnedFd,
     options: &'r ReadOptions<'r>,
@@ -237,13 +239,21 @@ impl FileReader<'_> {
         let size = before.stat.st_size as u64;
         let file = LargeFile::new(self.section, self.index, self.link);
         let mut window = std::mem::take(&mut sink.window);
+        let relation = (options.relation.as_ref()).filter(|_| *previous_content != no_content);
+        // A file with another inode was replaced, and need not have anything in common with its previous version.
+        let relation = relation.filter(|_| self.listed.inode == before.stat.st_ino);
+        let is_modified = self.listed.mtime != mtime(&before.stat);
         let mut pass = FilePass {
+            changed_pages: relation
+                .and_then(|relation| ChangedPageReader::new(relation, content, is_modified)),
+            continued: relation,
             cutter: Cutter {
                 shared,
                 sink: &mut *sink,
                 file: &file,
                 strategy: options.strategy,
                 keeps_signatures: options.relation.is_some() || size >= SIGNATURES_MIN_SIZE,
+                is_database: options.relation.is_some(),
                 old: OldFile::new(previous_content),
                 probe: Probe::new(options.method),
                 next_piece: 0,
@@ -266,6 +276,8 @@ impl FileReader<'_> {
         let after = rustix::fs::fstat(content)?;
         let has_changed =
             !before.is_settled || is_changed(&before.stat, &after) || bytes_read != size || checksums.is_torn;
+        // The next backup that is not an increment must read the skipped pages, even if the file has not changed again.
+        let has_skipped = probe.has_skipped();
         Ok(Reading {
             file,
             stat: before.stat,
@@ -275,6 +287,7 @@ impl FileReader<'_> {
             problems: checksums.problems,
             has_changed,
             may_change_undetected: (has_changed && options.is_live)
+                || has_skipped
                 || shared.sync_point.may_hide_changes(&before.stat),
         })
     }
@@ -317,6 +330,10 @@ struct FilePass<'r> {
     cutter: Cutter<'r>,
     fd: &'r OwnedFd,
     options: &'r ReadOptions<'r>,
+    /// Set for a relation file that is the same file as in the parent snapshot.
+    continued: Option<&'r RelationPages<'r>>,
+    /// Set if only the changed pages need to be read.
+    changed_pages: Option<ChangedPageReader<'r>>,
     /// The offset at which reading stops.
     limit: u64,
     /// The result of verifying the file's page checksums.
@@ -380,6 +397,11 @@ impl FilePass<'_> {
     fn read_fixed(&mut self, end: u64) -> Result<bool> {
         while self.cutter.offset < end {
             self.cutter.shared.check_cancelled()?;
+            if let Some(reader) = &mut self.changed_pages
+                && reader.patch_segment(&mut self.cutter, self.limit, &mut self.checksums)?
+            {
+                continue;
+            }
             let mut bytes = self.cutter.shared.buffers.take(SEGMENT_LEN);
             let wanted = usize::try_from(self.limit - self.cutter.offset).unwrap_or(SEGMENT_LEN);
             let is_eof = read_into(
@@ -392,6 +414,9 @@ impl FilePass<'_> {
             if let Some(relation) = &self.options.relation {
                 relation.check(self.fd, self.cutter.offset, &mut bytes, &mut self.checksums)?;
             }
+            if let Some(relation) = self.continued {
+                changed_pages::audit_segment(&mut self.cutter, relation, &bytes)?;
+            }
             if !bytes.is_empty() {
                 let lens = vec![bytes.len() as u32];
                 self.cutter.dispatch_piece(bytes, lens)?;
@@ -402,33 +427,6 @@ impl FilePass<'_> {
         }
         Ok(false)
     }
-}
-
-/// Extends `bytes`, which starts at `offset`, to `wanted` bytes. Returns whether the file ended.
-fn read_into(shared: &Shared, fd: &OwnedFd, offset: u64, bytes: &mut Vec<u8>, wanted: usize) -> Result<bool> {
-    while bytes.len() < wanted {
-        let remaining = wanted - bytes.len();
-        bytes.reserve_exact(remaining);
-        let read_offset = offset + bytes.len() as u64;
-        let start = bytes.len();
-        // A rate limit may require shorter reads.
-        let read_len = shared.settings.limits.read.piece(remaining);
-        let read = if read_len < remaining {
-            shared.check_cancelled()?;
-            bytes.resize(start + read_len, 0);
-            rustix::io::pread(fd, &mut bytes[start..], read_offset)?
-        } else {
-            rustix::io::pread(fd, rustix::buffer::spare_capacity(bytes), read_offset)?
-        };
-        // The read may have filled more of the buffer's capacity than was requested.
-        let read = read.min(remaining);
-        bytes.truncate(start + read);
-        shared.throttle_read(read);
-        if read == 0 {
-            return Ok(true);
-        }
-    }
-    Ok(false)
 }
 
 /// Whether the file occupies less space than its length.

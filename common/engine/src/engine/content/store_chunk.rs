@@ -127,6 +127,14 @@ impl Sink {
         Ok(())
     }
 
+    /// Fetches and verifies a data chunk of the parent snapshot.
+    pub fn load_chunk(&mut self, shared: &Shared, id: ChunkId) -> Result<&[u8]> {
+        let blob = shared.remote.fetch(&[id])?.pop().flatten();
+        let blob = blob.ok_or_else(|| AgentError::corrupt(format!("chunk {id} is not stored")))?;
+        self.opener.open(id, &blob, &mut self.raw)?;
+        Ok(&self.raw)
+    }
+
     /// Loads a node of the parent snapshot from the cache or from the controllers. A cached blob that cannot be opened
     /// is ignored.
     pub fn load_node(&mut self, shared: &Shared, id: ChunkId) -> Result<Node> {

@@ -219,6 +219,7 @@ impl StreamWriter<'_> {
             file: &file,
             strategy,
             keeps_signatures: true,
+            is_database: options.relation.is_some(),
             old,
             probe: Probe::new(options.method),
             next_piece: 0,

@@ -268,9 +268,14 @@ impl<'c> Classifier<'c> {
     /// reading.
     fn regular_file_entry(&mut self, name: &[u8], stat: &Stat, previous: Option<Entry>, index: u32) -> Entry {
         let shared = self.shared;
-        let is_reused = previous
-            .as_ref()
-            .is_some_and(|previous| is_unchanged(shared, previous, stat));
+        let plan = self.rules().read_plan();
+        let is_reused = plan.is_none_or(|plan| !plan.reads_unchanged_files)
+            && previous
+                .as_ref()
+                .is_some_and(|previous| is_unchanged(shared, previous, stat));
+        let previous_version = plan
+            .and(previous.as_ref())
+            .map(|previous| (previous.inode, previous.mtime));
         let method = Method::of_file(self.rules(), name);
         shared.density.count(method, stat.st_size as u64, is_reused);
         if !self.directory.is_top() {
@@ -288,7 +293,13 @@ impl<'c> Classifier<'c> {
         let entry = entry_from_stat(name, stat, file_kind(stat, previous_kind));
         if !is_reused {
             self.tasks.files.push((index, entry.size()));
-            return entry;
+            // The reader compares these with the open file, and then builds a new entry.
+            let (inode, mtime) = previous_version.unwrap_or((entry.inode, entry.mtime));
+            return Entry {
+                inode,
+                mtime,
+                ..entry
+            };
         }
         add(&shared.stats.files, 1);
         add(&shared.stats.files_unchanged, 1);

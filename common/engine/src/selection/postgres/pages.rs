@@ -263,6 +263,7 @@ mod tests {
             watch: Some(watch),
             name: "data/base/5/16384.1".into(),
             first_block: 131_072,
+            main_fork: None,
         }
     }
 

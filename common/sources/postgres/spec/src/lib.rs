@@ -4,7 +4,7 @@
 
 mod settings;
 
-pub use settings::{Method, Settings, Streaming};
+pub use settings::{Method, Options, Settings, Streaming};
 
 use holdfast_kind::{
     Descriptor,

@@ -7,6 +7,8 @@ use serde::{Deserialize, Serialize};
 const NOT_STREAMED: &str =
     "WAL is no longer streamed; only archive_command, if it is set, protects new commits";
 
+const FULL_READ_DEFAULT: &str = "7d";
+
 pub(crate) const DOCUMENT: Document = Document {
     title: Some("PostgreSQL"),
     settings: &[
@@ -59,6 +61,46 @@ pub struct Settings {
     /// How a backup obtains the server's files. Defaults to `local`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub method: Option<Method>,
+    /// Whether a backup may read only the pages that the WAL names. Defaults to `true`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub increments: Option<bool>,
+    /// The interval between the backups that read and check every page. Defaults to 7 days.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub full_read: Option<String>,
+}
+
+/// The settings that have no field of their own in the protocol. [`Settings`] describes them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Options {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    increments: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    full_read: Option<String>,
+}
+
+impl Options {
+    /// Returns the form in which they are sent: a JSON object, or nothing for the defaults.
+    #[must_use]
+    pub fn to_wire(&self) -> String {
+        if *self == Self::default() {
+            return String::new();
+        }
+        serde_json::json!(self).to_string()
+    }
+
+    /// Whether a backup may read only the pages that the WAL names.
+    #[must_use]
+    pub fn allows_increments(&self) -> bool {
+        self.increments != Some(false)
+    }
+
+    /// The interval between the backups that read every page, in milliseconds; 0 if the setting is invalid.
+    #[must_use]
+    pub fn full_read_ms(&self) -> u64 {
+        let interval = self.full_read.as_deref().unwrap_or(FULL_READ_DEFAULT);
+        holdfast_policy::millis(interval).unwrap_or(0)
+    }
 }
 
 /// Whether the agent reads the server's files, or the server sends them.
@@ -81,9 +123,25 @@ pub enum Streaming {
     Sync,
 }
 
-impl SourceSettings for Settings {}
+impl SourceSettings for Settings {
+    fn validate(&self) -> Result<(), String> {
+        if self.options().full_read_ms() == 0 {
+            return Err("`full_read` must be a duration, for example 7d".into());
+        }
+        Ok(())
+    }
+}
 
 impl Settings {
+    /// Returns the settings that have no field of their own in the protocol.
+    #[must_use]
+    pub fn options(&self) -> Options {
+        Options {
+            increments: self.increments,
+            full_read: self.full_read.clone(),
+        }
+    }
+
     /// Returns the members other than the source's own agent, which is always a member and may also be listed.
     fn other_members<'a>(&'a self, source: &'a SourceRef) -> impl Iterator<Item = &'a Name> {
         self.members.iter().filter(|member| **member != source.agent)
@@ -98,6 +156,8 @@ impl Settings {
             members: self.other_members(source).cloned().collect(),
             streaming: self.streaming,
             method: self.method.filter(|method| *method != Method::Local),
+            increments: self.increments.filter(|is_on| !is_on),
+            full_read: self.full_read.clone(),
         }
     }
 }

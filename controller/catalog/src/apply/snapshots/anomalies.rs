@@ -155,7 +155,8 @@ pub(crate) fn accept<R: Read>(
     loop {
         let page = cx.txn.snapshots_of(source, after.as_deref(), limits::LIST_PAGE)?;
         for mut snapshot in page.items {
-            if snapshot.anomaly.take().is_none() {
+            // An operator cannot vouch for an increment that may lack a page.
+            if matches!(snapshot.anomaly.take(), None | Some(Anomaly::MissedChanges)) {
                 return Ok((incident_count, oldest_accepted_at));
             }
             oldest_accepted_at = Some(snapshot.finished_at);

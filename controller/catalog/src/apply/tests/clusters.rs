@@ -17,6 +17,7 @@ fn put(source_name: &str) -> Command {
             members: Vec::new(),
             streaming: None,
             method: Default::default(),
+            options: String::new(),
         }),
         limits: HostLimits::default(),
         policy: crate::model::PolicyChange::Keep,

@@ -63,6 +63,7 @@ fn any_command() -> impl Strategy<Value = Command> {
                     members: Vec::new(),
                     streaming: None,
                     method: Default::default(),
+                    options: String::new(),
                 }),
                 limits: HostLimits::default(),
                 policy: crate::model::PolicyChange::Keep,

@@ -23,6 +23,7 @@ fn world() -> World {
             members: Vec::new(),
             streaming: None,
             method: Default::default(),
+            options: String::new(),
         }),
         limits: HostLimits::default(),
         policy: crate::model::PolicyChange::Keep,

@@ -26,6 +26,7 @@ fn put(members: &[&str]) -> Command {
             members: members.iter().copied().map(name).collect(),
             streaming: None,
             method: Default::default(),
+            options: String::new(),
         }),
         limits: HostLimits::default(),
         policy: crate::model::PolicyChange::Keep,

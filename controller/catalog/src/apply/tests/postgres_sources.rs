@@ -18,6 +18,7 @@ fn postgres(fast_checkpoint: bool) -> PostgresSpec {
         members: Vec::new(),
         streaming: None,
         method: Default::default(),
+        options: String::new(),
     }
 }
 

@@ -65,6 +65,7 @@ pub(super) fn world() -> (World, SnapshotId) {
             members: Vec::new(),
             streaming: None,
             method: Default::default(),
+            options: String::new(),
         }),
         limits: HostLimits::default(),
         policy: crate::model::PolicyChange::Keep,

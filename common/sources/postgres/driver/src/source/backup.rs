@@ -7,12 +7,14 @@ mod backup_mode;
 pub(super) mod configuration;
 mod control_file;
 mod directories;
+pub(super) mod increments;
 pub(super) mod manifest;
 pub(super) mod mapping;
 pub(super) mod replication;
 mod required_wal;
 pub(super) mod staging;
 pub(super) mod standby;
+mod wal_changes;
 
 use super::{
     Staging,
@@ -35,6 +37,7 @@ use holdfast_postgres::{
 };
 use holdfast_proto::v1::WalRange;
 use holdfast_repo::EntryKind;
+use increments::{Decision, Planner, Started};
 use manifest::{Manifest, ManifestTablespace};
 use required_wal::RequiredWal;
 use std::{
@@ -101,6 +104,8 @@ struct StartedBackup {
     tablespaces: Vec<Tablespace>,
     /// Checks the data pages as they are read, and records the damaged ones.
     watch: Arc<PageWatch>,
+    /// How the files are read, if the backup has a planner.
+    decision: Option<Decision>,
 }
 
 /// The facts about a server that are needed before it is backed up.
@@ -129,37 +134,47 @@ pub(super) async fn identify_server(request: &BackupContext) -> Result<ServerIde
     })
 }
 
-/// Takes a backup of a running cluster.
+/// Takes a backup of a running cluster. Without a `planner`, it reads every changed file.
 ///
 /// # Errors
 /// If the server reports an error or disconnects, its files are not allowed or fail validation, the engine fails, or
 /// the run is cancelled. In each case, the server has left backup mode.
-pub(super) async fn take(request: &BackupContext, capture: &impl FileCapture) -> Result<StoredBackup> {
-    let backup = start_backup(request).await?;
+pub(super) async fn take(
+    request: &BackupContext,
+    capture: &impl FileCapture,
+    planner: Option<&Planner<'_>>,
+) -> Result<(StoredBackup, Option<Decision>)> {
+    let backup = start_backup(request, planner).await?;
     let data_files = directories::select_data(
         request,
         &backup.dirs,
         &backup.control,
         &backup.watch,
         &backup.tablespaces,
+        backup.decision.as_ref().map(|decision| &decision.plan),
     )?;
     let mut outcome = run_pass(request, &backup, capture, data_files, Part::Data).await?;
+    if let Some(decision) = &backup.decision {
+        outcome.is_increment = decision.reading.is_increment;
+        outcome.found_missed_changes = decision.missed_page().is_some();
+    }
     let (wal, staging) = stop_backup(request, &backup, &mut outcome).await?;
     let expected_file_counts = [wal.len(), staging.names()?.len()];
     let end_files = directories::select_wal_and_staged(request, &backup.dirs, wal, &staging)?;
     let end_outcome = run_pass(request, &backup, capture, end_files, Part::End).await?;
     check_all_read(&end_outcome, expected_file_counts)?;
-    Ok(StoredBackup {
+    let stored = StoredBackup {
         outcome: merge_outcomes(outcome, end_outcome),
         held: BackupResources {
             _session: backup.session,
             _staging: staging,
         },
-    })
+    };
+    Ok((stored, backup.decision))
 }
 
 /// Checks that the server can be backed up and that its files may be read, then starts the backup.
-async fn start_backup(request: &BackupContext) -> Result<StartedBackup> {
+async fn start_backup(request: &BackupContext, planner: Option<&Planner<'_>>) -> Result<StartedBackup> {
     let started_at_ms = SystemClock.wall();
     let session = Session::open(&request.settings, &request.cancel).await?;
     let server = Server::query(&session, &request.settings.files).await?;
@@ -175,6 +190,17 @@ async fn start_backup(request: &BackupContext) -> Result<StartedBackup> {
     let watch = Arc::new(PageWatch::new(PageCheck::new(&control)?, start));
     let (version, is_standby) = (&server.version_text, server.is_standby);
     tracing::info!(%start, version, is_standby, "PostgreSQL backup started");
+    let started = Started {
+        session: &session,
+        dirs: &dirs,
+        control: &control,
+        start,
+        is_standby,
+    };
+    let decision = match planner {
+        Some(planner) => Some(Box::pin(planner.decide(&started)).await?),
+        None => None,
+    };
     Ok(StartedBackup {
         session,
         server,
@@ -184,6 +210,7 @@ async fn start_backup(request: &BackupContext) -> Result<StartedBackup> {
         control,
         tablespaces,
         watch,
+        decision,
     })
 }
 
@@ -409,7 +436,7 @@ fn stage(
         unreadable_count,
         data_directory: backup.server.data_directory.display().to_string(),
     };
-    let manifest = manifest.to_json()?;
+    let manifest = manifest.to_json(backup.decision.as_ref().map(|decision| decision.reading))?;
     let mut files: Vec<(&str, &[u8])> = vec![
         ("backup_label", &stopped.label),
         ("pg_control", control),

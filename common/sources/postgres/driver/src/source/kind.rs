@@ -2,7 +2,7 @@
 //! [`crate::source`].
 
 use super::{
-    backup::{self, configuration, replication, standby},
+    backup::{self, configuration, increments::Planner, replication, standby},
     stale_standby,
 };
 use crate::source::{
@@ -22,10 +22,11 @@ use holdfast_engine::{
     sources::{
         Work,
         interface::{Capture, Follower, SourceKind},
-        unsupported,
+        parse, unsupported,
         writer::{Pass, SnapshotWriter},
     },
 };
+use holdfast_postgres_spec::Options;
 use holdfast_proto::v1::{CheckFinding, PostgresSpec};
 use std::{path::Path, sync::Arc};
 
@@ -46,6 +47,10 @@ struct Postgres(PostgresSpec);
 #[async_trait]
 impl SourceKind for Postgres {
     async fn prepare(&self, context: &JobContext, source: &SourceRef) -> Result<Box<dyn Capture>> {
+        let options = match self.0.options.as_str() {
+            "" => Options::default(),
+            json => parse(json)?,
+        };
         let request = backup_request(context, source, &self.0)?;
         let server = backup::identify_server(&request)
             .await
@@ -60,7 +65,9 @@ impl SourceKind for Postgres {
         }
         Ok(Box::new(PostgresCapture {
             notes,
-            skipped_files: Vec::new(),
+            read_notes: Vec::new(),
+            warnings: Vec::new(),
+            options,
             request,
             server,
             resources: None,
@@ -168,8 +175,11 @@ struct PostgresCapture {
     resources: Option<BackupResources>,
     /// Notes on the server's state and configuration.
     notes: Vec<String>,
-    /// Notes on the files that the server left out of the last read.
-    skipped_files: Vec<String>,
+    /// Notes on the last read: the files that the server left out, or why it was not an increment.
+    read_notes: Vec<String>,
+    /// The change that the last read found missing from earlier increments.
+    warnings: Vec<String>,
+    options: Options,
 }
 
 #[async_trait]
@@ -197,10 +207,18 @@ impl Capture for PostgresCapture {
         let rows = postgres::rows::estimate(&self.request).await;
         let mut outcome = if self.request.settings.files == ServerFiles::Inaccessible {
             let (outcome, skipped_files) = replication::take(&self.request, writer).await?;
-            self.skipped_files = skipped_files;
+            self.read_notes = skipped_files;
             outcome
         } else {
-            let StoredBackup { outcome, held } = backup::take(&self.request, writer).await?;
+            let planner = Planner {
+                writer,
+                options: &self.options,
+            };
+            let (StoredBackup { outcome, held }, decision) =
+                backup::take(&self.request, writer, Some(&planner)).await?;
+            let missed_page = decision.as_ref().and_then(|decision| decision.missed_page());
+            self.warnings = Vec::from_iter(missed_page.map(|page| missed_page_warning(writer.source, page)));
+            self.read_notes = Vec::from_iter(decision.and_then(|decision| decision.note));
             self.resources = Some(held);
             outcome
         };
@@ -221,8 +239,19 @@ impl Capture for PostgresCapture {
     }
 
     fn notes(&self) -> Vec<String> {
-        [&self.notes[..], &self.skipped_files].concat()
+        [&self.notes[..], &self.read_notes].concat()
     }
+
+    fn warnings(&self) -> Vec<String> {
+        self.warnings.clone()
+    }
+}
+
+fn missed_page_warning(source: &SourceRef, page: &str) -> String {
+    format!(
+        "an earlier increment missed a change: {page}. This snapshot is complete, but the increments since the previous \
+         full read are suspect. Increments are off until you run `holdfastctl retention accept {source}`"
+    )
 }
 
 impl FileCapture for SnapshotWriter<'_> {

@@ -59,7 +59,7 @@ pub async fn identify_server(request: &BackupRequest) -> Result<ServerIdentity> 
 /// If the server reports an error or disconnects, its files are not allowed or fail validation, the engine fails, or
 /// the run is cancelled. In each case, the server has left backup mode.
 pub async fn take(request: &BackupRequest, capture: &impl FileCapture) -> Result<StoredBackup> {
-    backup::take(&request.context(), capture).await
+    Ok(backup::take(&request.context(), capture, None).await?.0)
 }
 
 /// Returns the problems of the server and its host.

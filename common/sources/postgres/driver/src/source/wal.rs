@@ -33,5 +33,6 @@ pub use archives::Archives;
 pub(crate) use archives::is_spooled;
 pub(crate) use caller::{check as check_caller, user_name};
 pub use client::{Fetch, Push, fetch, push};
+pub(crate) use fetcher::download_journal_file;
 pub use server::Socket;
 pub use server::serve;

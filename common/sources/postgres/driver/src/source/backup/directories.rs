@@ -10,7 +10,7 @@ use holdfast_engine::{
     error::Result,
     selection::{
         Root, Rules, Selection, open_allowed,
-        postgres::{ClusterRules, pages::PageWatch},
+        postgres::{ClusterRules, increments::ReadPlan, pages::PageWatch},
     },
 };
 use holdfast_postgres::{ControlFile, Place};
@@ -63,16 +63,18 @@ pub(super) fn select_data(
     control: &ControlFile,
     watch: &Arc<PageWatch>,
     tablespaces: &[Tablespace],
+    plan: Option<&Arc<ReadPlan>>,
 ) -> Result<Selection> {
     let rules = |place, name: &str| {
         let watch = control.data_checksums.then(|| Arc::clone(watch));
-        Rules::Cluster(ClusterRules::new(
+        let rules = ClusterRules::new(
             control.version,
             place,
             name.to_owned(),
             control.blocks_per_file,
             watch,
-        ))
+        );
+        Rules::Cluster(rules.with_plan(plan.cloned()))
     };
     let data = Root::from_open_dir(
         "/postgresql/data",

@@ -1,5 +1,6 @@
 //! The `backup.json` file of a PostgreSQL snapshot, which describes the backup for restores and for users.
 
+use super::increments::Reading;
 use holdfast_engine::{
     error::{AgentError, Result},
     selection::postgres::pages::DamagedPage,
@@ -55,8 +56,20 @@ pub struct Manifest {
 }
 
 impl Manifest {
-    pub(super) fn to_json(&self) -> Result<Vec<u8>> {
-        serde_json::to_vec_pretty(self).map_err(AgentError::internal)
+    /// Returns the file's content. `reading` is for the next backup; restores ignore it.
+    pub(super) fn to_json(&self, reading: Option<Reading>) -> Result<Vec<u8>> {
+        #[derive(Serialize)]
+        struct Content<'m> {
+            #[serde(flatten)]
+            manifest: &'m Manifest,
+            #[serde(skip_serializing_if = "Option::is_none")]
+            reading: Option<Reading>,
+        }
+        let content = Content {
+            manifest: self,
+            reading,
+        };
+        serde_json::to_vec_pretty(&content).map_err(AgentError::internal)
     }
 }
 

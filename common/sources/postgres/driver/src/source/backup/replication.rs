@@ -250,7 +250,7 @@ fn receive(
         data_directory: server.data_directory.display().to_string(),
     };
     let mut described = description.external_config.clone();
-    described.insert("backup.json", manifest.to_json()?);
+    described.insert("backup.json", manifest.to_json(None)?);
     let notes = archives.finish(streams, described, description.settings_file.clone())?;
     Ok(Received {
         wal: super::wal_range(format.segment_size, timeline, start, stop),

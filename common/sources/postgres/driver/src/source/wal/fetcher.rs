@@ -26,7 +26,7 @@ use parking_lot::Mutex;
 use std::{
     collections::HashMap,
     fs::{self, File},
-    io::Seek as _,
+    io::{Seek as _, Write},
     path::PathBuf,
     sync::{
         Arc,
@@ -408,16 +408,16 @@ impl Inner {
     }
 }
 
-/// Downloads a file of a source's journal into the empty file `out`. Every chunk is verified.
+/// Downloads a file of a source's journal into `out`. Every chunk is verified.
 ///
 /// # Errors
 /// If no controller responds, or the file is damaged or belongs to another journal.
-pub(super) async fn download_journal_file(
+pub(crate) async fn download_journal_file(
     state: &State,
     connections: Vec<Connection>,
     source: &SourceRef,
     file: &JournalFile,
-    out: Arc<File>,
+    out: impl Write + Send + 'static,
 ) -> Result<()> {
     let page = SnapshotId::try_from(&file.page[..]).map_err(AgentError::invalid)?;
     let (root, _) = GrpcSource::root(connections[0].clone(), page)

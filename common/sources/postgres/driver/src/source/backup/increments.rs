@@ -1,0 +1,241 @@
+//! Decides how much of a cluster a backup reads: the pages that the WAL names, every changed file, or every file.
+//!
+//! The agent keeps no state for this. The parent snapshot's `backup.json` records what the decision needs.
+//!
+//! An increment requires that the server has run on one timeline, without a restart, since the parent snapshot.
+//! Restores, `pg_rewind`, `pg_checksums`, `pg_resetwal` and `wal_level = minimal` change files without WAL, but all of
+//! them need a restart.
+
+use super::{directories::ClusterDirs, wal_changes};
+use crate::source::session::{Session, column};
+use holdfast_engine::{
+    error::{AgentError, Result},
+    job_context::Phase,
+    selection::postgres::increments::{Audit, ReadPlan},
+    sources::SnapshotWriter,
+};
+use holdfast_postgres::{
+    ChangeScan, ChangedPages, Cluster, ControlFile, Lsn, PageCheck, SystemId, TimelineId,
+};
+use holdfast_postgres_spec::Options;
+use holdfast_repo::{EntryKind, Root};
+use holdfast_restore_core::{GrpcSource, Snapshot};
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+const MANIFEST_PATH: &[u8] = b"/postgresql/backup/backup.json";
+const MANIFEST_MAX: usize = 4 << 20;
+const SERVER_START_QUERY: &str = "SELECT (extract(epoch FROM pg_postmaster_start_time()) * 1000000)::int8";
+/// The number of WAL segments that are always worth reading. Backups switch segments, which leaves them almost empty.
+const FREE_SEGMENTS: u64 = 4;
+
+/// How a snapshot was read, as its `backup.json` records it.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Reading {
+    pub is_increment: bool,
+    /// When the server was started, in microseconds since 1970.
+    server_started_at_us: i64,
+    /// The start position of the last backup that was not an increment.
+    base_lsn: Lsn,
+    /// When the last backup that read every file started, in catalog time.
+    all_read_at_ms: u64,
+}
+
+/// The fields of the parent's `backup.json` that the decision needs.
+#[derive(Deserialize)]
+struct Parent {
+    system_id: SystemId,
+    timeline: TimelineId,
+    data_checksums: bool,
+    start_lsn: Lsn,
+    stop_lsn: Lsn,
+    /// Older agents and `method: replication` do not record this.
+    reading: Option<Reading>,
+}
+
+/// A backup that has been started on a server.
+pub(super) struct Started<'s> {
+    pub session: &'s Session,
+    pub dirs: &'s ClusterDirs,
+    pub control: &'s ControlFile,
+    pub start: Lsn,
+    pub is_standby: bool,
+}
+
+/// How one backup is read.
+pub(in crate::source) struct Decision {
+    pub(super) plan: Arc<ReadPlan>,
+    pub(super) reading: Reading,
+    /// The note for the job, if the backup was expected to be an increment and is not.
+    pub note: Option<String>,
+}
+
+impl Decision {
+    /// Describes a page that earlier increments have missed, once the files have been read.
+    pub fn missed_page(&self) -> Option<&str> {
+        self.plan.audit.as_ref()?.missed_page()
+    }
+}
+
+/// The snapshots and the settings of a source.
+pub(in crate::source) struct Planner<'p> {
+    pub writer: &'p SnapshotWriter<'p>,
+    pub options: &'p Options,
+}
+
+impl Planner<'_> {
+    /// Decides how to read the backup. A doubt never fails the backup, but makes it read more.
+    ///
+    /// # Errors
+    /// If the server cannot be queried, or the job is cancelled.
+    pub(super) async fn decide(&self, backup: &Started<'_>) -> Result<Decision> {
+        self.writer.context.set_phase(Phase::Walk);
+        let row = backup
+            .session
+            .row("query the server's start time", SERVER_START_QUERY, &[])
+            .await?;
+        let now = self.writer.session.now;
+        let mut reading = Reading {
+            is_increment: false,
+            server_started_at_us: column(&row, 0)?,
+            base_lsn: backup.start,
+            all_read_at_ms: now,
+        };
+        let mut plan = ReadPlan {
+            reads_unchanged_files: true,
+            ..ReadPlan::default()
+        };
+        let check = PageCheck::new(backup.control)?;
+        let attempt = async {
+            let Some(root) = self.writer.parent else {
+                return Ok(());
+            };
+            let (parent, previous) = self.parent(root).await?;
+            let age = now.checked_sub(previous.all_read_at_ms);
+            if age.is_some_and(|age| age < self.options.full_read_ms()) {
+                (plan.reads_unchanged_files, reading.all_read_at_ms) = (false, previous.all_read_at_ms);
+            }
+            check_continuity(
+                backup,
+                &parent,
+                previous.server_started_at_us == reading.server_started_at_us,
+            )?;
+            if previous.is_increment {
+                plan.audit = Some(Audit::new(check, previous.base_lsn, parent.start_lsn));
+            }
+            if plan.reads_unchanged_files {
+                return Err("the regular full read is due".to_owned());
+            }
+            if self.options.allows_increments() {
+                plan.changes = Some(self.changes(backup, &parent).await?);
+                plan.audit = None;
+                (reading.is_increment, reading.base_lsn) = (true, previous.base_lsn);
+            }
+            Ok::<(), String>(())
+        };
+        let refusal = tokio::select! {
+            result = attempt => result.err(),
+            () = self.writer.context.cancelled() => {
+                return Err(AgentError::Interrupted("the job was cancelled or its lease expired".into()));
+            }
+        };
+        let files = if plan.reads_unchanged_files {
+            "all files"
+        } else {
+            "all changed files"
+        };
+        let note = refusal.filter(|_| self.options.allows_increments());
+        Ok(Decision {
+            note: note.map(|reason| format!("{files} were read in full: {reason}")),
+            plan: Arc::new(plan),
+            reading,
+        })
+    }
+
+    /// Reads the parent's `backup.json`. The error is the reason for a full read.
+    async fn parent(&self, root: &Root) -> Result<(Parent, Reading), String> {
+        let state = &self.writer.context.state;
+        if root.clear.signer != state.signing.public() {
+            return Err("another agent took the previous snapshot".into());
+        }
+        let read = async {
+            let blobs = GrpcSource::new(self.writer.connections.to_vec(), state.membership.vault)?;
+            let snapshot = Snapshot::new(root.clone(), Arc::new(blobs), Arc::clone(&state.keys));
+            let reader = snapshot.reader().clone();
+            reader
+                .blocking(move |opener| snapshot.read_small(opener, MANIFEST_PATH, MANIFEST_MAX))
+                .await
+        };
+        let bytes = read
+            .await
+            .map_err(|error| format!("the previous snapshot cannot be read: {error}"))?;
+        let parent = bytes.and_then(|bytes| serde_json::from_slice::<Parent>(&bytes).ok());
+        let reading = parent.as_ref().and_then(|parent| parent.reading);
+        (parent.zip(reading))
+            .ok_or_else(|| "the previous snapshot was taken by an older agent or with another method".into())
+    }
+
+    /// Finds the pages that changed since the parent started. The error is the reason for a full read.
+    async fn changes(&self, backup: &Started<'_>, parent: &Parent) -> Result<ChangedPages, String> {
+        let (writer, control) = (self.writer, backup.control);
+        if !writer.session.allows_increment {
+            return Err(match writer.session.full_read_reason.as_str() {
+                "" => "the controllers do not support increments; upgrade them".into(),
+                reason => reason.into(),
+            });
+        }
+        let data_trees = writer
+            .parent_trees()
+            .iter()
+            .filter(|tree| tree.path != b"/postgresql/wal");
+        let data_len: u64 = data_trees
+            .map(|tree| match tree.entry.kind {
+                EntryKind::Dir { bytes, .. } => bytes,
+                _ => 0,
+            })
+            .sum();
+        // One thread reads the WAL, and may have to fetch it, whereas the files are read in parallel.
+        let wal_max = data_len / 2 + FREE_SEGMENTS * u64::from(control.wal_segment_size.bytes());
+        if backup
+            .start
+            .bytes_since(parent.start_lsn)
+            .is_none_or(|len| len > wal_max)
+        {
+            return Err("reading the WAL since the previous snapshot would take longer".into());
+        }
+        let cluster = Cluster {
+            system_id: control.system_id,
+            version: control.version,
+        };
+        let first = control
+            .wal_segment_size
+            .segment_at(parent.timeline, parent.start_lsn);
+        let backup_end = (!backup.is_standby).then_some(parent.stop_lsn);
+        let scan = ChangeScan::new(cluster, first, parent.start_lsn, backup.start, backup_end);
+        let mut changes = wal_changes::read(writer, backup.dirs, cluster, scan).await?;
+        let forgotten = std::env::var("HOLDFAST_TEST_MISSED_PAGE")
+            .ok()
+            .filter(|_| cfg!(debug_assertions));
+        if let Some(page) = forgotten.and_then(|page| page.parse().ok()) {
+            changes.forget_page(page);
+        }
+        Ok(changes)
+    }
+}
+
+/// Checks that the cluster's files have developed from those of the parent by WAL alone. Otherwise they can be neither
+/// taken from the parent nor compared with it.
+fn check_continuity(backup: &Started<'_>, parent: &Parent, is_same_run: bool) -> Result<(), &'static str> {
+    let control = backup.control;
+    if !is_same_run || parent.system_id != control.system_id {
+        Err("the server was restarted or replaced since the previous snapshot")
+    } else if parent.timeline != control.checkpoint.timeline {
+        Err("the server is on another timeline than the previous snapshot")
+    } else if parent.data_checksums != control.data_checksums {
+        Err("data checksums were enabled or disabled since the previous snapshot")
+    } else if backup.start < parent.stop_lsn {
+        Err("the server has had no checkpoint or restartpoint since the previous snapshot")
+    } else {
+        Ok(())
+    }
+}
