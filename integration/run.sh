@@ -31,7 +31,7 @@ Environment: CARGO_TARGET_DIR is honoured. HOLDFAST_SEED repeats a seeded test r
              HOLDFAST_BENCH_MINUTES (60: no round starts that would end later), HOLDFAST_BENCH_TOOLS,
              HOLDFAST_BENCH_PIPELINE (as in level=1,workers=3: the agent's settings) and HOLDFAST_BENCH_DATA
              (tree,image,text; also many, text-image and real, which reads the directories in HOLDFAST_BENCH_FILES; or bucket, copies, daily,
-             dump, git, in-place, logical, plan, postgres, postgres-restore, redis, replay, streaming or load alone) configure the benchmark.
+             dump, git, in-place, increments, logical, plan, postgres, postgres-restore, redis, replay, streaming or load alone) configure the benchmark.
              The tool holdfast-cluster has three controllers; holdfast-baseline runs the programs in HOLDFAST_BENCH_BASELINE.
              HOLDFAST_SCREENSHOTS names a directory for the screenshots that --long takes of the console in Chromium.
              HOLDFAST_FUZZ_SECONDS (300) per target, HOLDFAST_FUZZ_TARGETS (all) configure the fuzzing.

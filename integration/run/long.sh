@@ -57,6 +57,7 @@ test_postgres_versions() {
     chmod 755 "$HOLDFAST_POSTGRES_DIR"
     end_to_end "dropped objects" --ignored recovery::undo::schema::
     end_to_end "frozen agent" --ignored postgres::continuous::wal_bound::
+    end_to_end "500 increments" --ignored --show-output postgres::increments::restore_time_
     for version in 13 14 16 17 18 19; do
         if fetch_postgres "$version" "$HOLDFAST_POSTGRES_DIR/$version"; then
             end_to_end "PostgreSQL $version" --ignored --exact "postgres::versions::version_$version"
@@ -71,6 +72,8 @@ test_postgres_versions() {
                 13 | 18)
                     end_to_end "recovery points in PostgreSQL $version" \
                         --ignored --show-output "postgres::continuous::property::version_${version}_"
+                    end_to_end "increments in PostgreSQL $version" \
+                        --ignored --show-output "postgres::increments::property::version_$version"
                     ;;
             esac
         else

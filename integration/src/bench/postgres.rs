@@ -5,6 +5,7 @@
 
 mod archive;
 pub mod base_backup;
+pub mod increments;
 mod restore;
 
 use super::{

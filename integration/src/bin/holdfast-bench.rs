@@ -83,6 +83,9 @@ fn main() -> anyhow::Result<()> {
     if plan.data.iter().any(|name| name == "basebackup") {
         return postgres::base_backup::run(&plan);
     }
+    if plan.data.iter().any(|name| name == "increments") {
+        return postgres::increments::run(&plan);
+    }
     if plan.data.iter().any(|name| name == "replay") {
         return replay::run(&plan);
     }

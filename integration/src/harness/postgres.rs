@@ -170,6 +170,13 @@ impl Server {
         }
     }
 
+    /// Selects the directory of `postgres`, for a data directory of another version.
+    #[must_use]
+    pub fn with_programs(mut self, programs: &Path) -> Self {
+        self.programs = programs.into();
+        self
+    }
+
     /// Adds `NAME=VALUE` to the server's command line. Call this before the start.
     pub fn set_option(&mut self, setting: &str) {
         self.command_line.push(setting.into());

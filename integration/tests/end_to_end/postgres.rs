@@ -6,6 +6,7 @@ mod check;
 pub(super) mod continuous;
 pub(super) mod dump;
 mod in_place;
+mod increments;
 pub(super) mod instant;
 mod isolated;
 mod isolation;

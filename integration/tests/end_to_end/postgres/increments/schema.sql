@@ -1,0 +1,11 @@
+CREATE EXTENSION amcheck;
+CREATE TABLE big (id int PRIMARY KEY, n int, tags int[], span int4range, pad text) WITH (fillfactor = 90);
+INSERT INTO big SELECT i, i, ARRAY[i % 1000, i], int4range(i, i + 9), repeat(md5(i::text), 3) FROM generate_series(1, 40000) i;
+CREATE INDEX big_hash ON big USING hash (n);
+CREATE INDEX big_gin ON big USING gin (tags);
+CREATE INDEX big_gist ON big USING gist (span);
+CREATE INDEX big_brin ON big USING brin (id);
+CREATE TABLE queue AS SELECT i AS id, repeat(md5(i::text), 8) AS pad FROM generate_series(1, 12000) i;
+CREATE INDEX queue_id ON queue (id);
+CREATE UNLOGGED TABLE loose AS SELECT i AS id, repeat(md5(i::text), 8) AS pad FROM generate_series(1, 5000) i;
+ANALYZE;
