@@ -55,6 +55,7 @@ readonly COMPOSE_VERSION=2.40.1
 readonly AZURITE_VERSION=3.35.0
 readonly OAUTH2_PROXY_VERSION=7.15
 readonly OIDC_PROVIDER_VERSION=9.16.1
+readonly AXE_CORE_VERSION=4.14.1
 # Separate workspaces with their own lock files.
 readonly FUZZ_WORKSPACES="common/repo/fuzz integration/fuzz"
 

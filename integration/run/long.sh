@@ -129,8 +129,15 @@ test_kubernetes() (
 )
 
 test_console_in_browser() {
+    local axe=$CARGO_TARGET_DIR/tools/axe-core-$AXE_CORE_VERSION
+    local -x HOLDFAST_AXE=$axe/node_modules/axe-core/axe.min.js
     need chromium chromium
     need chromedriver chromium-driver
+    if ! { [ -f "$HOLDFAST_AXE" ] || { [ "$install" = yes ] && command -v npm >/dev/null &&
+        npm install --silent --no-audit --no-fund --ignore-scripts --prefix "$axe" "axe-core@$AXE_CORE_VERSION"; }; }; then
+        not_tested "console in Chromium" "axe-core could not be installed with npm"
+        return
+    fi
     end_to_end "console in Chromium" --ignored --test-threads 1 console::browser:: --skip single_sign_on::
     test_single_sign_on
 }

@@ -8,6 +8,7 @@
 mod access;
 mod approvals;
 mod audit;
+mod channels;
 mod chart;
 mod command;
 mod discovery;
@@ -29,6 +30,7 @@ mod preferences;
 mod query;
 mod reports;
 mod restore;
+mod schedule;
 mod server;
 mod session;
 mod settings;
@@ -119,8 +121,11 @@ fn routes(restores: Arc<restore::Runs>, undos: Arc<undo::Runs>) -> Router {
         .route("/discovery", get(discovery::show).post(discovery::decide))
         .route("/audit", get(audit::show))
         .route("/theme", post(preferences::set_theme))
+        .route("/reload", post(preferences::set_reload))
         .route("/zone", get(preferences::show_zones).post(preferences::set_zone))
+        .route("/hosts", get(hosts::list))
         .route("/hosts/add", get(hosts::show_form).post(hosts::create_token))
+        .merge(channels::routes())
         .merge(files::routes())
         .merge(settings::routes())
         .merge(restore::routes(restores))

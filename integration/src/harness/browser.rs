@@ -12,9 +12,14 @@ use std::{
 
 /// The environment variable that names the directory for screenshots. Without it, none are taken.
 const SCREENSHOTS: &str = "HOLDFAST_SCREENSHOTS";
+/// The environment variable that names the file `axe.min.js` of the npm package axe-core.
+const AXE: &str = "HOLDFAST_AXE";
 /// The key under which WebDriver returns an element's ID.
 const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
-const WIDTH: u64 = 1280;
+/// The initial width of the window.
+pub const WIDTH: u64 = 1280;
+/// The width of a phone.
+pub const NARROW: u64 = 390;
 const HEIGHT: u64 = 760;
 
 /// A browser with a fresh profile.
@@ -71,7 +76,7 @@ impl Browser {
             json!({ "capabilities": { "alwaysMatch": capabilities } }),
         );
         browser.session = format!("/{}", session.unwrap()["sessionId"].as_str().unwrap());
-        browser.resize(HEIGHT);
+        browser.set_width(WIDTH);
         browser
     }
 
@@ -136,38 +141,76 @@ impl Browser {
         })
     }
 
-    /// Checks the page's layout and the browser's log, and saves the page in the light and the dark theme.
+    /// Checks the browser's log. Checks and saves the page in both themes, and at the width of a phone.
     pub fn capture(&self, name: &str) {
         let log = self
             .call("POST", "/se/log", json!({ "type": "browser" }))
             .unwrap()
             .to_string();
         assert!(!log.contains("Content Security Policy"), "{name}: {log}");
-        let width = self.evaluate("document.documentElement.scrollWidth");
-        assert_eq!(width, WIDTH, "{name} is wider than the window");
-        let Some(dir) = std::env::var_os(SCREENSHOTS).map(PathBuf::from) else {
-            return;
-        };
-        fs::create_dir_all(&dir).unwrap();
-        self.resize(
-            self.evaluate("document.documentElement.scrollHeight")
-                .as_u64()
-                .unwrap(),
-        );
-        for theme in ["dark", "light"] {
+        for (variant, width, theme) in [
+            ("phone", NARROW, "dark"),
+            ("dark", WIDTH, "dark"),
+            ("light", WIDTH, "light"),
+        ] {
+            self.set_width(width);
             let features = json!({ "features": [{ "name": "prefers-color-scheme", "value": theme }] });
             self.devtools("Emulation.setEmulatedMedia", features);
-            let image = wait::until("a screenshot", || {
-                self.call("GET", "/screenshot", Value::Null).ok()
-            });
-            let image = base64::Engine::decode(&base64::prelude::BASE64_STANDARD, image.as_str().unwrap());
-            fs::write(dir.join(format!("{name}-{theme}.png")), image.unwrap()).unwrap();
+            let defects = self.defects();
+            if let Some(dir) = std::env::var_os(SCREENSHOTS).map(PathBuf::from) {
+                fs::create_dir_all(&dir).unwrap();
+                fs::write(dir.join(format!("{name}-{variant}.png")), self.screenshot(width)).unwrap();
+            }
+            assert_eq!(defects, json!([]), "{name}-{variant}");
         }
-        self.resize(HEIGHT);
+        self.set_width(WIDTH);
     }
 
-    fn resize(&self, height: u64) {
-        let metrics = json!({ "width": WIDTH, "height": height, "deviceScaleFactor": 1, "mobile": false });
+    /// Like [`Self::capture`], for a page that would reload itself during the checks.
+    pub fn capture_paused(&self, name: &str) {
+        let choose = |label: &str| {
+            // A reload can cancel the click.
+            wait::until(label, || {
+                self.press(label);
+                let chosen =
+                    self.evaluate("document.querySelector('[name=reload][aria-pressed=true]')?.textContent");
+                (chosen == label).then_some(())
+            });
+        };
+        choose("Paused");
+        self.capture(name);
+        choose("Auto-reload");
+    }
+
+    /// Changes the width of the window.
+    pub fn set_width(&self, width: u64) {
+        self.resize(width, HEIGHT);
+    }
+
+    /// The page's defects of layout, and the serious and critical findings of axe-core.
+    fn defects(&self) -> Value {
+        let axe = std::env::var_os(AXE).and_then(|path| fs::read_to_string(path).ok());
+        let axe = axe.unwrap_or_else(|| panic!("{AXE} must name the file axe.min.js"));
+        let checks = include_str!("page_checks.js");
+        let script = format!("if (!window.axe) {{\n{axe}\n}}\nreturn (\n{checks});");
+        let script = json!({ "script": script, "args": [] });
+        wait::until("the checks of the page", || {
+            self.call("POST", "/execute/sync", script.clone()).ok()
+        })
+    }
+
+    /// The entire page as a PNG image.
+    fn screenshot(&self, width: u64) -> Vec<u8> {
+        let height = self.evaluate("document.documentElement.scrollHeight");
+        self.resize(width, height.as_u64().unwrap());
+        let image = wait::until("a screenshot", || {
+            self.call("GET", "/screenshot", Value::Null).ok()
+        });
+        base64::Engine::decode(&base64::prelude::BASE64_STANDARD, image.as_str().unwrap()).unwrap()
+    }
+
+    fn resize(&self, width: u64, height: u64) {
+        let metrics = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
         self.devtools("Emulation.setDeviceMetricsOverride", metrics);
     }
 

@@ -239,6 +239,12 @@ impl Response {
             .map(|(_, value)| value.trim())
     }
 
+    /// Whether a browser reloads the page automatically.
+    #[must_use]
+    pub fn reloads(&self) -> bool {
+        self.header("refresh").is_some()
+    }
+
     /// The body as it was sent.
     #[must_use]
     pub fn html(&self) -> String {

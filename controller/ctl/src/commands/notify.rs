@@ -1,6 +1,6 @@
 //! The `notify` commands, and in particular `notify test`, which sends a test message to the channels.
 
-mod stored;
+pub(crate) mod stored;
 
 use crate::{
     cli::NotifyCommand,
@@ -14,7 +14,7 @@ use serde::Serialize;
 
 /// The result of testing one channel.
 #[derive(Serialize)]
-struct ChannelResult {
+pub(crate) struct ChannelResult {
     channel: String,
     /// Whether the channel accepted the message.
     taken: bool,
@@ -42,7 +42,8 @@ pub(crate) async fn run(cluster: &Cluster, command: NotifyCommand) -> Result<()>
     }
 }
 
-async fn test(cluster: &Cluster, channel: Option<&Name>, format: Format) -> Result<()> {
+/// Sends a test message to one channel, or to all.
+pub(crate) async fn send_tests(cluster: &Cluster, channel: Option<&Name>) -> Result<Vec<ChannelResult>> {
     let request = v1::TestChannelsRequest {
         channel: channel.map(ToString::to_string).unwrap_or_default(),
     };
@@ -52,7 +53,11 @@ async fn test(cluster: &Cluster, channel: Option<&Name>, format: Format) -> Resu
         taken: tested.error.is_empty(),
         error: Some(tested.error).filter(|error| !error.is_empty()),
     });
-    let tested: Vec<ChannelResult> = tested.collect();
+    Ok(tested.collect())
+}
+
+async fn test(cluster: &Cluster, channel: Option<&Name>, format: Format) -> Result<()> {
+    let tested = send_tests(cluster, channel).await?;
     output::print(&output::rows(&tested, format)?)?;
     match tested.iter().filter(|tested| !tested.taken).count() {
         0 => Ok(()),

@@ -36,16 +36,19 @@ const SHARED: &[(&str, &str, Audience)] = &[
     ("GET", "/", Viewers),
     ("GET", "/cluster", Viewers),
     ("GET", "/discovery", Viewers),
+    ("GET", "/hosts", Viewers),
     ("GET", "/job", Viewers),
     ("GET", "/jobs", Viewers),
     ("GET", "/plan", Viewers),
     ("GET", "/plans", Viewers),
     ("GET", "/report", Viewers),
     ("GET", "/report/download", Viewers),
+    ("GET", "/restores", Viewers),
     ("GET", "/run", Viewers),
     ("GET", "/settings", Viewers),
     ("GET", "/source", Viewers),
     ("GET", "/zone", Viewers),
+    ("POST", "/reload", Viewers),
     ("POST", "/theme", Viewers),
     ("POST", "/zone", Viewers),
     ("GET", "/audit", Auditors),
@@ -83,6 +86,9 @@ mod tests {
     const PERSONAL: &[&str] = &[
         "GET /approvals",
         "GET /change/{id}",
+        "GET /channels",
+        "GET /channels/add",
+        "GET /channels/remove",
         "GET /files",
         "GET /files/archive",
         "GET /files/download",
@@ -96,6 +102,9 @@ mod tests {
         "GET /undo/{id}",
         "POST /approvals/decide",
         "POST /change/{id}/apply",
+        "POST /channels/add",
+        "POST /channels/remove",
+        "POST /channels/test",
         "POST /discovery",
         "POST /hosts/add",
         "POST /restore/preview",
@@ -174,7 +183,7 @@ mod tests {
             let decision = decide(&person(false, false), &method.parse().unwrap(), path);
             let expected = match (method, path) {
                 ("GET", "/audit") => Decision::Personal,
-                ("GET", _) | (_, "/theme" | "/zone") => Decision::Allowed,
+                ("GET", _) | (_, "/reload" | "/theme" | "/zone") => Decision::Allowed,
                 _ => Decision::NeedsOperator,
             };
             assert_eq!(decision, expected, "{method} {path}");

@@ -1,4 +1,4 @@
-//! Searches a source for likely accidents, for its page.
+//! Searches a source for likely accidents, for its page, and remembers them for the restore and undo pages.
 
 use super::format;
 use crate::{
@@ -8,8 +8,13 @@ use crate::{
 };
 use holdfast_core::{SourceRef, UnixMillis};
 use holdfast_restore::events::{EventId, Query};
+use minijinja::{Value, context, value::Serde};
+use parking_lot::Mutex;
 use serde::Serialize;
-use std::time::{Duration, Instant};
+use std::{
+    collections::VecDeque,
+    time::{Duration, Instant},
+};
 use tokio::sync::Semaphore;
 
 /// A search stops after this time, so that the page can show its results before the request times out.
@@ -18,6 +23,10 @@ const TIME_LIMIT: Duration = Duration::from_secs(90);
 const SHOWN_MAX: usize = 200;
 /// Limits the number of concurrent searches. Additional searches wait.
 static SEARCHES: Semaphore = Semaphore::const_new(2);
+/// Maximum number of events in `FOUND`.
+const REMEMBERED_MAX: usize = 5 * SHOWN_MAX;
+/// The source, ID and template values of the events of the latest searches. An ID alone does not reveal what happened.
+static FOUND: Mutex<VecDeque<(String, String, Value)>> = Mutex::new(VecDeque::new());
 
 /// The result of a search.
 #[derive(Serialize)]
@@ -42,6 +51,13 @@ pub(super) struct Item {
     pub(super) lines: Vec<[String; 3]>,
 }
 
+/// The time and the lines of an event, if a recent search has found it.
+pub(super) fn describe(source: &str, id: &str) -> Option<Value> {
+    let found = FOUND.lock();
+    let event = found.iter().find(|event| event.0 == source && event.1 == id);
+    event.map(|event| event.2.clone())
+}
+
 /// Searches the last `days`, or does nothing if it is zero.
 pub(super) async fn search(cluster: &Cluster, source: &SourceRef, days: u16) -> Result<Option<Events>> {
     if days == 0 {
@@ -53,12 +69,12 @@ pub(super) async fn search(cluster: &Cluster, source: &SourceRef, days: u16) -> 
         threshold: None,
         deadline: Some(Instant::now() + TIME_LIMIT),
     };
-    let (cluster, source) = (cluster.for_request(), source.clone());
+    let (cluster, searched) = (cluster.for_request(), source.clone());
     let permit = SEARCHES.acquire().await;
     // A search cannot be cancelled, so its task holds the permit even if the browser leaves.
     let task = tokio::spawn(async move {
         let _permit = permit;
-        holdfast_client::events::list(&cluster, &source, query).await
+        holdfast_client::events::list(&cluster, &searched, query).await
     });
     let findings = task
         .await
@@ -75,11 +91,22 @@ pub(super) async fn search(cluster: &Cluster, source: &SourceRef, days: u16) -> 
         is_recoverable: row.not_recoverable.is_none(),
         lines: row.lines(),
     });
+    let items: Vec<Item> = items.collect();
+    remember(source, &items);
     Ok(Some(Events {
-        items: items.collect(),
+        items,
         omitted: rows.len().saturating_sub(SHOWN_MAX),
         scanned: findings.scanned(),
         not_scanned: findings.omissions(),
         scope: findings.scope(),
     }))
+}
+
+fn remember(source: &SourceRef, items: &[Item]) {
+    let mut found = FOUND.lock();
+    for item in items {
+        let view = context! { at => item.at, lines => Serde(&item.lines) };
+        found.push_front((source.to_string(), item.id.to_string(), view));
+    }
+    found.truncate(REMEMBERED_MAX);
 }

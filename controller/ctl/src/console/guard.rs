@@ -3,7 +3,7 @@
 use super::{
     access::{self, Decision},
     failure::{Failure, Reply},
-    page::{Console, Mode, Page, Theme, Visitor},
+    page::{Console, Mode, Page, RELOAD_COOKIE, Theme, Visitor},
     session::{COOKIE, Session, matches_secret},
     zone,
 };
@@ -102,7 +102,8 @@ async fn admit(
         .path_and_query()
         .filter(|_| is_read && decision == Decision::Allowed)
         .map(|target| target.as_str().to_owned());
-    let page = Page::new(console.clone(), visitor, theme, here);
+    let reloads = cookies(request.headers(), RELOAD_COOKIE).all(|value| value != "off");
+    let page = Page::new(console.clone(), visitor, theme, reloads, here);
     request.extensions_mut().insert(page.clone());
 
     let routed = async {

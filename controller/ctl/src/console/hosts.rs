@@ -1,17 +1,32 @@
-//! The page that adds a host: it creates a join token and shows the commands to run there.
+//! The list of hosts, and the page that adds one: it creates a join token and shows the commands to run there.
 
-use super::{command::CommandLine, failure::Reply, page::Page};
+use super::{
+    command::CommandLine,
+    failure::{Reply, section},
+    page::Page,
+    paging::Paged,
+};
 use crate::{
     cli::TokenArgs,
     cluster::Cluster,
-    commands::access::token,
+    commands::{access::token, apply, get, status},
     error::{Result, lift_display},
 };
-use axum::Form;
+use axum::{Form, extract::Query};
 use holdfast_core::Name;
 use holdfast_net::client::are_loopback;
 use minijinja::{Value, context, value::Serde};
 use serde::{Deserialize, Serialize};
+
+const PAGE_SIZE: usize = 25;
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Filter {
+    /// Text that the host's name must contain.
+    q: String,
+    page: usize,
+}
 
 /// A checkbox is set if it is not empty.
 #[derive(Default, Serialize, Deserialize)]
@@ -21,6 +36,32 @@ pub(super) struct Fields {
     allow_protect: String,
     ttl: String,
     vault: String,
+}
+
+/// Lists the hosts, the disconnected ones first.
+pub(super) async fn list(page: Page, Query(filter): Query<Filter>) -> Reply {
+    let cluster = page.cluster();
+    let (agents, sources, status) = tokio::join!(
+        get::agents(cluster),
+        apply::sources(cluster),
+        status::fetch_with_certificates(cluster)
+    );
+    let (mut agents, sources, needle) = (agents?, sources?, filter.q.trim().to_lowercase());
+    agents.retain(|agent| agent.name.to_lowercase().contains(&needle));
+    agents.sort_by_key(|agent| agent.connected);
+    let rows = Paged::of(agents, filter.page, PAGE_SIZE).map(|agent| {
+        let prefix = format!("{}/", agent.name);
+        let verdicts = status.iter().flat_map(|status| &status.protection);
+        context! {
+            sources => sources.iter().filter(|source| source.name.agent.as_str() == agent.name).count(),
+            at_risk => verdicts.filter(|found| found.state == "at-risk" && found.source.starts_with(&prefix)).count(),
+            agent => Serde(&agent),
+        }
+    });
+    page.render(
+        "hosts.html",
+        context! { rows => Serde(rows), status => section(status), q => filter.q },
+    )
 }
 
 pub(super) async fn show_form(page: Page) -> Reply {

@@ -14,12 +14,16 @@ use crate::{
 };
 use axum::{
     extract::FromRequestParts,
-    http::request::Parts,
+    http::{HeaderValue, header, request::Parts},
     response::{Html, IntoResponse as _, Redirect, Response},
 };
 use holdfast_net::Fault;
 use minijinja::{Value, context};
 use std::sync::Arc;
+
+/// The cookie that is `off` if the browser's user has turned automatic reloads off. A reload resets the keyboard focus
+/// and the position of a screen reader.
+pub(super) const RELOAD_COOKIE: &str = "holdfast_reload";
 
 /// The state that all requests share while the console runs.
 pub(super) struct Console {
@@ -46,7 +50,8 @@ impl Console {
     /// The error page for a request that was not admitted. It reveals neither the base path nor the cluster.
     pub(super) fn refusal(&self, theme: Theme, failure: &Failure) -> Response {
         let values = context! { theme => theme.name(), failure => failure.view() };
-        error_page(failure, self.templates.render("refused.html", values))
+        let rendered = self.templates.render("refused.html", values);
+        error_page(failure, rendered.map(|page| Html(page.html).into_response()))
     }
 }
 
@@ -94,16 +99,25 @@ pub(super) struct Page {
     pub(super) console: Arc<Console>,
     pub(super) visitor: Visitor,
     theme: Theme,
+    /// Whether pages may reload automatically.
+    reloads: bool,
     /// The request's path and query below the base path, if the request can be repeated safely.
     here: Option<String>,
 }
 
 impl Page {
-    pub(super) fn new(console: Arc<Console>, visitor: Visitor, theme: Theme, here: Option<String>) -> Self {
+    pub(super) fn new(
+        console: Arc<Console>,
+        visitor: Visitor,
+        theme: Theme,
+        reloads: bool,
+        here: Option<String>,
+    ) -> Self {
         Self {
             console,
             visitor,
             theme,
+            reloads,
             here,
         }
     }
@@ -124,16 +138,16 @@ impl Page {
 
     /// Renders a template. Besides `values`, it sees `base` (the prefix of every link), `csrf`, `here` and `now`. It
     /// uses `is_shared`, `can_operate` and `can_audit` to omit the links and buttons that the visitor cannot use. A
-    /// value named `refresh` reloads the page after that many seconds.
+    /// value named `refresh` reloads the page after that many seconds, unless the user has turned that off.
     pub(super) fn render(&self, template: &str, values: Value) -> Reply {
-        Ok(Html(self.html(template, values)?).into_response())
+        Ok(self.html(template, values)?)
     }
 
     /// Renders a form again, with the reason why its input was refused as `failure`.
     pub(super) fn refuse(&self, template: &str, fault: Fault, values: Value) -> Reply {
         let failure = Failure::from(fault);
         let html = self.html(template, context! { failure => failure.view(), ..values })?;
-        Ok((failure.status(), Html(html)).into_response())
+        Ok((failure.status(), html).into_response())
     }
 
     /// Redirects to a path below the base path, such as `/jobs`. The path must already be URL-encoded.
@@ -148,7 +162,7 @@ impl Page {
         )
     }
 
-    fn html(&self, template: &str, values: Value) -> Result<String> {
+    fn html(&self, template: &str, values: Value) -> Result<Response> {
         let (cluster, person) = (self.cluster(), self.visitor.person.as_ref());
         let (program, identity) = match person {
             // The person runs commands with their own configuration directory.
@@ -167,13 +181,21 @@ impl Page {
             here => self.here.clone(),
             now => super::format::now(),
             theme => self.theme.name(),
+            reloads => self.reloads,
             zone => zone::name(&zone::current()),
             program,
             cluster_name => cluster.context.cluster_name.to_string(),
             identity,
             ..values
         };
-        self.console.templates.render(template, values)
+        let rendered = self.console.templates.render(template, values)?;
+        let mut response = Html(rendered.html).into_response();
+        if let Some(seconds) = rendered.refresh_seconds.filter(|_| self.reloads) {
+            response
+                .headers_mut()
+                .insert(header::REFRESH, HeaderValue::from(seconds));
+        }
+        Ok(response)
     }
 }
 
@@ -186,9 +208,9 @@ impl<S: Sync> FromRequestParts<S> for Page {
     }
 }
 
-fn error_page(failure: &Failure, html: Result<String>) -> Response {
+fn error_page(failure: &Failure, html: Result<Response>) -> Response {
     match html {
-        Ok(html) => (failure.status(), Html(html)).into_response(),
+        Ok(html) => (failure.status(), html).into_response(),
         Err(fault) => (failure.status(), fault.message).into_response(),
     }
 }

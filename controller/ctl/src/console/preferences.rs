@@ -1,8 +1,8 @@
-//! A browser's choice of theme and time zone.
+//! A browser's choice of theme, time zone and automatic reloads.
 
 use super::{
     failure::Reply,
-    page::{Page, Theme},
+    page::{Page, RELOAD_COOKIE, Theme},
     zone,
 };
 use crate::error::invalid;
@@ -18,6 +18,7 @@ const COOKIE_LIFETIME_SECONDS: u32 = 365 * 24 * 3600;
 pub(super) struct Choice {
     theme: String,
     zone: String,
+    reload: bool,
     /// The page to return to.
     back: String,
 }
@@ -26,6 +27,11 @@ pub(super) async fn set_theme(page: Page, Form(choice): Form<Choice>) -> Reply {
     let theme =
         Theme::parse(&choice.theme).ok_or_else(|| invalid("The theme must be system, light or dark."))?;
     remember(&page, Theme::COOKIE, theme.name(), &choice.back)
+}
+
+pub(super) async fn set_reload(page: Page, Form(choice): Form<Choice>) -> Reply {
+    let value = if choice.reload { "on" } else { "off" };
+    remember(&page, RELOAD_COOKIE, value, &choice.back)
 }
 
 pub(super) async fn show_zones(page: Page, Query(choice): Query<Choice>) -> Reply {

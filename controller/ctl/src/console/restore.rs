@@ -1,12 +1,15 @@
-//! The restore pages: a form, a preview, and the progress and result of the restore.
+//! The restore pages: a list, a form, a preview, and the progress and result of the restore.
 //!
 //! A preview stores the prepared restore. Starting it sends only the preview's number, so nothing can differ from what was shown.
 
+mod check;
 mod execute;
 mod fields;
 mod form;
+mod list;
 mod preview;
 mod runs;
+mod targets;
 mod task;
 
 pub(super) use execute::stop;
@@ -24,6 +27,7 @@ use std::sync::Arc;
 
 pub(super) fn routes(runs: Arc<Runs>) -> Router {
     Router::new()
+        .route("/restores", get(list::show))
         .route("/restore", get(show_form))
         .route("/restore/preview", post(create_preview))
         .route("/restore/{id}", get(show))
@@ -32,16 +36,14 @@ pub(super) fn routes(runs: Arc<Runs>) -> Router {
         .with_state(runs)
 }
 
-async fn show_form(page: Page, State(runs): State<Arc<Runs>>, Query(fields): Query<Fields>) -> Reply {
+async fn show_form(page: Page, Query(fields): Query<Fields>) -> Reply {
     let values = form::view(&page.cluster().for_request(), fields).await?;
-    page.render(
-        "restore_form.html",
-        context! { recent => runs.started(), ..values },
-    )
+    page.render("restore_form.html", values)
 }
 
 async fn create_preview(page: Page, State(runs): State<Arc<Runs>>, Form(fields): Form<Fields>) -> Reply {
-    match Box::pin(preview::create(&page.cluster().for_request(), &fields)).await {
+    let completed = fields.clone().with_proposed_target();
+    match Box::pin(preview::create(&page.cluster().for_request(), &completed)).await {
         Ok(preview) => page.redirect(&format!("/restore/{}", runs.add(preview))),
         // The form is shown again with the user's input.
         Err(fault) => {

@@ -12,6 +12,7 @@ mod schema;
 use super::{
     failure::{Reply, section},
     page::Page,
+    schedule,
 };
 use crate::commands::{apply, stores};
 use axum::{
@@ -22,7 +23,7 @@ use axum::{
 use drafts::Drafts;
 use form::Input;
 use holdfast_net::Fault;
-use minijinja::context;
+use minijinja::{Value, context, value::Serde};
 use objects::Kind;
 use std::sync::Arc;
 
@@ -41,6 +42,12 @@ pub(super) fn routes() -> Router {
 
 async fn list(page: Page) -> Reply {
     let (policies, stores) = tokio::join!(apply::policies(page.cluster()), stores::list(page.cluster()));
+    let policies = policies.map(|rows| {
+        let described = rows
+            .iter()
+            .map(|row| context! { policy => Serde(row), words => schedule::of_row(row) });
+        described.collect::<Value>()
+    });
     page.render(
         "settings.html",
         context! { policies => section(policies), stores => section(stores) },

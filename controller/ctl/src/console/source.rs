@@ -9,7 +9,7 @@ use super::{
     kind,
     page::Page,
     paging::Paged,
-    query,
+    query, schedule,
     timeline::{self, Archive, Timeline},
 };
 use crate::{
@@ -49,11 +49,11 @@ pub(super) async fn show(page: Page, Query(selection): Query<Selection>) -> Repl
     // The search needs vault keys.
     let event_days = if page.is_shared() { 0 } else { selection.events };
     // Only the snapshots are required. If another request fails, its section of the page shows the error.
-    let (snapshots, status, recent_jobs, schedule, retention, policies, journal, events) = tokio::join!(
+    let (snapshots, status, recent_jobs, next_runs, retention, policies, journal, events) = tokio::join!(
         cluster.snapshots(Some(name), false),
         status::fetch_with_certificates(cluster),
         query::recent_jobs(cluster, Some(name), history_start, history::PAGES_MAX),
-        schedule(cluster, name),
+        next_runs(cluster, name),
         retention_plan(cluster, name),
         policies(cluster),
         journal_coverage(cluster, &source),
@@ -96,6 +96,11 @@ pub(super) async fn show(page: Page, Query(selection): Query<Selection>) -> Repl
             .collect();
         Value::from(Serde(Bars::new(&values, show)))
     };
+    let policy_words = source
+        .policy
+        .as_ref()
+        .zip(policies.as_ref().ok())
+        .and_then(|(name, rows)| schedule::find(rows, name.as_str()));
     let decisions = retention.as_deref().unwrap_or_default();
     let rows = Paged::of(snapshots.iter().collect(), selection.page, PAGE_SIZE).map(|row: &SnapshotRow| {
         context! {
@@ -122,11 +127,12 @@ pub(super) async fn show(page: Page, Query(selection): Query<Selection>) -> Repl
         expiring => section(retention.map(|decisions| decisions.iter().filter(|decision| decision.goes).count())),
         events => section(events),
         event_days,
-        schedule => section(schedule),
+        schedule => section(next_runs),
+        policy_words,
         policies => section(policies),
-        // The template needs only the errors of these two requests.
+        // The template needs only the error of this request.
         archived => section(journal.map(drop)),
-        status => section(status.map(drop)),
+        status => section(status),
     };
     page.render("source.html", values)
 }
@@ -179,7 +185,7 @@ fn duration(snapshot: &SnapshotRow) -> Option<u64> {
         .checked_sub(format::millis(snapshot.started_at.as_deref()?)?)
 }
 
-async fn schedule(cluster: &Cluster, source: &SourceRef) -> Result<Option<ScheduleRow>> {
+async fn next_runs(cluster: &Cluster, source: &SourceRef) -> Result<Option<ScheduleRow>> {
     let request = v1::ListScheduleRequest {
         source: Some(wire_source(source)),
         runs: 1,

@@ -15,11 +15,14 @@ const TEMPLATES: &[(&str, &str)] = embedded![
     "base.html",
     "cluster.html",
     "change.html",
+    "channel_form.html",
+    "channels.html",
     "discovery.html",
     "settings.html",
     "settings_form.html",
     "forms.html",
     "host.html",
+    "hosts.html",
     "zone.html",
     "job.html",
     "jobs.html",
@@ -35,6 +38,7 @@ const TEMPLATES: &[(&str, &str)] = embedded![
     "files_ui.html",
     "restore.html",
     "restore_form.html",
+    "restores.html",
     "search.html",
     "versions.html",
     "plan.html",
@@ -47,6 +51,12 @@ const TEMPLATES: &[(&str, &str)] = embedded![
 pub(super) struct Templates {
     environment: Environment<'static>,
     pub(super) stylesheet: String,
+}
+
+pub(super) struct Rendered {
+    pub(super) html: String,
+    /// The value `refresh`, which the handler or the template has set.
+    pub(super) refresh_seconds: Option<u64>,
 }
 
 impl Templates {
@@ -73,9 +83,14 @@ impl Templates {
         })
     }
 
-    pub(super) fn render(&self, name: &str, values: Value) -> Result<String> {
+    pub(super) fn render(&self, name: &str, values: Value) -> Result<Rendered> {
         let template = self.environment.get_template(name).map_err(template_fault)?;
-        template.render(values).map_err(template_fault)
+        let captured = template.render_captured(values).map_err(template_fault)?;
+        let refresh = captured.state().lookup("refresh");
+        Ok(Rendered {
+            refresh_seconds: refresh.and_then(|seconds| u64::try_from(seconds).ok()),
+            html: captured.into_output(),
+        })
     }
 }
 

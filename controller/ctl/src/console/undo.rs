@@ -7,7 +7,7 @@ mod runs;
 
 pub(super) use runs::Runs;
 
-use super::{command::CommandLine, failure::Reply, page::Page};
+use super::{command::CommandLine, events, failure::Reply, page::Page};
 use crate::{
     cli::UndoArgs,
     error::{Result, invalid, lift_display},
@@ -77,7 +77,8 @@ impl Fields {
             .map(|other| &other.restore.console)
             .filter_map(|console| console.address.filter(|_| console.undoes_events))
             .collect();
-        Ok(context! { kind, address => addresses.join(" or "), fields => Serde(self) })
+        let event = events::describe(&self.source, &self.event);
+        Ok(context! { kind, event, address => addresses.join(" or "), fields => Serde(self) })
     }
 }
 

@@ -1,6 +1,7 @@
 //! The web console: its guards and pages over HTTP, its use in a real browser, and its speed.
 
 mod browser;
+mod daily;
 mod files;
 mod guards;
 mod kinds;

@@ -161,7 +161,7 @@ fn a_listed_kind_is_configured_and_restored_in_the_console() {
         let _ = console.post(&format!("{address}/start"), &[]).expect(303);
         let result = wait::until("the end of the restore", || {
             let page = console.get(address).expect(200);
-            (!page.html().contains("http-equiv=\"refresh\"")).then_some(page)
+            (!page.reloads()).then_some(page)
         });
         let _ = result.shows(&["Restore succeeded"]);
         assert_eq!(take_restored(&cluster), expected);

@@ -1,5 +1,6 @@
 //! `holdfast-agent protect`. Every command selects its server, because other tests run servers on the same machine.
 
+mod console;
 mod files;
 mod postgres;
 mod reconcile;

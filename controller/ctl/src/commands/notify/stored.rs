@@ -14,9 +14,10 @@ use holdfast_proto::v1;
 use serde::Serialize;
 use serde_json::json;
 use std::path::Path;
+use zeroize::Zeroizing;
 
 #[derive(Serialize)]
-struct ChannelRow {
+pub(crate) struct ChannelRow {
     name: String,
     destination: String,
     /// `cluster` or `controller.toml`.
@@ -43,18 +44,12 @@ pub(super) async fn list(cluster: &Cluster, format: Format) -> Result<()> {
 
 pub(super) async fn add(cluster: &Cluster, args: &AddChannelArgs) -> Result<()> {
     let mut request = preview_request(args)?;
-    let mut response = cluster
-        .call(Control::put_channel, &request)
-        .await
-        .map_err(name_options)?;
+    let mut response = put(cluster, &request).await?;
     let warnings = Vec::from_iter((response.changed && !response.created).then_some(CHANNEL_REPLACED));
     warn(&args.name, &warnings);
     if !args.change.dry_run {
         request.dry_run = false;
-        response = cluster
-            .call(Control::put_channel, &request)
-            .await
-            .map_err(name_options)?;
+        response = put(cluster, &request).await?;
     }
     report(
         &args.name,
@@ -72,25 +67,67 @@ pub(super) async fn add(cluster: &Cluster, args: &AddChannelArgs) -> Result<()> 
 }
 
 pub(super) async fn remove(cluster: &Cluster, name: &Name, args: ChangeArgs) -> Result<()> {
-    let mut request = v1::DeleteChannelRequest {
-        request_id: request_id(),
-        name: name.to_string(),
-        dry_run: true,
-    };
-    cluster.call(Control::delete_channel, &request).await?;
-    let mut warnings = vec![CHANNEL_REMOVED];
-    if rows(cluster).await?.len() == 1 {
-        warnings.push("it is the only channel, so nobody is notified of failures");
-    }
+    let warnings = check_removal(cluster, name).await?;
     warn(name, &warnings);
     if !args.dry_run {
-        request.dry_run = false;
-        cluster.call(Control::delete_channel, &request).await?;
+        delete(cluster, name, false).await?;
     }
     report(name, "deleted", &warnings, args)
 }
 
-async fn rows(cluster: &Cluster) -> Result<Vec<ChannelRow>> {
+/// Checks that a channel can be removed, and returns the warnings about that.
+pub(crate) async fn check_removal(cluster: &Cluster, name: &Name) -> Result<Vec<&'static str>> {
+    delete(cluster, name, true).await?;
+    let mut warnings = vec![CHANNEL_REMOVED];
+    if rows(cluster).await?.len() == 1 {
+        warnings.push("it is the only channel, so nobody is notified of failures");
+    }
+    Ok(warnings)
+}
+
+pub(crate) async fn delete(cluster: &Cluster, name: &Name, dry_run: bool) -> Result<()> {
+    let request = v1::DeleteChannelRequest {
+        request_id: request_id(),
+        name: name.to_string(),
+        dry_run,
+    };
+    cluster.call(Control::delete_channel, &request).await?;
+    Ok(())
+}
+
+/// Except in a dry run, the controller sends a test message, and stores the channel only if it is accepted.
+pub(crate) async fn put(
+    cluster: &Cluster,
+    request: &v1::PutChannelRequest,
+) -> Result<v1::PutChannelResponse> {
+    cluster
+        .call(Control::put_channel, request)
+        .await
+        .map_err(name_options)
+}
+
+/// Builds the request that stores a channel. `url` is ignored for mail, and `secret` may be empty.
+pub(crate) fn put_request(args: &AddChannelArgs, url: &str, secret: &str) -> v1::PutChannelRequest {
+    let mut given = if args.email.is_empty() {
+        let method = if args.ping { "ping" } else { "webhook" };
+        json!({method: {"style": args.webhook, "url": url.trim(), "chat": args.chat}})
+    } else {
+        json!({"email": {"to": args.email, "server": args.server, "from": args.from, "user": args.user, "tls": args.tls}})
+    };
+    given["min_severity"] = json!(args.min_severity);
+    let mut settings = json!({});
+    set_given(&mut settings, given);
+    v1::PutChannelRequest {
+        request_id: request_id(),
+        name: args.name.to_string(),
+        settings: settings.to_string(),
+        secret: secret.to_owned(),
+        replace: args.replace,
+        dry_run: false,
+    }
+}
+
+pub(crate) async fn rows(cluster: &Cluster) -> Result<Vec<ChannelRow>> {
     let response = cluster
         .call(Control::list_channels, &v1::ListChannelsRequest {})
         .await?;
@@ -138,28 +175,19 @@ fn preview_request(args: &AddChannelArgs) -> Result<v1::PutChannelRequest> {
             "only one of --url-file and --secret-file can read standard input",
         ));
     }
-    let mut given = if args.email.is_empty() {
-        let url = prompt::secret("URL", "--url-file", url_file)?;
-        let method = if args.ping { "ping" } else { "webhook" };
-        json!({method: {"style": args.webhook, "url": url.trim(), "chat": args.chat}})
+    let url = if args.email.is_empty() {
+        prompt::secret("URL", "--url-file", url_file)?
     } else {
-        json!({"email": {"to": args.email, "server": args.server, "from": args.from, "user": args.user, "tls": args.tls}})
+        Zeroizing::default()
     };
-    given["min_severity"] = json!(args.min_severity);
-    let mut settings = json!({});
-    set_given(&mut settings, given);
     let secret = match (&args.user, secret_file) {
-        (None, None) => String::new(),
-        (Some(_), _) => prompt::secret("password", "--secret-file", secret_file)?.to_string(),
-        (None, Some(_)) => prompt::secret("token or key", "--secret-file", secret_file)?.to_string(),
+        (None, None) => Zeroizing::default(),
+        (Some(_), _) => prompt::secret("password", "--secret-file", secret_file)?,
+        (None, Some(_)) => prompt::secret("token or key", "--secret-file", secret_file)?,
     };
     Ok(v1::PutChannelRequest {
-        request_id: request_id(),
-        name: args.name.to_string(),
-        settings: settings.to_string(),
-        secret,
-        replace: args.replace,
         dry_run: true,
+        ..put_request(args, &url, &secret)
     })
 }
 

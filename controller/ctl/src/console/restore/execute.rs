@@ -246,12 +246,9 @@ async fn job_view(cluster: &Cluster, id: JobId) -> Result<Value> {
         .map(JobRow::try_from)
         .transpose()?
         .filter(|row| row.id == id);
-    let mut row = row.ok_or_else(|| unavailable(format!("the controller did not report job {id}")))?;
+    let row = row.ok_or_else(|| unavailable(format!("the controller did not report job {id}")))?;
     if row.is_over() {
-        // This finding is a bare time for recovery plans. The result already reports where the replay ended.
-        row.findings
-            .retain(|finding| finding.what != RecoveryPoint::FINDING);
-        return Ok(result_view(Description::of_job(&row)));
+        return Ok(result_view(describe_job(row)));
     }
     let phase = match (row.state.as_str(), update.phase.as_str()) {
         (job_state::QUEUED | job_state::OFFERED, _) => "waiting for the agent",
@@ -264,6 +261,14 @@ async fn job_view(cluster: &Cluster, id: JobId) -> Result<Value> {
         update.bytes_done,
         update.bytes_total,
     ))
+}
+
+/// Describes a restore job that has ended.
+pub(super) fn describe_job(mut row: JobRow) -> Description {
+    // This finding is a bare time for recovery plans. The result already reports where the replay ended.
+    row.findings
+        .retain(|finding| finding.what != RecoveryPoint::FINDING);
+    Description::of_job(&row)
 }
 
 fn progress_view(phase: &str, files: u64, bytes: u64, total: u64) -> Value {

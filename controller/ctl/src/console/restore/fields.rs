@@ -26,6 +26,9 @@ pub(super) struct Fields {
     /// Empty for this machine.
     pub(super) agent: String,
     pub(super) to: String,
+    /// The targets for an empty `to` on this machine and on an agent's host.
+    proposed_local: String,
+    proposed_agent: String,
     pub(super) into: String,
     /// `direct` restores the selected path directly into the target, without its parent directories. `original`
     /// restores it to the same path as in the snapshot.
@@ -39,7 +42,7 @@ pub(super) struct Fields {
     pub(super) until: String,
     pub(super) at: String,
     /// The event before which a replay ends. It takes the place of `until`.
-    before: String,
+    pub(super) before: String,
     /// The time zone that the form named for `at`.
     pub(super) zone: String,
     accept_loss: String,
@@ -82,6 +85,19 @@ pub(super) enum Target {
 }
 
 impl Fields {
+    /// Fills an empty target directory with the form's proposal for the chosen host.
+    pub(super) fn with_proposed_target(mut self) -> Self {
+        if self.to.is_empty() {
+            let proposed = if self.agent.is_empty() {
+                &self.proposed_local
+            } else {
+                &self.proposed_agent
+            };
+            self.to.clone_from(proposed);
+        }
+        self
+    }
+
     /// The selected path, unless the whole snapshot is selected.
     pub(super) fn path(&self) -> Option<Vec<u8>> {
         Some(decode_path(&self.path)).filter(|path| path != b"/")

@@ -2,10 +2,12 @@
 
 use super::{
     super::{
+        events,
         files::location::{self, address},
         kind::{log_traits, rules, traits},
     },
     fields::{Fields, UNCHOSEN},
+    targets,
 };
 use crate::{
     cluster::Cluster,
@@ -33,7 +35,13 @@ pub(super) async fn has_stream(snapshot: &Snapshot) -> bool {
 pub(super) async fn view(cluster: &Cluster, mut fields: Fields) -> Result<Value> {
     let address = address(&fields.source, &fields.snapshot)?;
     let source = &address.source;
-    let common = context! { source => source.to_string(), this_host => this_host(), unchosen => UNCHOSEN };
+    let common = context! {
+        source => source.to_string(),
+        this_host => this_host(),
+        unchosen => UNCHOSEN,
+        proposed => targets::propose(source),
+        event => events::describe(&fields.source, &fields.before),
+    };
     if is_log_source(cluster, source).await {
         return Ok(context! { traits => log_traits(), fields => Serde(&fields), ..common });
     }
@@ -51,6 +59,8 @@ pub(super) async fn view(cluster: &Cluster, mut fields: Fields) -> Result<Value>
     let backup = if as_files { None } else { backup.map_err(lift)? };
     let has_stream = has_stream(&snapshot).await;
     let modes = match stored_kind {
+        // A user who selects a file or directory usually wants it back where it was.
+        FILES if path.is_some() => vec!["original", "directory"],
         FILES => vec!["directory", "original"],
         _ if path.is_some() => vec![FILES],
         _ => modes(rules(stored_kind), has_stream),
@@ -120,6 +130,7 @@ pub(super) async fn view(cluster: &Cluster, mut fields: Fields) -> Result<Value>
         kind,
         traits => traits(rules),
         modes => Serde(&modes),
+        in_place => (is_original && kind == FILES).then(|| targets::in_place(&snapshot, source, &fields.to)),
         is_into,
         is_uncertain,
         snapshot_host => shown(&snapshot.root().sealed.hostname),

@@ -1,9 +1,11 @@
 //! Builds the preview of a restore: its restore plan, warnings and equivalent command. Nothing is written.
 
 use super::{
-    super::files::location::address,
+    super::{events, files::location::address},
+    check::{self, Check},
     fields::{Fields, Target},
     form::has_stream,
+    targets,
     task::{Task, restore_logs},
 };
 use crate::{
@@ -26,6 +28,7 @@ use holdfast_client::{
     Notices,
     restore::{LocalRestore, Prepared, Work, recovery_spec, refuse_rollback, with_spool_hint},
 };
+use holdfast_core::JobId;
 use holdfast_proto::v1;
 use holdfast_repo::EntryKind;
 use holdfast_restore::{
@@ -46,6 +49,8 @@ pub(super) struct Preview {
     pub(super) args: RestoreArgs,
     /// The directory or server that receives the data.
     pub(super) destination: String,
+    /// The dry run with which an agent checked the target.
+    pub(super) check_job: Option<JobId>,
     /// The template values.
     pub(super) view: Value,
 }
@@ -53,6 +58,7 @@ pub(super) struct Preview {
 pub(super) async fn create(cluster: &Cluster, fields: &Fields) -> Result<Preview> {
     let (mut address, mut target) = (address(&fields.source, &fields.snapshot)?, fields.target()?);
     let mut args: RestoreArgs = fields.command(&address, &target)?.parse()?;
+    let mut in_place = None;
     let (task, values) = if logs::is_log_source(cluster, &address.source).await {
         check_logs(cluster, &address, &args).await?
     } else {
@@ -72,7 +78,15 @@ pub(super) async fn create(cluster: &Cluster, fields: &Fields) -> Result<Preview
             Target::Implied => Target::Latest,
             given => given,
         };
+        if fields.mode == "original" {
+            in_place = Some(targets::in_place(&planned.snapshot, &address.source, &fields.to));
+        }
         check_snapshot(planned, fields.path(), &args, &cluster.notices).await?
+    };
+    let check = if task.is_local() || args.files.dry_run {
+        Check::default()
+    } else {
+        check::run(cluster, &task, fields, &address).await
     };
     let destination = args
         .server
@@ -90,12 +104,16 @@ pub(super) async fn create(cluster: &Cluster, fields: &Fields) -> Result<Preview
         this_host => this_host(),
         notices => Serde(cluster.notices.recorded()),
         fields => Serde(fields),
+        event => events::describe(&fields.source, &fields.before),
+        check => check.view,
+        in_place,
         ..values
     };
     Ok(Preview {
         args,
         task,
         destination,
+        check_job: check.job,
         view,
     })
 }
@@ -214,7 +232,7 @@ async fn check_files(
     notices: &Notices,
 ) -> Result<(Task, Value)> {
     let (plan, files) = (&prepared.plan, &args.files);
-    // A local restore is checked with a dry run. For a restore on an agent, only the archived WAL can be checked here.
+    // A local restore is checked with a dry run. For a restore on an agent, the archived WAL is checked here.
     let checked = match &prepared.work {
         Work::Local(restore) => dry_run(restore).await,
         Work::Agent(_) => {
@@ -233,9 +251,7 @@ async fn check_files(
     if files.in_place && plan.is_postgres {
         notices.warn("an existing cluster in the target directory will be replaced".into());
     } else if files.in_place && plan.agent.is_some() && !files.only_missing && !files.dry_run {
-        notices.warn(
-            "existing files on the agent's host will be replaced, and this preview cannot list them; a dry run does".into(),
-        );
+        notices.warn("existing files on the agent's host will be replaced".into());
     }
     let kind = if plan.is_postgres { "postgres" } else { "files" };
     Ok((

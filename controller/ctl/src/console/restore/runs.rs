@@ -51,6 +51,7 @@ pub(super) struct Controls {
 
 struct Run {
     preview: Value,
+    check_job: Option<JobId>,
     state: State,
 }
 
@@ -66,6 +67,7 @@ impl Runs {
             id,
             Run {
                 preview: preview.view.clone(),
+                check_job: preview.check_job,
                 state: State::Previewed(Arc::new(preview), Instant::now()),
             },
         );
@@ -116,7 +118,7 @@ impl Runs {
             true if is_busy => {
                 return conflict(
                     "Another restore to this machine is running.",
-                    "Start this one after it has finished. The restore form lists it.",
+                    "Start this one after it has finished. The Restores page lists it.",
                 );
             }
             true => State::Running(controls.clone()),
@@ -139,18 +141,27 @@ impl Runs {
         }
     }
 
+    /// The dry runs of the previews. A job's record does not distinguish them from restores.
+    pub(super) fn check_jobs(&self) -> Vec<JobId> {
+        self.0.lock().values().filter_map(|run| run.check_job).collect()
+    }
+
     /// The template values of the runs that were started, newest first.
     pub(super) fn started(&self) -> Value {
         let runs = self.0.lock();
         let started = runs.iter().rev().filter_map(|(id, run)| {
-            let state = match run.state {
+            let mut outcome = None;
+            let state = match &run.state {
                 State::Previewed(..) | State::Expired => return None,
                 State::Running(_) => "Running",
                 State::NeedsApproval(..) => "Needs approval",
                 State::Submitting | State::Submitted(_) => "Sent to the agent",
-                State::Finished(_) => "Ended",
+                State::Finished(values) => {
+                    outcome = Some(values.clone());
+                    "Ended"
+                }
             };
-            Some(context! { id => *id, state, preview => run.preview.clone() })
+            Some(context! { id => *id, state, outcome, preview => run.preview.clone() })
         });
         started.collect()
     }

@@ -1,12 +1,16 @@
 //! The input of a settings form, and its conversion from and to a document.
 
 use super::{
+    super::schedule,
     objects::{self, Kind, Object},
     schema,
 };
 use crate::{
     cluster::Cluster,
-    commands::{apply::BucketCredentials, get},
+    commands::{
+        apply::{self, BucketCredentials},
+        get,
+    },
     error::{Result, conflict, lift_display, not_found},
 };
 use minijinja::{Value, context, value::Serde};
@@ -180,7 +184,12 @@ impl Input {
                 context! { sites => Serde(sites) }
             }
         };
-        context! { kind => Serde(kind), fields => self.public(), ..choices }
+        let policies = match kind {
+            Kind::Policy => apply::policies(cluster).await.unwrap_or_default(),
+            Kind::Source | Kind::Store => Vec::new(),
+        };
+        let policy_words = schedule::find(&policies, self.get("edit"));
+        context! { kind => Serde(kind), fields => self.public(), policy_words, ..choices }
     }
 }
 

@@ -1,7 +1,10 @@
 //! Builds the preview of a change: its diffs, warnings and equivalent commands. Nothing is applied.
 
 use super::{
-    super::command::{CommandLine, program},
+    super::{
+        command::{CommandLine, program},
+        schedule,
+    },
     form::Input,
     objects::{self, Kind},
 };
@@ -77,7 +80,12 @@ pub(super) async fn create(cluster: &Cluster, kind: Kind, input: &Input) -> Resu
         program(cluster),
         documents.join("---\n")
     ));
+    let policy_words = match set.documents.first() {
+        Some(Document::Policy(policy)) => Some(schedule::of_edited(cluster, policy).await),
+        _ => None,
+    };
     let view = context! {
+        policy_words,
         kind => Serde(kind),
         name => name.clone(),
         fields => input.public(),

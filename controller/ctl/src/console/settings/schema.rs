@@ -12,6 +12,7 @@ pub(super) struct Setting(pub(super) String, Input);
 const POLICY: &[(&str, Input)] = &[
     ("schedule", Text),
     ("time_zone", Text),
+    ("spread", Text),
     ("window", Text),
     ("test_restore", Text),
     ("sites", Words),

@@ -1,5 +1,7 @@
-//! The console in headless Chromium. With `HOLDFAST_SCREENSHOTS=DIR`, these tests save every page in both themes.
+//! The console in headless Chromium. With `HOLDFAST_SCREENSHOTS=DIR`, these tests save every page in both themes and
+//! at the width of a phone.
 
+mod daily;
 mod first_day;
 mod monitor;
 mod plans;

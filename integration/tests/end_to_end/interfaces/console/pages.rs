@@ -30,13 +30,9 @@ fn pages_show_the_state_of_the_cluster_and_never_an_outdated_one() {
     back_up(&cluster, &console, "web1/lost", "failed");
     problems_come_first(&console);
     a_job_can_be_cancelled(&cluster, &console);
-    let _ = page(&console, "/cluster").shows(&[
-        "ctl1 primary",
-        "Leader",
-        "No secondary store",
-        "web1 Connected",
-        "Root CA",
-    ]);
+    let _ = page(&console, "/cluster").shows(&["ctl1 primary", "Leader", "No secondary store", "Root CA"]);
+    let _ = page(&console, "/hosts").shows(&["web1 Connected 2 sources 1 at risk"]);
+    let _ = page(&console, "/hosts?q=mail").shows(&["No host matches"]);
     let _ = page(&console, "/audit").shows(&["admin/admin", "web1/good"]);
 
     everything_becomes_protected(&cluster, &console);
@@ -92,14 +88,12 @@ fn back_up(cluster: &Cluster, console: &Console, source: &str, outcome: &str) {
             .to_lowercase()
             .contains(&format!("backup of {source} {outcome}"))
     );
-    assert!(
-        !response.html().contains("http-equiv"),
-        "a finished job's page reloads itself"
-    );
+    assert!(!response.reloads(), "a finished job's page reloads itself");
 }
 
 fn problems_come_first(console: &Console) {
     let overview = page(console, "/").shows(&["1 problem needs attention", "0 of 2", MISSING]);
+    let overview = overview.shows(&["Backup failed web1/lost: ", "Next: mount its disk"]);
     let text = overview.text();
     let lost_position = text.find("web1/lost Files · 0 snapshots At risk");
     let good_position = text.find("web1/good Files · 1 snapshot Manual");
@@ -118,8 +112,11 @@ fn problems_come_first(console: &Console) {
     assert_eq!(listed("/?q=GOOD&page=99"), ["web1/good"]);
     assert_eq!(listed("/jobs?problems=true"), ["web1/lost"]);
     let _ = page(console, "/?state=protected").shows(&["No source matches"]);
-    let _ =
-        page(console, "/source?source=web1/lost").shows(&["This source is at risk", "Recovery point None"]);
+    let _ = page(console, "/source?source=web1/lost").shows(&[
+        "This source is at risk Backup failed",
+        "Details",
+        "Recovery point None",
+    ]);
     let _ = page(console, "/source?source=web1/good").shows(&["Timeline", "Complete 7 B", "No policy"]);
 }
 
@@ -139,8 +136,8 @@ fn a_job_can_be_cancelled(cluster: &Cluster, console: &Console) {
     let id = start_backup(console, "web1/good");
     cluster.wait_for_job(&id, "running", |job| job["state"] == "running");
     let jobs = page(console, "/jobs").shows(&["web1/good Running"]);
-    assert!(jobs.html().contains("<progress") && jobs.html().contains("http-equiv=\"refresh\""));
-    assert!(!page(console, "/jobs?paused=true").html().contains("http-equiv"));
+    assert!(jobs.html().contains("<progress") && jobs.reloads());
+    assert!(!page(console, "/jobs?paused=true").reloads());
     let _ = console.post("/backup", &[("source", "web1/good")]).expect(409);
 
     let cancelled = console.post("/job/cancel", &[("id", &jobs.field("id"))]);
@@ -177,6 +174,7 @@ fn everything_becomes_protected(cluster: &Cluster, console: &Console) {
             .contains("everything is protected")
             .then_some(())
     });
+    let _ = page(console, "/source?source=web1/good").shows(&["policy rare: 0 0 29 2 * (UTC)"]);
     let _ = page(console, "/").shows(&[
         "Everything is protected, but 1 of 1 source is untested",
         "snapshots Protected",

@@ -97,10 +97,6 @@ fn follow_link(console: &Console, from: &Response, part: &str) -> Response {
     page(console, &link(console, from, part))
 }
 
-fn reloads_itself(response: &Response) -> bool {
-    response.html().contains("http-equiv=\"refresh\"")
-}
-
 fn a_report_can_be_read_and_downloaded(cluster: &Cluster, console: &Console) {
     let _ = cluster.ctl(["plan", "drill", "shop"]).ok();
     let plans = page(console, "/plans").shows(&["Never Passed"]);
@@ -155,7 +151,7 @@ fn a_run_is_followed_to_its_end(cluster: &Cluster, console: &Console) {
         "start Not started",
         &format!("holdfastctl plan approve {id}"),
     ]);
-    assert!(reloads_itself(&run) && !reloads_itself(&follow_link(console, &run, "paused=true")));
+    assert!(run.reloads() && !follow_link(console, &run, "paused=true").reloads());
     let _ = follow_link(console, &run, "/job?").shows(&["Restore of shop1/uploads Succeeded"]);
 
     fs::write(cluster.dir().join("hold"), "").unwrap();
@@ -163,9 +159,10 @@ fn a_run_is_followed_to_its_end(cluster: &Cluster, console: &Console) {
     let run = wait::until("the command's progress", || {
         Some(page(console, &path)).filter(|run| run.html().contains("<progress"))
     });
-    assert!(reloads_itself(
-        &run.shows(&["Recovery of shop Running", "start Running"])
-    ));
+    assert!(
+        run.shows(&["Recovery of shop Running", "start Running"])
+            .reloads()
+    );
     fs::remove_file(cluster.dir().join("hold")).unwrap();
     wait_for_run(cluster, "stopped");
     let run = page(console, &path).shows(&[
@@ -174,7 +171,7 @@ fn a_run_is_followed_to_its_end(cluster: &Cluster, console: &Console) {
         "status 3",
         &format!("holdfastctl plan resume {id} --skip start"),
     ]);
-    assert!(reloads_itself(&run));
+    assert!(run.reloads());
     // A command's job belongs to no source.
     let jobs = page(console, "/jobs").links();
     assert!(
@@ -184,6 +181,6 @@ fn a_run_is_followed_to_its_end(cluster: &Cluster, console: &Console) {
 
     let _ = cluster.ctl(["plan", "resume", &id, "--skip", "start"]).ok();
     let run = page(console, &path).shows(&["Recovery of shop Succeeded", "start Skipped", "Target 1 h Met"]);
-    assert!(!reloads_itself(&run));
+    assert!(!run.reloads());
     assert!(!page(console, "/plans").text().contains("Unfinished runs"));
 }

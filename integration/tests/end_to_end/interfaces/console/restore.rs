@@ -27,7 +27,7 @@ pub(super) fn start_and_wait(console: &Console, address: &str) -> Response {
 fn wait_until_finished(console: &Console, address: &str) -> Response {
     wait::until("the end of the restore", || {
         let page = console.get(address).expect(200);
-        (!page.html().contains("http-equiv=\"refresh\"")).then_some(page)
+        (!page.reloads()).then_some(page)
     })
 }
 
@@ -154,8 +154,13 @@ fn files_are_restored_exactly_as_previewed() {
         .shows(&["Restore succeeded", "Show job"]);
     assert_eq!(read(&on_agent.join("a")), "the second");
     let outside = cluster.dir().join("outside");
-    let _ = start_and_wait(&console, &preview_docs(&outside, &[agent]).0)
-        .shows(&["Restore failed", "Not permitted"]);
+    let (address, page) = preview_docs(&outside, &[agent]);
+    let _ = page.shows(&[
+        "Host web1 refuses this restore",
+        "restore_targets",
+        "Start anyway",
+    ]);
+    let _ = start_and_wait(&console, &address).shows(&["Restore failed", "Not permitted"]);
     assert!(!outside.exists());
     users_need_keys_rights_and_approval(&cluster, &root);
     let (address, _) = preview_docs(&on_agent, &[agent, ("existing", "replace"), ("dry_run", "on")]);
@@ -284,6 +289,7 @@ fn postgres_is_recovered_to_a_chosen_time() {
     let _ = preview_with(&[("until", "latest"), ("agent", "db1")]).1.shows(&[
         "on timeline 1",
         "--agent db1",
+        "Host db1 refuses this restore",
         "--latest",
     ]);
     let (address, page) = preview_with(&[

@@ -17,11 +17,13 @@ fn pages_follow_the_role_and_a_second_person_approves() {
     let viewer = Console::start_for_new_user(&cluster, "vera", &["--role", "viewer", "--vault", "web1"]);
     let second = Console::start_for_new_user(&cluster, "bob", &["--role", "admin"]);
 
-    for path in ["/", "/source?source=web1/data", "/jobs", "/cluster"] {
+    for path in ["/", "/source?source=web1/data", "/jobs", "/hosts", "/restores"] {
         let response = viewer.get(path).expect(200).shows(&["web1"]);
         assert!(!response.html().contains("hidden1"), "{path}");
     }
-    let _ = viewer.get("/cluster").shows(&["Background tasks Not permitted"]);
+    let infrastructure = viewer.get("/cluster").shows(&["Background tasks Not permitted"]);
+    assert!(!infrastructure.html().contains("hidden1"));
+    let _ = viewer.get("/channels").expect(403).shows(&["Not permitted"]);
     let _ = viewer.get("/source?source=hidden1/data").expect(404);
     let _ = viewer.get("/audit").expect(403).shows(&["Not permitted"]);
     let _ = viewer

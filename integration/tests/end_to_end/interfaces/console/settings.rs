@@ -129,7 +129,7 @@ fn a_bucket_is_added_without_showing_its_key(cluster: &Cluster, console: &Consol
 }
 
 fn an_unedited_form_changes_nothing(cluster: &Cluster, console: &Console) {
-    let policy = "schedule: 0 0 29 2 *\ntime_zone: UTC\nwindow: 22:00-06:00\ntest_restore: '@yearly'\nsites: [cloud]\nnotify: []\n\
+    let policy = "schedule: 0 0 29 2 *\ntime_zone: UTC\nspread: 10m\nwindow: 22:00-06:00\ntest_restore: '@yearly'\nsites: [cloud]\nnotify: []\n\
         keep: {last: 1, hourly: 2, daily: 3, weekly: 4, monthly: 5, yearly: 6, within: 7d, recovery: 2d, at_least: 2}";
     for (kind, name, settings) in [
         ("Policy", "rare", policy),

@@ -94,10 +94,10 @@ fn people_act_by_their_groups_and_are_named_in_the_audit_log() {
     );
     let _ = cluster.ctl(["audit", "verify"]).ok();
 
-    assert_eq!(crawl(&console, VERA), ["/theme", "/zone"]);
+    assert_eq!(crawl(&console, VERA), ["/reload", "/theme", "/zone"]);
     assert_eq!(
         crawl(&console, OLGA),
-        ["/backup", "/test-restore", "/theme", "/zone"]
+        ["/backup", "/reload", "/test-restore", "/theme", "/zone"]
     );
     assert!(console.process.terminate().success());
 }
@@ -160,6 +160,7 @@ fn personal_pages_show_commands(cluster: &Cluster, console: &SharedConsole) {
         ("/files/download", format!("ls {SOURCE}@{snapshot}")),
         ("/undo", format!("events {SOURCE}")),
         ("/approvals", "approve".to_owned()),
+        ("/channels", "notify list".to_owned()),
         ("/audit", "audit".to_owned()),
         ("/settings/policy", "apply -f FILE".to_owned()),
     ] {
@@ -227,7 +228,9 @@ fn crawl(console: &SharedConsole, person: Person<'_>) -> Vec<String> {
         pending.extend(links.map(|link| link.split('#').next().unwrap().to_owned()));
     }
     assert!(
-        seen.contains("/settings") && seen.contains("/discovery"),
+        ["/settings", "/discovery", "/hosts", "/restores"]
+            .iter()
+            .all(|path| seen.contains(*path)),
         "{seen:?}"
     );
     actions.into_iter().collect()

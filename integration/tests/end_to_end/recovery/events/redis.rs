@@ -110,7 +110,8 @@ fn every_flush_is_listed_and_restored_to_the_preceding_command() {
     let to = parent.join("console");
     let preview = console.follow(console.submit(&form, &[("to", to.to_str().unwrap())]));
     let _ = preview.shows(&[
-        &format!("Just before event {id}"),
+        "Just before the flush of",
+        &format!("(event {id})"),
         &format!("--before {id}"),
         "replay 400 commands",
     ]);

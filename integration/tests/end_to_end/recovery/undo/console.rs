@@ -54,7 +54,12 @@ fn an_incident_is_previewed_and_undone_once() {
     let _ = console.post(&format!("{address}/start"), &[]).expect(409);
 
     let (page, address) = settled(&console, console.submit(&page, &[("skip_conflicts", "on")]));
-    let preview = page.shows(&["Undo preview", "public.users", "1,499", "<b>"]);
+    let preview = page.shows(&[
+        "Undo preview",
+        "Reverts the mass delete in shop.public.users",
+        "1,499",
+        "<b>",
+    ]);
     assert!(!preview.html().contains("<b>"));
     let command = preview.commands().concat();
     assert!(

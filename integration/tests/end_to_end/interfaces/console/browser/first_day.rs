@@ -43,7 +43,7 @@ fn an_administrator_adds_a_host_and_restores_redis() {
         &section,
     );
 
-    browser.press("Show agents");
+    browser.press("Show hosts");
     browser.press("Unprotected data");
     browser.wait_for_text("protect redis");
     browser.capture("discovery");

@@ -21,8 +21,8 @@ const SCHEDULED: [&str; 5] = [
 ];
 const MANUAL: &str = "files1/archive";
 // WebDriver key codes.
-const TAB: char = '\u{e004}';
-const ENTER: char = '\u{e007}';
+pub(super) const TAB: char = '\u{e004}';
+pub(super) const ENTER: char = '\u{e007}';
 
 #[test]
 #[ignore = "needs chromium and chromedriver; integration/run.sh --long runs it"]
@@ -70,15 +70,16 @@ fn an_operator_finds_the_problem_and_controls_jobs() {
     browser.press(MANUAL);
     browser.press("Back up now");
     browser.wait_for("//progress");
-    browser.capture("job");
+    browser.capture_paused("job");
     browser.press("Jobs");
     browser.wait_for("//table//progress");
-    browser.capture("jobs");
+    browser.capture_paused("jobs");
     browser.press("Cancel");
     browser.wait_for("//h1[contains(., 'Cancelled')]");
 
     for (label, name) in [
         ("Recovery plans", "plans-empty"),
+        ("Hosts", "hosts"),
         ("Cluster", "cluster"),
         ("Approvals", "approvals-disabled"),
         ("Audit log", "audit"),

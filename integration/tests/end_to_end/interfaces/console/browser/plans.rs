@@ -29,9 +29,9 @@ fn an_operator_reads_a_report_and_watches_a_run() {
     browser.press("Recovery plans");
     browser.press("Recovery of shop");
     browser.wait_for("//h1[contains(., 'Waiting for approval')]");
-    browser.capture("run-waiting");
+    browser.capture_paused("run-waiting");
     // The page shows the change without being reloaded by the operator.
     let _ = cluster.ctl(["plan", "approve", "shop"]).ok();
     browser.wait_for("//h1[contains(., 'Stopped')]");
-    browser.capture("run-stopped");
+    browser.capture_paused("run-stopped");
 }

@@ -89,6 +89,8 @@ fn restore_files(cluster: &mut Cluster, browser: &Browser) {
         browser.downloads().join("finance.tar.gz").exists().then_some(())
     });
     browser.press("Restore this directory");
+    browser.press("To a directory");
+    browser.wait_for_text("Target directory");
     let target = cluster.dir().join("restored");
     browser.fill("to", target.to_str().unwrap());
     preview_and_restore(browser, "restore");
