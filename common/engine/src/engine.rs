@@ -11,6 +11,7 @@ mod stats;
 mod walk;
 mod worker;
 
+pub use content::changed_blocks::ChangedBlocks;
 pub use content::parts::JoinedFile;
 pub use content::stream::{StreamProducer, StreamWriter};
 pub(crate) use inspect::attributes::ancestor_xattrs;

@@ -1,11 +1,12 @@
 //! Fuzzes the parsers of PostgreSQL's files, such as configuration files that include themselves, timeline histories,
-//! backup labels and WAL segments.
+//! backup labels, incremental files and WAL segments.
 
 #![no_main]
 
 use holdfast_postgres::{
-    BackupLabel, ConfigFiles, ConfigSyntax, ControlFile, FlatConfig, Lsn, RecoveryTarget, SegmentSize,
-    SettingsFile, TablespaceMap, TargetScan, TimelineHistory, TimelineId, WalSurvey,
+    BackupLabel, ConfigFiles, ConfigSyntax, ControlFile, FlatConfig, IncrementalFile, Lsn, PAGE_LEN,
+    RecoveryTarget, SegmentSize, SettingsFile, TablespaceMap, TargetScan, TimelineHistory, TimelineId,
+    WalSurvey,
 };
 use libfuzzer_sys::fuzz_target;
 use std::{
@@ -27,6 +28,28 @@ impl ConfigFiles for UniformFiles<'_> {
     }
 }
 
+/// Parses `bytes` as a header, and as the numbers in a header whose other fields and length are valid.
+fn check_incremental_file(bytes: &[u8]) {
+    const BLOCKS_PER_FILE: u32 = 1 << 17;
+    let _ = IncrementalFile::original_path(bytes);
+    let _ = IncrementalFile::parse(bytes, bytes.len() as u64, BLOCKS_PER_FILE);
+    let count = (bytes.len() / 4).saturating_sub(1);
+    let mut header = [0xd3ae_1f0d, count as u32].map(u32::to_le_bytes).concat();
+    header.extend(&bytes[..bytes.len() / 4 * 4]);
+    if count > 0 {
+        header.resize(header.len().next_multiple_of(PAGE_LEN), 0);
+    }
+    let file_len = (header.len() + count * PAGE_LEN) as u64;
+    if let Ok(file) = IncrementalFile::parse(&header, file_len, BLOCKS_PER_FILE) {
+        let end = file.block_count();
+        assert!(end <= BLOCKS_PER_FILE && file.blocks.len() == count);
+        assert!(file.blocks.iter().all(|block| *block < end));
+        let first = end.saturating_sub(3);
+        let has_all = (first..end).all(|block| file.blocks.binary_search(&block).is_ok());
+        assert_eq!(file.has_all_from(first), has_all);
+    }
+}
+
 fuzz_target!(|bytes: &[u8]| {
     let timeline = TimelineId::new(9).unwrap();
     for syntax in [ConfigSyntax::Settings, ConfigSyntax::Access] {
@@ -45,6 +68,7 @@ fuzz_target!(|bytes: &[u8]| {
     }
     let _ = BackupLabel::parse(bytes, SegmentSize::MIN);
     let _ = ControlFile::decode(bytes);
+    check_incremental_file(bytes);
 
     let from = Lsn(1 << 20);
     let segment = SegmentSize::MIN.segment_at(timeline, from);

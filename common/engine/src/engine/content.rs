@@ -1,5 +1,6 @@
 //! Reads files and streams, splits them into chunks and writes the chunks to packs.
 
+pub(super) mod changed_blocks;
 mod changed_pages;
 mod cutter;
 mod database;

@@ -50,6 +50,7 @@ pub use control_file::{
 };
 pub use data_dir::{
     backup_label::{BackupLabel, BackupMethod, IncrementalFrom},
+    incremental_file::IncrementalFile,
     layout::{EntryKind, LOST_AND_FOUND, Layout, Place, Treatment},
     page::{BadPage, PageCheck, PageFault, page_checksum, page_lsn},
     relation_file::{Fork, RelationFile},

@@ -4,6 +4,8 @@
 //! compared with its previous version like any large file, but a read error fails the whole run.
 
 use super::{
+    changed_blocks::{self, ChangedBlocks},
+    changed_pages::audit_segment,
     cutter::Cutter,
     density::{Method, Probe},
     large_file::LargeFile,
@@ -105,7 +107,7 @@ impl StreamWriter<'_> {
             method: Method::Samples,
             relation: None,
         };
-        self.read_into(&file, &options, file_entry(0), &mut input)
+        self.read_into(&file, &options, file_entry(0), None, &mut input)
     }
 
     /// Stores a batch of small files, and empties it.
@@ -155,7 +157,20 @@ impl StreamWriter<'_> {
         input: &mut dyn Read,
     ) -> Result<PendingFile> {
         let file = self.pending_file();
-        self.read_into(&file, options, entry, input)?;
+        self.read_into(&file, options, entry, None, input)?;
+        Ok(file)
+    }
+
+    /// As [`Self::read_large`], for a relation file of known size whose input holds only the changed blocks.
+    pub(crate) fn read_changes(
+        &mut self,
+        options: &StreamOptions<'_>,
+        entry: Entry,
+        changes: ChangedBlocks<'_>,
+        input: &mut dyn Read,
+    ) -> Result<PendingFile> {
+        let file = self.pending_file();
+        self.read_into(&file, options, entry, Some(changes), input)?;
         Ok(file)
     }
 
@@ -200,6 +215,7 @@ impl StreamWriter<'_> {
         target: &PendingFile,
         options: &StreamOptions<'_>,
         entry: Entry,
+        changes: Option<ChangedBlocks<'_>>,
         input: &mut dyn Read,
     ) -> Result<()> {
         let shared = self.shared;
@@ -226,16 +242,15 @@ impl StreamWriter<'_> {
             offset: 0,
         };
         let end = options.size.unwrap_or(u64::MAX);
-        if let Some(relation) = &options.relation {
+        if let Some(changes) = changes {
+            changed_blocks::read(&mut cutter, options, end, changes, input)?;
+        } else if let Some(relation) = &options.relation {
             while cutter.offset < end {
                 let wanted = (end - cutter.offset).min(SEGMENT_LEN as u64) as usize;
                 let mut bytes = shared.buffers.take(SEGMENT_LEN);
-                if fill(shared, options.path, input, &mut bytes, wanted)? {
-                    return Err(AgentError::io("read", Path::new(options.path))(
-                        std::io::ErrorKind::UnexpectedEof,
-                    ));
-                }
+                fill_exactly(shared, options.path, input, &mut bytes, wanted)?;
                 relation.check_once(cutter.offset, &bytes);
+                audit_segment(&mut cutter, relation, &bytes)?;
                 cutter.dispatch_piece(bytes, vec![wanted as u32])?;
             }
         } else {
@@ -295,6 +310,22 @@ fn fill(
         }
     }
     Ok(false)
+}
+
+/// As [`fill`], but fails if the input ends early.
+pub(super) fn fill_exactly(
+    shared: &Shared,
+    path: &str,
+    input: &mut dyn Read,
+    bytes: &mut Vec<u8>,
+    wanted: usize,
+) -> Result<()> {
+    if fill(shared, path, input, bytes, wanted)? {
+        return Err(AgentError::io("read", Path::new(path))(
+            std::io::ErrorKind::UnexpectedEof,
+        ));
+    }
+    Ok(())
 }
 
 pub(crate) fn whole_seconds(secs: i64) -> Timestamp {

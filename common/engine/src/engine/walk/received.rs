@@ -4,6 +4,7 @@
 use super::parent_entries::ParentEntries;
 use crate::{
     engine::content::{
+        changed_blocks::ChangedBlocks,
         density::Method,
         stream::{PendingFile, StreamOptions, StreamWriter, file_entry, whole_seconds},
     },
@@ -99,8 +100,36 @@ impl ReceivedTree {
         size: u64,
         input: &mut dyn Read,
     ) -> Result<()> {
+        self.add(streams, path, metadata, size, None, input)
+    }
+
+    /// Adds a relation file of `size` bytes, of which `input` yields only the changed blocks.
+    ///
+    /// # Errors
+    /// Also if the previous snapshot lacks the file, or its content cannot be fetched.
+    pub fn add_changed_file(
+        &mut self,
+        streams: &mut StreamWriter<'_>,
+        path: &[u8],
+        metadata: Metadata,
+        size: u64,
+        changes: ChangedBlocks<'_>,
+        input: &mut dyn Read,
+    ) -> Result<()> {
+        self.add(streams, path, metadata, size, Some(changes), input)
+    }
+
+    fn add(
+        &mut self,
+        streams: &mut StreamWriter<'_>,
+        path: &[u8],
+        metadata: Metadata,
+        size: u64,
+        changes: Option<ChangedBlocks<'_>>,
+        input: &mut dyn Read,
+    ) -> Result<()> {
         let name = self.enter_parent(streams, path)?;
-        let is_small = size <= CHUNK_MIN as u64;
+        let is_small = size <= CHUNK_MIN as u64 && changes.is_none();
         let previous = if is_small {
             None
         } else {
@@ -125,6 +154,8 @@ impl ReceivedTree {
                 self.batch.push((id, bytes));
             }
             Child::Stored(Box::new(entry))
+        } else if let Some(changes) = changes {
+            Child::Pending(streams.read_changes(&options, entry, changes, input)?)
         } else {
             Child::Pending(streams.read_large(&options, entry, input)?)
         };

@@ -1,9 +1,9 @@
 //! Parses `backup_label`, which tells PostgreSQL where WAL replay of a backup starts. The server returns its text when
 //! the backup stops.
 //!
-//! The text is stored and restored byte for byte. It is parsed only to check the backup and to find the WAL that it
-//! needs. Sources: "Making a Base Backup Using the Low Level API" in the PostgreSQL documentation, and labels from real
-//! servers.
+//! The text is stored and restored byte for byte, except for the lines of an incremental backup. It is parsed only to
+//! check the backup and to find the WAL that it needs. Sources: "Making a Base Backup Using the Low Level API" in the
+//! PostgreSQL documentation, and labels from real servers.
 //!
 //! The `LABEL` value is the only text in the file that a user chooses, and a line break in it could inject another
 //! line. An injected line is rejected because it is unknown, duplicated or out of order.
@@ -118,6 +118,20 @@ impl BackupLabel {
                 }
             },
         })
+    }
+
+    /// Returns the label for an incremental backup whose files have been reconstructed. A server refuses to start with
+    /// the original.
+    ///
+    /// # Errors
+    /// As [`Self::parse`]; `Malformed` if the backup is not based on `from`.
+    pub fn reconstruct(bytes: &[u8], size: SegmentSize, from: IncrementalFrom) -> Result<Vec<u8>, PgError> {
+        if Self::parse(bytes, size)?.incremental != Some(from) {
+            return Err(malformed(FORMAT_NAME, "it is not based on the requested backup"));
+        }
+        let lines = bytes.split_inclusive(|byte| *byte == b'\n');
+        let kept = lines.filter(|line| !line.starts_with(b"INCREMENTAL FROM "));
+        Ok(kept.flatten().copied().collect())
     }
 
     /// The timeline that the backup began on.
@@ -285,6 +299,21 @@ mod tests {
         };
         assert_eq!(label.unwrap().incremental, Some(from));
         assert_eq!(parse(&TEXT.replace("nightly: all of it", "")).unwrap().label, "");
+    }
+
+    #[test]
+    fn a_reconstructed_label_is_that_of_a_full_backup() {
+        let incremental = format!("{TEXT}INCREMENTAL FROM LSN: 0/3000028\nINCREMENTAL FROM TLI: 1\n");
+        let reconstruct = |text: &str, lsn| {
+            let timeline = TimelineId::FIRST;
+            BackupLabel::reconstruct(text.as_bytes(), size(), IncrementalFrom { lsn, timeline })
+        };
+        assert_eq!(
+            reconstruct(&incremental, Lsn(0x300_0028)).unwrap(),
+            TEXT.as_bytes()
+        );
+        assert!(reconstruct(&incremental, Lsn(0x400_0028)).is_err());
+        assert!(reconstruct(TEXT, Lsn(0x300_0028)).is_err());
     }
 
     #[test]

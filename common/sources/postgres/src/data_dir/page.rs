@@ -137,6 +137,8 @@ pub struct PageCheck {
 impl PageCheck {
     /// The checker for a cluster with data checksums and 8 KiB pages.
     pub const WITH_CHECKSUMS: Self = Self { checksums: true };
+    /// The checker for a cluster with 8 KiB pages and without data checksums.
+    pub const WITHOUT_CHECKSUMS: Self = Self { checksums: false };
 
     /// Creates a checker for the cluster that `control` describes.
     ///

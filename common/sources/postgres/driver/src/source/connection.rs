@@ -225,6 +225,46 @@ impl ReplicationConnection {
         self.query(&command).await
     }
 
+    /// Runs `UPLOAD_MANIFEST`, which needs PostgreSQL 17, and waits until the server expects the manifest.
+    pub async fn start_manifest(&mut self) -> Result<()> {
+        with_timeout(async {
+            self.query("UPLOAD_MANIFEST").await?;
+            loop {
+                let message = self.receive().await?;
+                // `CopyInResponse`
+                if message.starts_with(b"G") {
+                    return Ok(());
+                }
+                if let ServerMessage::Error { code, text } = ServerMessage::parse(&message)? {
+                    return Err(server_error(&code, text));
+                }
+            }
+        })
+        .await
+    }
+
+    /// Sends the next part of the manifest. After an error, the server discards the remaining parts.
+    pub async fn send_manifest(&mut self, part: &[u8]) -> Result<()> {
+        let mut out = BytesMut::new();
+        frontend::CopyData::new(part)
+            .map_err(connection_error)?
+            .write(&mut out);
+        with_timeout(self.send(&out)).await
+    }
+
+    /// Ends the manifest, and waits until the server has accepted it.
+    pub async fn finish_manifest(&mut self) -> Result<()> {
+        let mut out = BytesMut::new();
+        frontend::copy_done(&mut out);
+        with_timeout(async {
+            self.send(&out).await?;
+            // TLS holds data back while the socket is full.
+            self.socket.flush().await.map_err(connection_error)?;
+            self.result(None).await.map(drop)
+        })
+        .await
+    }
+
     /// Tells the server that the WAL before `durable` is stored.
     pub async fn confirm(&mut self, durable: Lsn, wants_reply: bool) -> Result<()> {
         let status = standby_status(durable, SystemClock.wall(), wants_reply);
@@ -284,30 +324,35 @@ impl ReplicationConnection {
     async fn try_command(&mut self, command: &str, expected: Option<&SqlState>) -> Result<Option<Row>> {
         with_timeout(async {
             self.query(command).await?;
-            let mut result = Ok(Some(Row::new()));
-            loop {
-                let message = match self.receive().await {
-                    Ok(message) => message,
-                    // The server closes the connection after a fatal error. If it sent one, return that instead of the
-                    // connection error, because it gives the reason.
-                    Err(error) => return result.and(Err(error)),
-                };
-                match ServerMessage::parse(&message)? {
-                    ServerMessage::Row(row) => {
-                        result = Ok(Some(
-                            row.into_iter().map(|value| value.map(<[u8]>::to_vec)).collect(),
-                        ));
-                    }
-                    ServerMessage::Error { code, .. } if expected == Some(&SqlState::from_code(&code)) => {
-                        result = Ok(None);
-                    }
-                    ServerMessage::Error { code, text } => result = Err(server_error(&code, text)),
-                    ServerMessage::Ready => return result,
-                    _ => {}
-                }
-            }
+            self.result(expected).await
         })
         .await
+    }
+
+    /// Receives the result of a command, as [`Self::try_command`] returns it.
+    async fn result(&mut self, expected: Option<&SqlState>) -> Result<Option<Row>> {
+        let mut result = Ok(Some(Row::new()));
+        loop {
+            let message = match self.receive().await {
+                Ok(message) => message,
+                // The server closes the connection after a fatal error. If it sent one, return that instead of the
+                // connection error, because it gives the reason.
+                Err(error) => return result.and(Err(error)),
+            };
+            match ServerMessage::parse(&message)? {
+                ServerMessage::Row(row) => {
+                    result = Ok(Some(
+                        row.into_iter().map(|value| value.map(<[u8]>::to_vec)).collect(),
+                    ));
+                }
+                ServerMessage::Error { code, .. } if expected == Some(&SqlState::from_code(&code)) => {
+                    result = Ok(None);
+                }
+                ServerMessage::Error { code, text } => result = Err(server_error(&code, text)),
+                ServerMessage::Ready => return result,
+                _ => {}
+            }
+        }
     }
 
     /// Sends a command. Its result arrives through [`Self::receive`].

@@ -175,7 +175,7 @@ struct PostgresCapture {
     resources: Option<BackupResources>,
     /// Notes on the server's state and configuration.
     notes: Vec<String>,
-    /// Notes on the last read: the files that the server left out, or why it was not an increment.
+    /// Notes on the last read: the files that the server left out, and why it was not an increment.
     read_notes: Vec<String>,
     /// The change that the last read found missing from earlier increments.
     warnings: Vec<String>,
@@ -205,23 +205,25 @@ impl Capture for PostgresCapture {
             writer.context.set_phase(Phase::Checkpoint);
         }
         let rows = postgres::rows::estimate(&self.request).await;
-        let mut outcome = if self.request.settings.files == ServerFiles::Inaccessible {
-            let (outcome, skipped_files) = replication::take(&self.request, writer).await?;
+        let planner = Planner {
+            writer,
+            options: &self.options,
+        };
+        let (mut outcome, decision) = if self.request.settings.files == ServerFiles::Inaccessible {
+            let (outcome, skipped_files, decision) = replication::take(&self.request, &planner).await?;
             self.read_notes = skipped_files;
-            outcome
+            (outcome, Some(decision))
         } else {
-            let planner = Planner {
-                writer,
-                options: &self.options,
-            };
             let (StoredBackup { outcome, held }, decision) =
                 backup::take(&self.request, writer, Some(&planner)).await?;
-            let missed_page = decision.as_ref().and_then(|decision| decision.missed_page());
-            self.warnings = Vec::from_iter(missed_page.map(|page| missed_page_warning(writer.source, page)));
-            self.read_notes = Vec::from_iter(decision.and_then(|decision| decision.note));
+            self.read_notes.clear();
             self.resources = Some(held);
-            outcome
+            (outcome, decision)
         };
+        let missed_page = decision.as_ref().and_then(|decision| decision.missed_page());
+        self.warnings = Vec::from_iter(missed_page.map(|page| missed_page_warning(writer.source, page)));
+        self.read_notes
+            .extend(decision.and_then(|decision| decision.note));
         outcome.measures.items = rows.map(|rows| rows.live);
         // A crash or a failover resets the statistics, and a table that was never analysed then appears to be empty. A
         // drop in the row count may therefore be such a reset, unless the statistics also show many deleted rows.

@@ -19,13 +19,14 @@ use holdfast_postgres::{
 };
 use holdfast_postgres_spec::Options;
 use holdfast_repo::{EntryKind, Root};
-use holdfast_restore_core::{GrpcSource, Snapshot};
+use holdfast_restore_core::{GrpcSource, RestoreError, Snapshot};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 const MANIFEST_PATH: &[u8] = b"/postgresql/backup/backup.json";
 const MANIFEST_MAX: usize = 4 << 20;
-const SERVER_START_QUERY: &str = "SELECT (extract(epoch FROM pg_postmaster_start_time()) * 1000000)::int8";
+pub(super) const SERVER_START_QUERY: &str =
+    "SELECT (extract(epoch FROM pg_postmaster_start_time()) * 1000000)::int8";
 /// The number of WAL segments that are always worth reading. Backups switch segments, which leaves them almost empty.
 const FREE_SEGMENTS: u64 = 4;
 
@@ -41,19 +42,46 @@ pub(super) struct Reading {
     all_read_at_ms: u64,
 }
 
+impl Reading {
+    /// Completes a decision that was made before the backup started at `start`.
+    pub fn started_at(self, start: Lsn) -> Self {
+        let base_lsn = if self.is_increment { self.base_lsn } else { start };
+        Self { base_lsn, ..self }
+    }
+}
+
 /// The fields of the parent's `backup.json` that the decision needs.
 #[derive(Deserialize)]
-struct Parent {
-    system_id: SystemId,
-    timeline: TimelineId,
+pub(super) struct Parent {
+    pub system_id: SystemId,
+    pub timeline: TimelineId,
     data_checksums: bool,
-    start_lsn: Lsn,
-    stop_lsn: Lsn,
-    /// Older agents and `method: replication` do not record this.
+    pub start_lsn: Lsn,
+    pub stop_lsn: Lsn,
+    /// Older agents do not record this.
     reading: Option<Reading>,
 }
 
-/// A backup that has been started on a server.
+/// The state of a server when a backup starts.
+pub(super) struct ServerState {
+    pub system_id: SystemId,
+    pub timeline: TimelineId,
+    pub check: PageCheck,
+    /// The backup's start position, or the server's current position if the backup has not been started yet.
+    pub position: Lsn,
+    /// The result of `SERVER_START_QUERY`.
+    pub started_at_us: i64,
+}
+
+/// How an increment finds the changed pages.
+pub(super) enum Changes<'c> {
+    /// The agent scans the WAL.
+    InWal(&'c Started<'c>),
+    /// The server sends them, unless there is an obstacle. It otherwise sends every file.
+    FromServer { obstacle: Option<&'c str> },
+}
+
+/// A backup that has been started on a server whose files the agent reads.
 pub(super) struct Started<'s> {
     pub session: &'s Session,
     pub dirs: &'s ClusterDirs,
@@ -66,6 +94,8 @@ pub(super) struct Started<'s> {
 pub(in crate::source) struct Decision {
     pub(super) plan: Arc<ReadPlan>,
     pub(super) reading: Reading,
+    /// Set if the backup is an increment.
+    pub(super) parent: Option<Parent>,
     /// The note for the job, if the backup was expected to be an increment and is not.
     pub note: Option<String>,
 }
@@ -84,7 +114,7 @@ pub(in crate::source) struct Planner<'p> {
 }
 
 impl Planner<'_> {
-    /// Decides how to read the backup. A doubt never fails the backup, but makes it read more.
+    /// Decides how to read the files of a local server.
     ///
     /// # Errors
     /// If the server cannot be queried, or the job is cancelled.
@@ -94,62 +124,95 @@ impl Planner<'_> {
             .session
             .row("query the server's start time", SERVER_START_QUERY, &[])
             .await?;
+        let server = ServerState {
+            system_id: backup.control.system_id,
+            timeline: backup.control.checkpoint.timeline,
+            check: PageCheck::new(backup.control)?,
+            position: backup.start,
+            started_at_us: column(&row, 0)?,
+        };
+        self.decide_for(&server, Changes::InWal(backup)).await
+    }
+
+    /// Decides how to read the backup. A doubt never fails the backup, but makes it read more.
+    ///
+    /// # Errors
+    /// If the job is cancelled.
+    pub(super) async fn decide_for(&self, server: &ServerState, changes: Changes<'_>) -> Result<Decision> {
         let now = self.writer.session.now;
         let mut reading = Reading {
             is_increment: false,
-            server_started_at_us: column(&row, 0)?,
-            base_lsn: backup.start,
+            server_started_at_us: server.started_at_us,
+            base_lsn: server.position,
             all_read_at_ms: now,
         };
         let mut plan = ReadPlan {
             reads_unchanged_files: true,
             ..ReadPlan::default()
         };
-        let check = PageCheck::new(backup.control)?;
         let attempt = async {
             let Some(root) = self.writer.parent else {
-                return Ok(());
+                return Ok(None);
             };
             let (parent, previous) = self.parent(root).await?;
             let age = now.checked_sub(previous.all_read_at_ms);
             if age.is_some_and(|age| age < self.options.full_read_ms()) {
                 (plan.reads_unchanged_files, reading.all_read_at_ms) = (false, previous.all_read_at_ms);
             }
-            check_continuity(
-                backup,
-                &parent,
-                previous.server_started_at_us == reading.server_started_at_us,
-            )?;
+            check_continuity(server, &parent, &previous)?;
             if previous.is_increment {
-                plan.audit = Some(Audit::new(check, previous.base_lsn, parent.start_lsn));
+                plan.audit = Some(Audit::new(server.check, previous.base_lsn, parent.start_lsn));
             }
             if plan.reads_unchanged_files {
                 return Err("the regular full read is due".to_owned());
             }
-            if self.options.allows_increments() {
-                plan.changes = Some(self.changes(backup, &parent).await?);
-                plan.audit = None;
-                (reading.is_increment, reading.base_lsn) = (true, previous.base_lsn);
+            if !self.options.allows_increments() {
+                return Ok(None);
             }
-            Ok::<(), String>(())
+            self.check_permission()?;
+            match &changes {
+                Changes::InWal(backup) => plan.changes = Some(self.changes(backup, &parent).await?),
+                Changes::FromServer {
+                    obstacle: Some(reason),
+                } => return Err((*reason).to_owned()),
+                Changes::FromServer { obstacle: None } => {}
+            }
+            plan.audit = None;
+            (reading.is_increment, reading.base_lsn) = (true, previous.base_lsn);
+            Ok::<Option<Parent>, String>(Some(parent))
         };
-        let refusal = tokio::select! {
-            result = attempt => result.err(),
+        let result = tokio::select! {
+            result = attempt => result,
             () = self.writer.context.cancelled() => {
                 return Err(AgentError::Interrupted("the job was cancelled or its lease expired".into()));
             }
         };
+        if !reading.is_increment && matches!(changes, Changes::FromServer { .. }) {
+            (plan.reads_unchanged_files, reading.all_read_at_ms) = (true, now);
+        }
         let files = if plan.reads_unchanged_files {
             "all files"
         } else {
             "all changed files"
         };
-        let note = refusal.filter(|_| self.options.allows_increments());
+        let note = result.as_ref().err().filter(|_| self.options.allows_increments());
+        let note = note.map(|reason| format!("{files} were read in full: {reason}"));
         Ok(Decision {
-            note: note.map(|reason| format!("{files} were read in full: {reason}")),
             plan: Arc::new(plan),
             reading,
+            parent: result.ok().flatten(),
+            note,
         })
+    }
+
+    /// Checks that the controllers allow an increment. The error is the reason for a full read.
+    fn check_permission(&self) -> Result<(), &str> {
+        let session = self.writer.session;
+        match session.full_read_reason.as_str() {
+            _ if session.allows_increment => Ok(()),
+            "" => Err("the controllers do not support increments; upgrade them"),
+            reason => Err(reason),
+        }
     }
 
     /// Reads the parent's `backup.json`. The error is the reason for a full read.
@@ -159,8 +222,7 @@ impl Planner<'_> {
             return Err("another agent took the previous snapshot".into());
         }
         let read = async {
-            let blobs = GrpcSource::new(self.writer.connections.to_vec(), state.membership.vault)?;
-            let snapshot = Snapshot::new(root.clone(), Arc::new(blobs), Arc::clone(&state.keys));
+            let snapshot = open_snapshot(self.writer, root)?;
             let reader = snapshot.reader().clone();
             reader
                 .blocking(move |opener| snapshot.read_small(opener, MANIFEST_PATH, MANIFEST_MAX))
@@ -171,19 +233,12 @@ impl Planner<'_> {
             .map_err(|error| format!("the previous snapshot cannot be read: {error}"))?;
         let parent = bytes.and_then(|bytes| serde_json::from_slice::<Parent>(&bytes).ok());
         let reading = parent.as_ref().and_then(|parent| parent.reading);
-        (parent.zip(reading))
-            .ok_or_else(|| "the previous snapshot was taken by an older agent or with another method".into())
+        (parent.zip(reading)).ok_or_else(|| "the previous snapshot was taken by an older agent".into())
     }
 
     /// Finds the pages that changed since the parent started. The error is the reason for a full read.
     async fn changes(&self, backup: &Started<'_>, parent: &Parent) -> Result<ChangedPages, String> {
         let (writer, control) = (self.writer, backup.control);
-        if !writer.session.allows_increment {
-            return Err(match writer.session.full_read_reason.as_str() {
-                "" => "the controllers do not support increments; upgrade them".into(),
-                reason => reason.into(),
-            });
-        }
         let data_trees = writer
             .parent_trees()
             .iter()
@@ -213,27 +268,40 @@ impl Planner<'_> {
         let backup_end = (!backup.is_standby).then_some(parent.stop_lsn);
         let scan = ChangeScan::new(cluster, first, parent.start_lsn, backup.start, backup_end);
         let mut changes = wal_changes::read(writer, backup.dirs, cluster, scan).await?;
-        let forgotten = std::env::var("HOLDFAST_TEST_MISSED_PAGE")
-            .ok()
-            .filter(|_| cfg!(debug_assertions));
-        if let Some(page) = forgotten.and_then(|page| page.parse().ok()) {
+        if let Some(page) = missed_page_for_tests() {
             changes.forget_page(page);
         }
         Ok(changes)
     }
 }
 
+/// Opens a snapshot of the writer's source for reading.
+pub(super) fn open_snapshot(writer: &SnapshotWriter<'_>, root: &Root) -> Result<Snapshot, RestoreError> {
+    let state = &writer.context.state;
+    let blobs = GrpcSource::new(writer.connections.to_vec(), state.membership.vault)?;
+    Ok(Snapshot::new(
+        root.clone(),
+        Arc::new(blobs),
+        Arc::clone(&state.keys),
+    ))
+}
+
+/// Returns the number of the page that increments skip, so that tests can provoke a missed change.
+pub(super) fn missed_page_for_tests() -> Option<u32> {
+    let page = std::env::var("HOLDFAST_TEST_MISSED_PAGE").ok();
+    page.filter(|_| cfg!(debug_assertions))?.parse().ok()
+}
+
 /// Checks that the cluster's files have developed from those of the parent by WAL alone. Otherwise they can be neither
 /// taken from the parent nor compared with it.
-fn check_continuity(backup: &Started<'_>, parent: &Parent, is_same_run: bool) -> Result<(), &'static str> {
-    let control = backup.control;
-    if !is_same_run || parent.system_id != control.system_id {
+fn check_continuity(server: &ServerState, parent: &Parent, previous: &Reading) -> Result<(), &'static str> {
+    if previous.server_started_at_us != server.started_at_us || parent.system_id != server.system_id {
         Err("the server was restarted or replaced since the previous snapshot")
-    } else if parent.timeline != control.checkpoint.timeline {
+    } else if parent.timeline != server.timeline {
         Err("the server is on another timeline than the previous snapshot")
-    } else if parent.data_checksums != control.data_checksums {
+    } else if parent.data_checksums != server.check.has_checksums() {
         Err("data checksums were enabled or disabled since the previous snapshot")
-    } else if backup.start < parent.stop_lsn {
+    } else if server.position < parent.stop_lsn {
         Err("the server has had no checkpoint or restartpoint since the previous snapshot")
     } else {
         Ok(())

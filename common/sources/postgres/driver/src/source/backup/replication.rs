@@ -3,14 +3,20 @@
 //! The server sends its files and then the WAL that makes them consistent. They are stored as they arrive, in the same
 //! trees as a local backup. A temporary slot of the same connection retains the WAL, so the server releases everything
 //! when that connection ends.
+//!
+//! From version 17, the server can send only the blocks that changed since the parent snapshot. If such an increment
+//! fails, the same job transfers every file.
 
 mod archives;
 mod backup_manifest;
+mod increment;
+mod parent_manifest;
 mod protocol;
 mod warnings;
 
 use super::{
     BackupContext, check_control, configuration,
+    increments::{Changes, Decision, Planner, Reading, SERVER_START_QUERY, ServerState},
     manifest::{self, Manifest},
     manifest_tablespace, slot_name, standby,
 };
@@ -20,17 +26,21 @@ use crate::source::{
     session::{Session, column},
 };
 use archives::{Archives, ClusterFormat};
-use holdfast_core::{Clock as _, ErrorKind, SystemClock};
+use holdfast_core::{Clock as _, ErrorKind, HasKind as _, SystemClock};
 use holdfast_engine::{
     blocking::blocking,
     engine::{Outcome, StreamWriter, record_problem},
     error::{AgentError, Result},
     job_context::Phase,
-    selection::postgres::pages::{DamagedPage, PageWatch},
+    selection::postgres::{
+        increments::ReadPlan,
+        pages::{DamagedPage, PageWatch},
+    },
     sources::writer::SnapshotWriter,
 };
-use holdfast_postgres::{Lsn, PAGE_LEN, PageCheck, SegmentSize};
+use holdfast_postgres::{IncrementalFrom, Lsn, PAGE_LEN, PageCheck, PgVersion, SegmentSize};
 use holdfast_proto::v1::WalRange;
+use increment::{Increment, REGROWN};
 use protocol::BaseBackup;
 use std::{sync::Arc, time::Duration};
 
@@ -45,6 +55,10 @@ const FORMAT_QUERY: &str = "SELECT current_setting('block_size')::int4, current_
     (pg_control_checkpoint()).redo_lsn::text";
 /// Timeout for the query that looks for the cause of a failed transfer.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of attempts at an increment while relations are being truncated.
+const INCREMENT_ATTEMPTS_MAX: usize = 2;
+const SUMMARIES_OFF: &str = "increments need the server's WAL summaries; to enable them, run: ALTER SYSTEM SET \
+    summarize_wal = on; SELECT pg_reload_conf();";
 
 /// What the agent learns through SQL before the backup starts.
 struct Description {
@@ -62,6 +76,15 @@ struct Description {
     started_at_ms: u64,
 }
 
+/// What the receiver of a started backup needs to know.
+struct Transfer {
+    description: Description,
+    plan: Arc<ReadPlan>,
+    reading: Reading,
+    /// Set if the server sends an incremental backup.
+    increment: Option<Increment>,
+}
+
 /// The result of the transfer.
 struct Received {
     wal: Option<WalRange>,
@@ -70,44 +93,146 @@ struct Received {
     notes: Vec<String>,
 }
 
-/// Stores a backup, and returns its outcome and the notes on files that the server left out.
+/// Stores a backup. Returns its outcome, the notes on files that the server left out, and how it was read.
 ///
 /// # Errors
 /// If the server reports an error or disconnects, anything that it sent fails validation, the engine fails, or the run
 /// is cancelled.
-pub(crate) async fn take(
+pub(in crate::source) async fn take(
+    request: &BackupContext,
+    planner: &Planner<'_>,
+) -> Result<(Outcome, Vec<String>, Decision)> {
+    let writer = planner.writer;
+    // Once there is an obstacle, the next attempt is not an increment, and is therefore the last.
+    let mut obstacle =
+        (!writer.missing.is_empty()).then(|| "the controllers lack some of the data".to_owned());
+    let mut attempts = 0;
+    loop {
+        attempts += 1;
+        let (description, mut connection) = prepare(request).await.map_err(server_failure)?;
+        let decision = decide(
+            request,
+            planner,
+            &description,
+            &mut connection,
+            obstacle.as_deref(),
+        );
+        let decision = Box::pin(decision).await.map_err(server_failure)?;
+        let error = match Box::pin(attempt(request, writer, description, connection, &decision)).await {
+            Ok((outcome, notes)) => return Ok((outcome, notes, decision)),
+            Err(error) => error,
+        };
+        // A failure of the engine also cancels the job.
+        let is_stopped = writer.context.is_cancelled() || error.kind() == ErrorKind::Interrupted;
+        if is_stopped || !decision.reading.is_increment {
+            return Err(error);
+        }
+        tracing::warn!(%error, "the increment failed; starting another backup");
+        let reason = match error {
+            AgentError::Server { message, .. } => message,
+            other => other.to_string(),
+        };
+        if reason != REGROWN || attempts >= INCREMENT_ATTEMPTS_MAX {
+            obstacle = Some(format!("no increment could be taken from the server: {reason}"));
+        }
+        request.stats.look_again();
+        if !request.fast_checkpoint {
+            writer.context.set_phase(Phase::Checkpoint);
+        }
+    }
+}
+
+/// Decides whether to request an increment.
+async fn decide(
+    request: &BackupContext,
+    planner: &Planner<'_>,
+    description: &Description,
+    connection: &mut ReplicationConnection,
+    obstacle: Option<&str>,
+) -> Result<Decision> {
+    // The replication connection is already open, so the backup fails if the server restarts after this query.
+    let session = Session::open(&request.settings, &request.cancel).await?;
+    let row = session
+        .last_row("query the server's start time", SERVER_START_QUERY)
+        .await?;
+    let identity = connection.identify().await?;
+    let server = ServerState {
+        system_id: identity.system_id,
+        timeline: identity.timeline,
+        check: if description.format.has_checksums {
+            PageCheck::WITH_CHECKSUMS
+        } else {
+            PageCheck::WITHOUT_CHECKSUMS
+        },
+        position: identity.position,
+        started_at_us: column(&row, 0)?,
+    };
+    let is_supported = description.server.version >= PgVersion::V17;
+    let has_summaries = is_supported && connection.show("summarize_wal").await? == "on";
+    let obstacle = if has_summaries {
+        obstacle
+    } else {
+        Some(SUMMARIES_OFF)
+    };
+    let mut decision = planner
+        .decide_for(&server, Changes::FromServer { obstacle })
+        .await?;
+    if !is_supported {
+        decision.note = None;
+    }
+    Ok(decision)
+}
+
+/// Starts one backup and stores it. Returns its outcome and the notes on files that the server left out.
+async fn attempt(
     request: &BackupContext,
     writer: &SnapshotWriter<'_>,
+    description: Description,
+    mut connection: ReplicationConnection,
+    decision: &Decision,
 ) -> Result<(Outcome, Vec<String>)> {
-    let (description, connection) = prepare(request).await.map_err(server_failure)?;
+    let mut from = None;
+    if let Some(parent) = &decision.parent {
+        let (lsn, timeline) = (parent.start_lsn, parent.timeline);
+        let base = IncrementalFrom { lsn, timeline };
+        let known = Increment::query(request, &description, base, (lsn, timeline)).await?;
+        parent_manifest::upload(writer, &mut connection, parent, known).await?;
+        from = Some(base);
+    }
     tracing::debug!(target: "holdfast::phase", phase = "backup-start");
-    let command = protocol::command(
-        description.server.version,
-        &request.label,
-        request.fast_checkpoint,
-    );
-    let (version, cancel) = (description.server.version, Arc::clone(&request.cancel));
-    let settings = request.settings.clone();
+    let (version, is_increment) = (description.server.version, from.is_some());
+    let command = protocol::command(version, &request.label, request.fast_checkpoint, is_increment);
+    let (settings, cancel) = (request.settings.clone(), Arc::clone(&request.cancel));
     let mut backup =
         blocking(move || BaseBackup::start(connection, &settings, version, &command, cancel)).await?;
-    let (start, server) = (backup.start, &description.server);
+    let (start, timeline, server) = (backup.start, backup.timeline, &description.server);
     tracing::info!(%start, version = server.version_text, is_standby = server.is_standby, "PostgreSQL backup started");
     writer.context.set_phase(Phase::Walk);
+    // Only now has the server summarised the WAL up to the backup's checkpoint.
+    let increment = match from {
+        Some(from) => Some(Increment::query(request, &description, from, (start, timeline)).await?),
+        None => None,
+    };
     let retained_from = description.checkpoint;
-    let transfer = writer
+    let transfer = Transfer {
+        description,
+        plan: Arc::clone(&decision.plan),
+        reading: decision.reading.started_at(start),
+        increment,
+    };
+    let result = writer
         .streams(move |streams| {
-            let result = receive(streams, &mut backup, &description);
+            let result = receive(streams, &mut backup, &transfer);
             // The engine reports a failed read as a file error. The connection's own error has the right kind.
-            result.map_err(|error| backup.take_failure().unwrap_or(error))
+            match result.map_err(|error| backup.take_failure().unwrap_or(error)) {
+                // Let the engine finish normally, so that the job can continue with another backup.
+                Err(error) if is_increment && !is_disconnection(&error) => Ok(Err(error)),
+                other => other.map(Ok),
+            }
         })
         .await;
-    let (mut outcome, received) = match transfer {
-        Err(
-            error @ AgentError::Server {
-                kind: ErrorKind::Unavailable,
-                ..
-            },
-        ) if exceeds_slot_limit(request, retained_from).await => {
+    let (mut outcome, received) = match result {
+        Err(error) if is_disconnection(&error) && exceeds_slot_limit(request, retained_from).await => {
             return Err(conflict(&format!(
                 "it wrote more WAL during the backup than max_slot_wal_keep_size allows; raise that setting, or back \
                  up when the server is less busy ({error})"
@@ -115,11 +240,18 @@ pub(crate) async fn take(
         }
         other => other?,
     };
+    let received = received?;
     outcome.wal = received.wal;
+    outcome.is_increment = is_increment;
+    outcome.found_missed_changes = decision.missed_page().is_some();
     for (path, reason) in received.problems {
         record_problem(&request.stats, &mut outcome.problems, path.into_bytes(), &reason);
     }
     Ok((outcome, received.notes))
+}
+
+fn is_disconnection(error: &AgentError) -> bool {
+    matches!(error, AgentError::Server { .. }) && error.kind() == ErrorKind::Unavailable
 }
 
 /// Whether the WAL since `retained_from` exceeds the limit at which a server ends the connection that holds a slot.
@@ -196,15 +328,12 @@ async fn describe(request: &BackupContext) -> Result<Description> {
 }
 
 /// Receives the whole backup, and verifies it before any tree is added to the snapshot. Blocks.
-fn receive(
-    streams: &mut StreamWriter<'_>,
-    backup: &mut BaseBackup,
-    description: &Description,
-) -> Result<Received> {
+fn receive(streams: &mut StreamWriter<'_>, backup: &mut BaseBackup, transfer: &Transfer) -> Result<Received> {
+    let description = &transfer.description;
     let Description { server, format, .. } = description;
     let (start, timeline) = (backup.start, backup.timeline);
     let watch = Arc::new(PageWatch::new(PageCheck::WITH_CHECKSUMS, start));
-    let mut archives = Archives::new(streams, server, *format, (start, timeline), &watch);
+    let mut archives = Archives::new(streams, transfer, (start, timeline), &watch);
     for tablespace in in_sending_order(&description.tablespaces, &backup.tablespaces)? {
         archives.receive_tablespace(streams, backup, tablespace)?;
     }
@@ -250,7 +379,7 @@ fn receive(
         data_directory: server.data_directory.display().to_string(),
     };
     let mut described = description.external_config.clone();
-    described.insert("backup.json", manifest.to_json(None)?);
+    described.insert("backup.json", manifest.to_json(Some(transfer.reading))?);
     let notes = archives.finish(streams, described, description.settings_file.clone())?;
     Ok(Received {
         wal: super::wal_range(format.segment_size, timeline, start, stop),

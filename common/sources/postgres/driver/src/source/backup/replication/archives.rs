@@ -2,8 +2,11 @@
 
 use super::{
     super::{configuration, standby},
+    Transfer,
     backup_manifest::Listing,
-    conflict, failure, invalid_response,
+    conflict, failure,
+    increment::Increment,
+    invalid_response,
     protocol::BaseBackup,
     warnings::named_path,
 };
@@ -17,12 +20,12 @@ use holdfast_engine::{
     error::{AgentError, Result},
     selection::{
         Rules,
-        postgres::{ClusterRules, pages::PageWatch},
+        postgres::{ClusterRules, increments::ReadPlan, pages::PageWatch},
     },
 };
 use holdfast_postgres::{
-    BackupLabel, Cluster, ControlFile, EntryKind, Layout, Lsn, Place, SegmentSize, TimelineId, Treatment,
-    WAL_HEADER_LEN, WalFile, WalHeader,
+    BackupLabel, Cluster, ControlFile, EntryKind, IncrementalFile, Layout, Lsn, Place, SegmentSize,
+    TimelineId, Treatment, WAL_HEADER_LEN, WalFile, WalHeader,
 };
 use std::{
     collections::BTreeMap,
@@ -58,6 +61,8 @@ pub(super) struct Archives<'a> {
     start: Lsn,
     timeline: TimelineId,
     watch: &'a Arc<PageWatch>,
+    plan: &'a Arc<ReadPlan>,
+    increment: Option<&'a Increment>,
     layout: Layout,
     data: ReceivedTree,
     tablespaces: Vec<ReceivedTree>,
@@ -88,12 +93,13 @@ impl<'a> Archives<'a> {
     /// Prepares for a backup that starts at this position and timeline.
     pub fn new(
         streams: &StreamWriter<'_>,
-        server: &'a Server,
-        format: ClusterFormat,
+        transfer: &'a Transfer,
         (start, timeline): (Lsn, TimelineId),
         watch: &'a Arc<PageWatch>,
     ) -> Self {
-        let rules = cluster_rules(server, format, watch, Place::DataDirectory, "data".into());
+        let (server, format) = (&transfer.description.server, transfer.description.format);
+        let plan = &transfer.plan;
+        let rules = cluster_rules(server, format, watch, plan, Place::DataDirectory, "data".into());
         Self {
             listing: Listing::default(),
             standby_end: None,
@@ -102,6 +108,8 @@ impl<'a> Archives<'a> {
             start,
             timeline,
             watch,
+            plan,
+            increment: transfer.increment.as_ref(),
             layout: Layout::new(server.version),
             data: ReceivedTree::new(streams, DATA.into(), Some(rules)),
             tablespaces: Vec::new(),
@@ -120,13 +128,21 @@ impl<'a> Archives<'a> {
         tablespace: &Tablespace,
     ) -> Result<()> {
         let name = format!("tablespaces/{}", tablespace.oid);
-        let rules = cluster_rules(self.server, self.format, self.watch, Place::Tablespace, name);
+        let rules = cluster_rules(
+            self.server,
+            self.format,
+            self.watch,
+            self.plan,
+            Place::Tablespace,
+            name,
+        );
         let mut tree = ReceivedTree::new(streams, format!("{TABLESPACES}/{}", tablespace.oid), Some(rules));
         let mut is_empty = true;
         self.for_each_entry(backup, Some(tablespace), |this, header, content| {
             is_empty = false;
             store(
                 &this.layout,
+                this.increment,
                 Place::Tablespace,
                 &mut tree,
                 streams,
@@ -162,6 +178,7 @@ impl<'a> Archives<'a> {
             } else {
                 store(
                     &this.layout,
+                    this.increment,
                     Place::DataDirectory,
                     &mut this.data,
                     streams,
@@ -180,7 +197,7 @@ impl<'a> Archives<'a> {
     /// Checks that the label describes this backup of this server.
     pub fn check_label(&self) -> Result<()> {
         let label = BackupLabel::parse(self.description(LABEL.1)?, self.format.segment_size)?;
-        if (label.start, label.timeline()) != (self.start, self.timeline) {
+        if (label.start, label.timeline()) != (self.start, self.timeline) || label.incremental.is_some() {
             return Err(invalid_response("the backup label describes a different backup"));
         }
         if label.from_standby != self.server.is_standby {
@@ -274,7 +291,9 @@ impl<'a> Archives<'a> {
             if !header.is_directory {
                 let path = [prefix.as_bytes(), &header.path].concat();
                 self.listing.add(&path, header.size, content.checksum);
-                last_file = header.path;
+                // A warning about an incremental file names the relation file.
+                let original = self.increment.and(IncrementalFile::original_path(&header.path));
+                last_file = original.unwrap_or(header.path);
             }
             let padding = (header.size.wrapping_neg() % BLOCK_LEN) as usize;
             let mut block = [0; BLOCK_LEN as usize];
@@ -326,6 +345,9 @@ impl<'a> Archives<'a> {
         }
         let mut bytes = Vec::new();
         content.read_to_end(&mut bytes).map_err(invalid_response)?;
+        if let Some(increment) = self.increment.filter(|_| name == LABEL.1) {
+            bytes = BackupLabel::reconstruct(&bytes, self.format.segment_size, increment.from)?;
+        }
         self.described.insert(name, bytes);
         if name == LABEL.1 {
             self.generated = header.metadata;
@@ -381,22 +403,19 @@ fn cluster_rules(
     server: &Server,
     format: ClusterFormat,
     watch: &Arc<PageWatch>,
+    plan: &Arc<ReadPlan>,
     place: Place,
     name: String,
 ) -> Rules {
     let watch = format.has_checksums.then(|| Arc::clone(watch));
-    Rules::Cluster(ClusterRules::new(
-        server.version,
-        place,
-        name,
-        format.blocks_per_file,
-        watch,
-    ))
+    let rules = ClusterRules::new(server.version, place, name, format.blocks_per_file, watch);
+    Rules::Cluster(rules.with_plan(Some(Arc::clone(plan))))
 }
 
 /// Adds an entry to the tree, unless a local backup would omit it.
 fn store(
     layout: &Layout,
+    increment: Option<&Increment>,
     place: Place,
     tree: &mut ReceivedTree,
     streams: &mut StreamWriter<'_>,
@@ -411,7 +430,17 @@ fn store(
     match layout.treatment(place, &header.path, kind) {
         Treatment::Omit => Ok(()),
         _ if header.is_directory => tree.add_directory(streams, &header.path, header.metadata),
-        _ => tree.add_file(streams, &header.path, header.metadata, header.size, content),
+        _ => match increment.zip(IncrementalFile::original_path(&header.path)) {
+            Some((increment, path)) => increment.store(
+                tree,
+                streams,
+                (place, &path[..]),
+                header.metadata,
+                header.size,
+                content,
+            ),
+            None => tree.add_file(streams, &header.path, header.metadata, header.size, content),
+        },
     }
 }
 

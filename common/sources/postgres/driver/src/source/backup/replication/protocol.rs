@@ -41,13 +41,14 @@ const WARNING_LEN_MAX: usize = 2048;
 const DATA_CORRUPTED: &str = "XX001";
 
 /// Builds the command. The backup includes its own WAL, so the server does not wait for it to be archived.
-pub(super) fn command(version: PgVersion, label: &str, is_fast: bool) -> String {
+pub(super) fn command(version: PgVersion, label: &str, is_fast: bool, is_incremental: bool) -> String {
     let label = label.replace('\'', "''");
     if version >= PgVersion::V15 {
         let checkpoint = if is_fast { "fast" } else { "spread" };
+        let incremental = if is_incremental { ", INCREMENTAL" } else { "" };
         format!(
             "BASE_BACKUP (LABEL '{label}', CHECKPOINT '{checkpoint}', WAL, WAIT false, TABLESPACE_MAP, MANIFEST 'yes', \
-             MANIFEST_CHECKSUMS 'CRC32C')"
+             MANIFEST_CHECKSUMS 'CRC32C'{incremental})"
         )
     } else {
         let fast = if is_fast { "FAST" } else { "" };
