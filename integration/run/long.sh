@@ -68,6 +68,9 @@ test_postgres_versions() {
             if [ "$version" = 18 ] && [ -d "$HOLDFAST_POSTGRES_DIR/13" ] && [ -d "$HOLDFAST_POSTGRES_DIR/16" ]; then
                 end_to_end "replay in PostgreSQL 13, 16 and 18" --ignored the_oldest_and_newest_versions_are_replayed
             fi
+            if [ "$version" = 18 ]; then
+                end_to_end "increments over replication" --ignored postgres::increments::replication::
+            fi
             case $version in
                 13 | 18)
                     end_to_end "recovery points in PostgreSQL $version" \

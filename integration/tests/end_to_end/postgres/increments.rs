@@ -1,6 +1,8 @@
 //! Tests backups that read only the pages that the WAL names, and the full reads that check them.
 
 mod property;
+mod replication;
+mod standby;
 
 use super::NO_FSYNC;
 use holdfast_integration::harness::{
@@ -21,6 +23,8 @@ const QUIET: &str = "autovacuum = off\nbgwriter_lru_maxpages = 0\ncheckpoint_tim
     min_wal_size = '2MB'\nwal_keep_size = 0";
 /// The source setting with which every backup is a regular full read.
 const FULL_READ_DUE: &str = "full_read: 1ms";
+/// The method with which the server sends its files.
+const REPLICATION: &str = "replication";
 
 /// The content of relation files, by their paths below the data directory or the tablespace.
 type Files = BTreeMap<PathBuf, Vec<u8>>;
@@ -29,6 +33,8 @@ type Files = BTreeMap<PathBuf, Vec<u8>>;
 struct Fixture {
     world: Archiving,
     programs: PathBuf,
+    /// The source's `method`.
+    method: &'static str,
 }
 
 /// A finished backup.
@@ -49,6 +55,10 @@ impl Backup {
 
 impl Fixture {
     fn start(major: u32, variables: &[(&str, &str)]) -> Self {
+        Self::start_with(major, "local", variables)
+    }
+
+    fn start_with(major: u32, method: &'static str, variables: &[(&str, &str)]) -> Self {
         let programs = programs(major);
         let path = format!("{}:{}", programs.display(), env::var("PATH").unwrap());
         let variables = variables
@@ -69,13 +79,20 @@ impl Fixture {
             .reconfigure(|text| text.replacen(&format!("{data:?}"), &format!("{data:?}, {tablespace:?}"), 1));
         let create = format!("CREATE TABLESPACE other LOCATION '{}'", tablespace.display());
         world.server.execute(&create);
-        Self { world, programs }
+        let fixture = Self {
+            world,
+            programs,
+            method,
+        };
+        fixture.configure("");
+        fixture
     }
 
     /// Applies the source with these additional settings.
     fn configure(&self, settings: &str) {
         self.world.cluster.apply(&format!(
-            "kind: Source\nname: {SOURCE}\npostgres: {{fast_checkpoint: true, {settings}}}\n"
+            "kind: Source\nname: {SOURCE}\npostgres: {{fast_checkpoint: true, method: {}, {settings}}}\n",
+            self.method
         ));
     }
 
@@ -212,9 +229,14 @@ fn relation_file(path: &Path) -> Option<RelationFile> {
 
 #[test]
 fn a_missed_page_is_found_by_the_next_full_read() {
-    let fixture = Fixture::start(15, &[("HOLDFAST_TEST_MISSED_PAGE", "700")]);
+    check_missed_page(15, "local", 4000);
+}
+
+/// Makes increments skip one page of a table that has `pages` pages, and checks the consequences.
+fn check_missed_page(major: u32, method: &'static str, pages: u32) {
+    let fixture = Fixture::start_with(major, method, &[("HOLDFAST_TEST_MISSED_PAGE", "700")]);
     let cluster = &fixture.world.cluster;
-    fixture.create_table(4000);
+    fixture.create_table(pages);
     fixture.world.server.execute("VACUUM FREEZE");
     let full = fixture.back_up();
     assert_eq!(full.note, "");

@@ -4,7 +4,7 @@
 //! The server is idle during most backups, so its own files show what a full read would store. Each test takes 20
 //! backups, or 334 with `HOLDFAST_LONG`.
 
-use super::{Backup, FULL_READ_DUE, Files, Fixture, relation_file};
+use super::{Backup, FULL_READ_DUE, Files, Fixture, REPLICATION, relation_file};
 use holdfast_integration::{
     harness::{Output, Server, as_server, transfers},
     seed::{self, Rng},
@@ -191,17 +191,23 @@ impl Trial {
     }
 }
 
-fn check_increments(major: u32) {
+fn check_increments(major: u32, method: &'static str) {
     let rounds = seed::count(20, 334);
     let mut trial = Trial {
-        fixture: Fixture::start(major, &[]),
+        fixture: Fixture::start_with(major, method, &[]),
         major,
         rng: Rng::part(seed::of_run(&format!("increments of {major}")), major.into()),
     };
     transfers::create_tables(trial.server(), "");
     trial.server().execute(SCHEMA);
+    if method == REPLICATION {
+        // Most of a real cluster is in large files that rarely change.
+        trial.fixture.create_table(12_000);
+        trial.server().execute("VACUUM FREEZE t");
+    }
     let mut parent = trial.fixture.back_up();
-    let (mut increments, mut summary_entries) = (0, 0);
+    let full_bytes = parent.bytes_read;
+    let (mut increments, mut increment_bytes, mut summary_entries) = (0_usize, 0_u64, 0);
     for round in 0..rounds {
         let disturbance = (round % 4 == 3).then(|| DISTURBANCES[round / 4 % DISTURBANCES.len()]);
         let (keeps_wal, is_loaded) = (round.is_multiple_of(3), round % 8 == 5);
@@ -249,7 +255,10 @@ fn check_increments(major: u32) {
             }
             _ => {}
         }
-        increments += usize::from(backup.is_increment());
+        if backup.is_increment() {
+            increments += 1;
+            increment_bytes += backup.bytes_read;
+        }
         parent = backup;
     }
     println!(
@@ -260,21 +269,32 @@ fn check_increments(major: u32) {
         "only {increments} of {rounds} backups were increments"
     );
     assert!(major < 17 || summary_entries > 0);
+    let mean_bytes = increment_bytes / increments as u64;
+    assert!(
+        method != REPLICATION || mean_bytes < full_bytes / 3,
+        "the average increment transferred {mean_bytes} of {full_bytes} bytes"
+    );
 }
 
 #[test]
 #[ignore = "needs that server: integration/run.sh --long"]
 fn version_13() {
-    check_increments(13);
+    check_increments(13, "local");
 }
 
 #[test]
 fn version_15() {
-    check_increments(15);
+    check_increments(15, "local");
 }
 
 #[test]
 #[ignore = "needs that server: integration/run.sh --long"]
 fn version_18() {
-    check_increments(18);
+    check_increments(18, "local");
+}
+
+#[test]
+#[ignore = "needs that server: integration/run.sh --long"]
+fn version_18_over_replication() {
+    check_increments(18, REPLICATION);
 }
