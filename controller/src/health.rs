@@ -15,9 +15,11 @@ pub(crate) mod proof;
 pub(crate) mod protection;
 mod recoverable;
 mod recovery;
+mod recovery_time;
 mod reload;
 mod replicas;
 mod roots;
+mod slow_backups;
 mod sources;
 mod span_cache;
 mod standbys;
@@ -213,6 +215,8 @@ pub struct Report {
     pub concerns: Vec<Concern>,
     /// How far each source with a journal can be recovered.
     pub recoverable: Vec<v1::Recoverable>,
+    /// The estimated recovery time of each PostgreSQL source that has a snapshot.
+    pub recovery_times: Vec<v1::RecoveryTime>,
     /// The followed sources.
     pub streams: Vec<v1::SourceStream>,
 }
@@ -315,6 +319,7 @@ impl Health {
         let storage = self.check_secondary_stores(&view, now, &mut report).await?;
         self.check_sources(&view, scope, &policies, &storage, now, &mut report)?;
         self.add_proofs(&view, &policies, &storage, now, &mut report)?;
+        recovery_time::add(&view, &policies, now, &mut report)?;
         if !scope.is_limited() {
             report
                 .concerns

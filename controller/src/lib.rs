@@ -17,6 +17,7 @@ pub mod metrics;
 pub mod policies;
 mod problems;
 pub mod recovery;
+mod replay;
 pub mod retention;
 pub mod scheduling;
 mod scope;

@@ -3,6 +3,7 @@
 //! The policy's *rules*, such as "keep 7 daily", select among the scheduled snapshots. Holds, group runs, anomalies,
 //! damage and the recovery window add further reasons. A snapshot is deleted only if it has no reason to be retained.
 
+mod extras;
 pub mod groups;
 pub mod retired;
 pub mod streams;
@@ -138,9 +139,10 @@ pub(super) fn retention_releasing(
     let history = view.history_hash(source)?;
     let visible = paged(|after, limit| view.snapshots_of(source, after, limit))
         .select(|snapshot| (snapshot.state == SnapshotState::Visible).then_some(snapshot))?;
-    // A policy without rules keeps everything. Snapshots that a group has released must still be examined, so default
-    // rules are used then.
-    let Some(rules) = policy.rules()?.or((!released.is_empty()).then(Rules::default)) else {
+    // A policy without rules keeps everything. Extra snapshots, and those that a group has released, must still be
+    // examined, so default rules are used then.
+    let may_delete = !released.is_empty() || visible.iter().any(|snapshot| snapshot.is_extra);
+    let Some(rules) = policy.rules()?.or(may_delete.then(Rules::default)) else {
         let decisions = visible.into_iter().map(|snapshot| RetentionDecision {
             snapshot,
             stays: vec!["the policy keeps everything".into()],
@@ -158,6 +160,7 @@ pub(super) fn retention_releasing(
         let candidates: Vec<RetentionCandidate> = visible
             .iter()
             .filter(|snapshot| context.is_subject_to_rules(snapshot) && snapshot.is_on_change == is_on_change)
+            .filter(|snapshot| !snapshot.is_extra)
             .map(|snapshot| context.candidate(snapshot))
             .collect();
         retention_reasons(&candidates, &rules, policy.timetable.zone()).into_iter()
@@ -165,12 +168,15 @@ pub(super) fn retention_releasing(
     let last = rules.last.max(ON_CHANGE_KEEP_LAST);
     let mut scheduled = apply_rules(false, rules);
     let mut on_change = apply_rules(true, Rules { last, ..rules });
+    let extra_reasons = extras::reasons(&visible, |snapshot| context.candidate(snapshot));
 
     let mut decisions = Vec::new();
     for snapshot in visible {
         let is_subject_to_rules = context.is_subject_to_rules(&snapshot);
         let mut reasons: Vec<String> = if is_subject_to_rules && context.is_retired {
             context.retirement_reasons(now)
+        } else if is_subject_to_rules && snapshot.is_extra {
+            Vec::from_iter(extra_reasons.get(&snapshot.id).map(|reason| (*reason).to_owned()))
         } else if is_subject_to_rules {
             let series = if snapshot.is_on_change {
                 &mut on_change
@@ -375,7 +381,8 @@ fn keep_journal_bases(
     if let Some(window) = window {
         wal::keep_bases(newest_first, window);
     }
-    wal::keep_live_timelines(view, source, newest_first, window.unwrap_or(u64::MAX))
+    wal::keep_live_timelines(view, source, newest_first, window.unwrap_or(u64::MAX))?;
+    extras::keep_after_gaps(view, newest_first, window.unwrap_or(u64::MAX))
 }
 
 /// Retains the snapshots that a restore would select, if no rule retains them. Snapshots in `released` are exempt,
@@ -409,7 +416,13 @@ fn keep_selected(
 
 /// Whether a snapshot can be the base for replaying a journal.
 fn is_usable(snapshot: &Snapshot) -> bool {
-    snapshot.state == SnapshotState::Visible && !snapshot.partial
+    snapshot.state == SnapshotState::Visible && !snapshot.partial && !snapshot.has_missed_changes()
+}
+
+/// Whether a snapshot can be the oldest base of the recovery window. An extra one may expire before the window has
+/// passed it, and the WAL before it would then be missing.
+fn is_base(snapshot: &Snapshot) -> bool {
+    is_usable(snapshot) && !snapshot.is_extra
 }
 
 /// The time between two snapshots, by the date or by counted time, whichever is less. Counted time is unaffected by

@@ -135,7 +135,7 @@ pub(crate) fn candidate_from_record(snapshot: &Snapshot, accepted_loss: Accepted
         }),
         loss_accepted: passed_assessment || accepted_loss.covers(snapshot),
         anomaly: snapshot.anomaly.is_some(),
-        missed_changes: snapshot.anomaly == Some(Anomaly::MissedChanges),
+        missed_changes: snapshot.has_missed_changes(),
         restored_in_test: (snapshot.last_test.as_ref()).map(|test| test.verdict != Verdict::Failed),
         partial: snapshot.partial,
         ..Candidate::default()
@@ -211,14 +211,16 @@ pub(crate) fn select_without_sizes(
 }
 
 /// The newest base from which a journal can be replayed. Anomalies are ignored, because replay from an older base would
-/// repeat the loss of data anyway.
+/// repeat the loss of data anyway. An increment that missed a change is never a base.
 pub(crate) fn newest_base(
     view: &impl Queries,
     source: &SourceRef,
     is_eligible: impl Fn(&Snapshot) -> bool,
 ) -> Result<Option<Snapshot>> {
     let rule = Rule::complete(Measure::None).accepting_loss(true);
-    select_without_sizes(view, source, rule, is_eligible)
+    select_without_sizes(view, source, rule, |snapshot| {
+        !snapshot.has_missed_changes() && is_eligible(snapshot)
+    })
 }
 
 /// Selects the snapshot for a test restore. Failed tests and anomalies are ignored, but a snapshot of a file source is

@@ -1,6 +1,7 @@
 //! Tests of the decisions that the controller derives from the catalog, on a catalog in memory.
 
 mod anomalies;
+mod extra_backups;
 mod protection;
 mod streams;
 

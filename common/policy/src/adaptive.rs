@@ -175,7 +175,7 @@ impl Bounds {
 }
 
 /// Computes `value * times / by`, or `u64::MAX` on overflow or division by zero.
-fn scale(value: u64, times: u64, by: u64) -> u64 {
+pub(crate) fn scale(value: u64, times: u64, by: u64) -> u64 {
     (u128::from(value) * u128::from(times))
         .checked_div(by.into())
         .and_then(|scaled| u64::try_from(scaled).ok())

@@ -126,6 +126,9 @@ pub struct History {
     normal: Vec<Profile>,
     /// The last backup, if it is suspect.
     suspect: Option<(Profile, Anomaly)>,
+    /// The last backup, if it is a normal extra backup. Its `new_bytes` count from the last backup in `normal`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    extra: Option<Profile>,
 }
 
 impl History {
@@ -136,9 +139,11 @@ impl History {
             self.normal.push(Profile::after(None, backup));
             return Assessment::Normal;
         };
-        let previous = suspect.as_ref().map_or(&good, |(profile, _)| profile);
+        let extra = self.extra.take();
+        let previous = (suspect.as_ref()).map_or(extra.as_ref().unwrap_or(&good), |(profile, _)| profile);
         let was_zeroed = matches!(suspect, Some((_, Anomaly::Zeroed { .. })));
-        let now = Profile::after(Some(previous), backup).with_surviving_zeros(previous, was_zeroed);
+        let mut now = Profile::after(Some(previous), backup).with_surviving_zeros(previous, was_zeroed);
+        now.new_bytes = (now.new_bytes).saturating_add(extra.map_or(0, |extra| extra.new_bytes));
         let clean_up = (now.kind.units().iter().copied())
             .find(|&unit| backup.allows_clean_up && self.is_clean_up(unit, &good, &now));
         let new_encryption = || {
@@ -171,6 +176,25 @@ impl History {
             }
             _ => Assessment::Normal,
         }
+    }
+
+    /// Like [`Self::assess`], but a normal backup does not enter the baseline. Frequent extra backups would otherwise
+    /// replace it within minutes, and divide a loss into steps that are too small to notice.
+    pub fn assess_extra(&mut self, backup: &Backup) -> Assessment {
+        let (baseline, was_suspect) = (self.normal.clone(), self.suspect.is_some());
+        let assessment = self.assess(backup);
+        // With only one backup left, the baseline has started again.
+        if assessment == Assessment::Normal && !was_suspect && self.normal.len() > 1 {
+            self.extra = self.normal.pop();
+            self.normal = baseline;
+        }
+        assessment
+    }
+
+    /// Whether the last backup was a normal extra backup.
+    #[must_use]
+    pub fn has_extra(&self) -> bool {
+        self.extra.is_some()
     }
 
     /// Accepts the last backup as normal if it is suspect. It then replaces the whole baseline.

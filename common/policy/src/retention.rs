@@ -15,6 +15,11 @@ use std::{
     time::Duration,
 };
 
+/// How long extra snapshots are retained.
+const EXTRA_AGE_MAX_MS: u64 = 24 * 3600 * 1000;
+/// The number of the newest extra snapshots that are retained, in addition to one of each hour.
+const EXTRA_LAST: u32 = 3;
+
 /// Validated retention rules. A rule that is 0 selects nothing. If all are 0, every snapshot is retained.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Rules {
@@ -184,6 +189,21 @@ pub fn retention_reasons(
         reasons[index].push(Reason::AtLeast);
     }
     reasons
+}
+
+/// Returns which of the extra snapshots that `max_replay` created are retained: within a day of the source's `newest`
+/// snapshot, the newest three and the last of each hour.
+#[must_use]
+pub fn recent_extras(newest: &RetentionCandidate, extras_newest_first: &[RetentionCandidate]) -> Vec<bool> {
+    let rules = Rules {
+        last: EXTRA_LAST,
+        hourly: 24,
+        ..Rules::default()
+    };
+    let reasons = retention_reasons(extras_newest_first, &rules, &TimeZone::UTC);
+    (extras_newest_first.iter().zip(reasons))
+        .map(|(extra, reasons)| !reasons.is_empty() && age(newest, extra) < EXTRA_AGE_MAX_MS)
+        .collect()
 }
 
 /// Returns how much older a snapshot is than the newest. The smaller of the wall-clock and monotonic differences is

@@ -26,7 +26,7 @@ mod storage;
 pub use groups::inherits_policy;
 pub use members::roster::check_removal;
 pub use policies::SENT_ALERTS_MAX;
-pub use policies::of_job as policy_of_job;
+pub use policies::{is_extra_backup, of_job as policy_of_job};
 pub use storage::{gc::GC_BATCH, rotation::CONCURRENT_ROTATION};
 
 use crate::{
@@ -302,6 +302,10 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
             agent,
             planned,
         } => policies::queue_backup(cx, *job, source, agent, *planned),
+        Command::RunExtraBackup { job, source, agent } => {
+            policies::queue_extra_backup(cx, *job, source, agent)
+        }
+        Command::RecordTiming { source, timing } => jobs::test_restores::record_timing(cx, source, *timing),
         Command::DeleteByPolicy {
             source,
             snapshots,

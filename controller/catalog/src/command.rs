@@ -527,6 +527,17 @@ pub enum Command {
     PauseRetention,
     /// Resumes automatic deletion after an operator has checked holds and policies.
     ResumeRetention,
+    /// Queues an extra backup, which the source's `max_replay` requires.
+    RunExtraBackup {
+        job: JobId,
+        source: SourceRef,
+        agent: Name,
+    },
+    /// Records the measurements of a PostgreSQL test restore.
+    RecordTiming {
+        source: SourceRef,
+        timing: holdfast_policy::Timing,
+    },
 }
 
 impl Command {

@@ -49,7 +49,8 @@ pub const APPLICATIONS: u8 = 7;
 pub const STORE_FINDINGS: u8 = 8;
 /// The level that adds the person on whose behalf a user acts to audit records and jobs.
 pub const ON_BEHALF_OF: u8 = 9;
-/// The level that adds increments, the record of the changes that they missed, and the options of PostgreSQL sources.
+/// The level that adds increments, the record of the changes that they missed, the options of PostgreSQL sources, extra
+/// backups, and the measurements of test restores.
 pub const INCREMENTS: u8 = 9;
 
 /// Returns the level at which entries are applied. A single controller always uses the highest level that its version
@@ -234,10 +235,13 @@ impl Command {
             Self::PutSource { postgres, .. } => has_options(postgres.as_ref()),
             Self::Registration(RegistrationChange::Register(new)) => has_options(new.postgres.as_ref()),
             Self::TakeOverSource { source, findings, .. } => {
-                has_options(source.postgres.as_ref()) || findings.shortfall.has_missed_changes()
+                has_options(source.postgres.as_ref())
+                    || findings.shortfall.has_missed_changes()
+                    || (findings.shortfall.anomalies.as_ref()).is_some_and(|found| found.history.has_extra())
             }
             Self::CommitSnapshot { snapshot, .. } => snapshot.is_increment || snapshot.found_missed_changes,
-            Self::TakeBackSnapshot { snapshot, .. } => snapshot.full_read != 0,
+            Self::TakeBackSnapshot { snapshot, .. } => snapshot.full_read != 0 || snapshot.is_extra,
+            Self::RunExtraBackup { .. } | Self::RecordTiming { .. } => true,
             _ => false,
         }
     }

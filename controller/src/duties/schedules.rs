@@ -2,7 +2,7 @@
 
 use crate::{
     catalog::{
-        Command, Queries as _,
+        CatalogView, Command, Queries as _,
         model::{JobState, JobWork},
         paged,
     },
@@ -112,15 +112,7 @@ impl Duty for Schedules {
 
         // Start as many as the concurrency limit admits. Within a priority, the run that has waited longest is first.
         due.sort_by_key(|run| run.begins);
-        let mut running = Vec::new();
-        for job in view.active_jobs(None)? {
-            // A backup that waits for its host or its window must not hold up the others.
-            let is_active = job.state == JobState::Running
-                || (self.fleet.is_connected(&job.agent) && !waits_for_window(&view, &job, now)?);
-            if job.work == JobWork::Backup && is_active {
-                running.push(policies.priority(&view, &job.source)?);
-            }
-        }
+        let running = running_backups(&view, &*self.fleet, &policies, now)?;
         let mut started = Vec::new();
         for run in admit(
             due.into_iter().map(|run| (run.priority, run)),
@@ -151,6 +143,25 @@ impl Duty for Schedules {
             format!("started the backup of {}", started.join(", ")),
         ))
     }
+}
+
+/// Returns the priority of each backup that counts towards the concurrency limit.
+pub(super) fn running_backups(
+    view: &CatalogView,
+    fleet: &dyn Fleet,
+    policies: &Policies,
+    now: UnixMillis,
+) -> Result<Vec<Priority>> {
+    let mut running = Vec::new();
+    for job in view.active_jobs(None)? {
+        // A backup that waits for its host or its window must not hold up the others.
+        let is_active = job.state == JobState::Running
+            || (fleet.is_connected(&job.agent) && !waits_for_window(view, &job, now)?);
+        if job.work == JobWork::Backup && is_active {
+            running.push(policies.priority(view, &job.source)?);
+        }
+    }
+    Ok(running)
 }
 
 /// Returns the reason why a due backup has not started.

@@ -1,19 +1,48 @@
-//! The alert for a source whose data has collapsed or looks encrypted.
+//! The alerts for a source whose data has collapsed or looks encrypted, or whose increments have missed a change.
 
 use super::{Concern, kinds};
 use crate::{
     anomalies::incidents,
-    catalog::{Queries, level, model::Source},
+    catalog::{
+        Queries, level,
+        model::{Incident, Source},
+    },
     error::Result,
 };
+use holdfast_core::SourceRef;
 use holdfast_policy::{Anomaly, Unit};
 
-/// One concern for all incidents of a source. It describes the newest one.
-pub(super) fn concern(view: &impl Queries, source: &Source) -> Result<Option<Concern>> {
+/// One concern for missed changes, and one for all other incidents of a source, which describes the newest.
+pub(super) fn concerns(view: &impl Queries, source: &Source) -> Result<Vec<Concern>> {
+    let (missed, others): (Vec<Incident>, Vec<Incident>) = (incidents(view, &source.source)?.into_iter())
+        .partition(|incident| incident.anomaly == Anomaly::MissedChanges);
+    let mut concerns = Vec::new();
+    if let Some(newest) = others.last() {
+        concerns.extend(suspect_data(view, source, newest)?);
+    }
+    if let Some(incident) = missed.first()
+        && !view.is_retired(source)?
+    {
+        concerns.push(missed_changes(&source.source, incident));
+    }
+    Ok(concerns)
+}
+
+fn missed_changes(name: &SourceRef, incident: &Incident) -> Concern {
+    let (key, text) = (format!("missed changes {name}"), incident.anomaly.to_string());
+    Concern {
+        since: incident.since,
+        ..Concern::new(kinds::missed_changes(name), key, name.to_string(), text)
+            .broken()
+            .with_remedy(format!(
+                "increments are off, and the affected snapshots stay suspect; to turn increments on again, run \
+                 `retention accept {name}`"
+            ))
+    }
+}
+
+fn suspect_data(view: &impl Queries, source: &Source, incident: &Incident) -> Result<Option<Concern>> {
     let name = &source.source;
-    let Some(incident) = incidents(view, name)?.pop() else {
-        return Ok(None);
-    };
     let is_file_collapse = matches!(
         incident.anomaly,
         Anomaly::Collapse {

@@ -51,7 +51,9 @@ impl Storage {
         self.vault_copies(view, policy, newest.vault, |stores| {
             // A copy of a partial snapshot counts only if the newest restorable one is partial too.
             let is_copied = |snapshot: &Snapshot| {
-                (!snapshot.partial || newest.partial) && has_root(stores, snapshot.vault, snapshot.id)
+                (!snapshot.partial || newest.partial)
+                    && !snapshot.has_missed_changes()
+                    && has_root(stores, snapshot.vault, snapshot.id)
             };
             Ok(view.find_snapshot(&newest.source, is_copied)?.is_some())
         })

@@ -75,7 +75,11 @@ impl Health {
             // Collect the source's concerns.
             let source_concerns_start = report.concerns.len();
             roots::add_damage_concerns(view, source, &mut report.concerns)?;
-            report.concerns.extend(super::anomalies::concern(view, source)?);
+            report.concerns.extend(super::anomalies::concerns(view, source)?);
+            if let Some(policy) = policy.filter(|compiled| compiled.policy.is_scheduled()) {
+                let slow = super::slow_backups::concern(view, &source.source, policy, now)?;
+                report.concerns.extend(slow);
+            }
             add_backup_concerns(view, source, forecast.as_ref(), &mut report.concerns)?;
             report.concerns.extend(expiry_concern(
                 source,

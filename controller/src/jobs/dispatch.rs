@@ -4,6 +4,7 @@ use super::{Hub, admission::held_back};
 use crate::{
     catalog::{
         Actor, CatalogView, Command, Queries as _,
+        apply::is_extra_backup,
         model::{Job, JobState, JobWork},
         query::groups::{Condition, GroupQueries as _},
     },
@@ -18,7 +19,9 @@ use crate::{
 };
 use holdfast_core::limits;
 use holdfast_net::{host_limits, trace};
-use holdfast_proto::v1::{BackupWork, CheckWork, JobOffer, SourceSpec, controller_message, job_offer};
+use holdfast_proto::v1::{
+    BackupWork, CheckWork, JobOffer, PostgresSpec, SourceSpec, controller_message, job_offer,
+};
 use std::{sync::Arc, time::Duration};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
@@ -146,6 +149,17 @@ fn with_run_start(view: &CatalogView, job: &Job, mut spec: SourceSpec) -> Result
     Ok(spec)
 }
 
+/// Leaves the regular full read to the next scheduled backup, because an extra one runs while the server is busy.
+fn without_full_read(job: &Job, mut spec: PostgresSpec) -> PostgresSpec {
+    if is_extra_backup(job)
+        && let Ok(serde_json::Value::Object(mut options)) = serde_json::from_str(&spec.options)
+    {
+        options.insert("full_read".into(), "100y".into());
+        spec.options = serde_json::Value::Object(options).to_string();
+    }
+    spec
+}
+
 /// Builds the offer message. Returns `None` if the source has been deleted in the meantime.
 fn build_offer(view: &CatalogView, job: &Job) -> Result<Option<JobOffer>> {
     let is_plan_step = job.requested_by.starts_with("plan/");
@@ -153,7 +167,7 @@ fn build_offer(view: &CatalogView, job: &Job) -> Result<Option<JobOffer>> {
         JobWork::Backup => match view.source(&job.source)? {
             Some(source) => job_offer::Work::Backup(BackupWork {
                 files: source.files.as_ref().map(wire_files),
-                postgres: source.postgres.as_ref().map(wire_postgres),
+                postgres: (source.postgres.as_ref()).map(|spec| without_full_read(job, wire_postgres(spec))),
                 spec: source
                     .spec
                     .as_ref()

@@ -76,6 +76,10 @@ kinds! {
         "when the data is restored, or if it was removed on purpose, run `holdfastctl retention accept {source}`";
     suspect_backup(source): "Data may be damaged",
         "when the data is restored, or if the change is intended, run `holdfastctl retention accept {source}`";
+    missed_changes(source): "Increments missed a change",
+        "to turn increments on again, run `holdfastctl retention accept {source}`";
+    backups_slow(source): "Backups may outgrow their schedule",
+        "raise the source's `limits` or back it up less often, then check `holdfastctl get schedule {source}`";
     unusual_change(source): "Unusual amount of change",
         "compare with `holdfastctl diff {source}@SNAPSHOT {source}@latest`";
     withdrawn(source): "Backups were turned off",
@@ -117,6 +121,13 @@ kinds! {
     two_primaries(source): "WAL has diverged",
         "turn archive_mode off on the non-production server, then run `holdfastctl backup run {source}`";
     backup_needed(source): "Recent changes cannot be recovered", "take a backup: `holdfastctl backup run {source}`";
+    replay_backup_failed(source): "Too much WAL to replay",
+        "find the cause with `holdfastctl get jobs`, then run `holdfastctl backup run {source} --wait`";
+    replay_without_increments(): "Too much WAL to replay",
+        "correct the cause that the notes of its jobs give, or raise `max_replay` in the source";
+    replay_too_fast(): "Too much WAL to replay", "raise `max_replay` or the `limits` in the source";
+    replay_outside_window(): "Too much WAL to replay",
+        "widen the policy's `window`, or raise `max_replay` in the source";
     stream_without_agent(): "Stream has stopped",
         "start its agent with `systemctl start holdfast-agent`, or check that host's network";
     stream_unsupported(): "Stream has stopped", "upgrade the agent";
@@ -257,6 +268,8 @@ kinds! {
 
     // Recovery plans and standbys
     plan_not_ready(plan): "Recovery could fail", "see `holdfastctl plan check {plan}`";
+    rto_exceeded(): "Recovery may take too long",
+        "lower the source's `max_replay`, use an `instant` restore or a standby in the plan, or raise its `rto`";
     plan_standby_used(plan): "Plan needs a new standby",
         "name a new standby in it, or use `holdfastctl plan check {plan} --agent NEW`";
     run_needs_operator(plan): "Recovery needs a decision", "see `holdfastctl plan show {plan}`";

@@ -5,7 +5,7 @@
 
 mod ranges;
 
-use super::{RetentionDecision, age, deletion_suspension, is_usable};
+use super::{RetentionDecision, age, deletion_suspension, is_base, is_usable};
 use crate::{
     anomalies::holds_journal,
     catalog::{
@@ -136,7 +136,7 @@ fn is_closed_journal_needed(closed: Generation, newest_first: &[Snapshot], windo
 pub(super) fn keep_bases(newest_first: &mut [RetentionDecision], window: u64) {
     let mut usable: Vec<&mut RetentionDecision> = newest_first
         .iter_mut()
-        .filter(|decision| is_usable(&decision.snapshot))
+        .filter(|decision| is_base(&decision.snapshot))
         .collect();
     let Some(newest) = usable.first().map(|decision| decision.snapshot.clone()) else {
         return;
@@ -325,7 +325,7 @@ impl NeededWal {
         // Find the base backup for the oldest time in the window. If none is old enough, all backups count.
         let mut base = newest_first
             .iter()
-            .position(|snapshot| is_usable(snapshot) && spans_window(snapshot, newest, window));
+            .position(|snapshot| is_base(snapshot) && spans_window(snapshot, newest, window));
         // Find the highest timeline that may still be in use. Inactivity alone does not end a timeline, because its
         // server may be idle or lost. A later backup must also have passed the timeline's start position.
         let (_, newest_end) = timeline_and_position(&newest.wal.as_ref()?.last)?;
@@ -369,7 +369,7 @@ impl NeededWal {
             };
             let needs_older_base =
                 first_timeline < base_timeline || timelines.iter().any(forks_before_base_end);
-            match newest_first.iter().skip(index + 1).position(is_usable) {
+            match newest_first.iter().skip(index + 1).position(is_base) {
                 Some(offset) if needs_older_base => base = Some(index + 1 + offset),
                 _ => {
                     return Some(Self {

@@ -1,6 +1,6 @@
 //! The timetable of a source whose policy has an adaptive interval. It is derived from the source's snapshots.
 
-use super::newest_restorable;
+use super::forecast::{newest_restorable, newest_restorable_of};
 use crate::{
     catalog::{Queries, model::Snapshot, query::groups::GroupQueries as _},
     error::Result,
@@ -32,6 +32,12 @@ pub(super) fn adapt(
     // Ignore timestamps in the future, which come from a wrong clock. With `since` at 0, a backup is due at once.
     let newest = newest_restorable(view, &source)?.filter(|newest| newest.started_at <= now);
     let (since, samples) = match newest {
+        Some(newest) if newest.is_extra => {
+            // Extra backups show the rate of change, but must not postpone the scheduled one.
+            let regular = newest_restorable_of(view, &source, |snapshot| !snapshot.is_extra)?;
+            let since = regular.map(|regular| regular.started_at).filter(|at| *at <= now);
+            (since.unwrap_or(0), samples(view, newest)?)
+        }
         Some(newest) => (newest.started_at, samples(view, newest)?),
         None if source.created_at <= now => (source.created_at, Vec::new()),
         None => (0, Vec::new()),

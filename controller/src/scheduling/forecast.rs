@@ -156,15 +156,27 @@ pub fn forecast_schedule<'p>(
 
 /// The newest snapshot that `restore` accepts. Only a file source can be restored from a partial one. While the source
 /// is marked as having lost its files (`lost_since`), snapshots after its last good backup (`saved_at`) are skipped.
+/// Increments that missed a change never count.
 pub(crate) fn newest_restorable(view: &impl Queries, source: &Source) -> Result<Option<Snapshot>> {
+    newest_restorable_of(view, source, |_| true)
+}
+
+/// Like `newest_restorable`, among the snapshots for which `is_eligible` holds.
+pub(super) fn newest_restorable_of(
+    view: &impl Queries,
+    source: &Source,
+    is_eligible: impl Fn(&Snapshot) -> bool,
+) -> Result<Option<Snapshot>> {
     let plan_with_loss = view
         .source_plan(&source.source)?
         .filter(|plan| plan.lost_since.is_some());
     let rule = Rule::interactive(selection::measure_of(source));
     selection::select_without_sizes(view, &source.source, rule, |snapshot| {
-        plan_with_loss
-            .as_ref()
-            .is_none_or(|plan| snapshot.finished_at <= plan.saved_at)
+        is_eligible(snapshot)
+            && !snapshot.has_missed_changes()
+            && plan_with_loss
+                .as_ref()
+                .is_none_or(|plan| snapshot.finished_at <= plan.saved_at)
     })
 }
 
@@ -187,7 +199,8 @@ fn last_success(view: &impl Queries, name: &SourceRef) -> Result<UnixMillis> {
     let Some(source) = view.source(name)? else {
         return Ok(0);
     };
-    let finished_at = newest_restorable(view, &source)?.map_or(0, |snapshot| snapshot.finished_at);
+    let newest = newest_restorable_of(view, &source, |snapshot| !snapshot.is_extra)?;
+    let finished_at = newest.map_or(0, |snapshot| snapshot.finished_at);
     // A snapshot becomes visible before the sites in the policy's `after` acknowledge their copies, so also wait until
     // the backup is recorded as saved (`saved_at`).
     Ok(view
@@ -271,7 +284,7 @@ impl<'p> Chain<'p> {
             // the deadline.
             let mut triggered_at = None;
             view.find_snapshot(predecessor, |snapshot| {
-                if snapshot.finished_at > since {
+                if snapshot.finished_at > since && !snapshot.is_extra {
                     triggered_at = Some(snapshot.finished_at);
                 }
                 snapshot.finished_at <= since

@@ -2,7 +2,7 @@
 //!
 //! `PutSource` accepts a document and settings independently. Backups use only the settings, so the settings take precedence.
 
-use crate::catalog::model::Source;
+use crate::catalog::model::{PostgresSpec, Source};
 use holdfast_core::{HostLimits, IoClass, Name, parse_rate};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -13,7 +13,7 @@ pub(super) fn effective_document(source: &Source, policy: Option<&Name>) -> Stri
     let mut document = json!({"kind": "Source", "name": source.source.to_string()});
     match (&source.files, &source.postgres, &source.spec) {
         (Some(files), ..) => document["files"] = json!(files),
-        (_, Some(postgres), _) => document["postgres"] = json!(postgres),
+        (_, Some(postgres), _) => document["postgres"] = postgres_settings(postgres),
         (.., Some(spec)) => {
             document[spec.kind.as_str()] = serde_json::from_str(&spec.settings).unwrap_or_default()
         }
@@ -47,6 +47,17 @@ pub(super) fn effective_document(source: &Source, policy: Option<&Name>) -> Stri
     }
 }
 
+/// A document lists the `options` among the other settings.
+fn postgres_settings(spec: &PostgresSpec) -> Value {
+    let mut settings = json!(spec);
+    if let Some(settings) = settings.as_object_mut() {
+        settings.remove("options");
+        let options: serde_json::Map<String, Value> = serde_json::from_str(&spec.options).unwrap_or_default();
+        settings.extend(options);
+    }
+    settings
+}
+
 fn parse_limits(limits: &Value) -> Option<HostLimits> {
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
@@ -71,6 +82,24 @@ fn parse_limits(limits: &Value) -> Option<HostLimits> {
 mod tests {
     use super::*;
     use crate::catalog::model::FilesSpec;
+
+    #[test]
+    fn the_options_of_a_postgres_source_are_ordinary_settings() {
+        let mut source = Source::new("h/a".parse().unwrap(), 0);
+        source.postgres = Some(PostgresSpec {
+            cluster: "a".parse().unwrap(),
+            fast_checkpoint: true,
+            members: Vec::new(),
+            streaming: None,
+            method: Default::default(),
+            options: r#"{"max_replay":"1GiB"}"#.into(),
+        });
+        source.document =
+            r#"{"kind":"Source","name":"h/a","postgres":{"cluster":"a","fast_checkpoint":true,"max_replay":"1GiB"}}"#
+                .into();
+        assert_eq!(effective_document(&source, None), source.document);
+        assert_eq!(source.max_replay(), Some(1 << 30));
+    }
 
     #[test]
     fn the_settings_override_a_document_that_disagrees() {

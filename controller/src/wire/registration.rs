@@ -37,6 +37,7 @@ pub(crate) fn new_source(
         exclude,
         continuous,
         on_change,
+        max_replay_mib,
         ..
     } = request;
     let uses_replication = kind == POSTGRES_REPLICATION;
@@ -87,13 +88,20 @@ pub(crate) fn new_source(
                 true => (PostgresMethod::Replication, r#","method":"replication""#),
                 false => (PostgresMethod::Local, ""),
             };
+            let (options, replay_setting) = match max_replay_mib {
+                0 => (String::new(), String::new()),
+                mib => (
+                    format!(r#"{{"max_replay":"{mib}MiB"}}"#),
+                    format!(r#","max_replay":"{mib}MiB""#),
+                ),
+            };
             new.postgres = Some(PostgresSpec {
                 cluster: cluster.clone(),
                 fast_checkpoint: true,
                 members: Vec::new(),
                 streaming: continuous.then_some(Streaming::Async),
                 method,
-                options: String::new(),
+                options,
             });
             let streaming = if *continuous {
                 r#","streaming":"async""#
@@ -101,7 +109,7 @@ pub(crate) fn new_source(
                 ""
             };
             format!(
-                r#"{{"cluster":{},"fast_checkpoint":true{streaming}{method_setting}}}"#,
+                r#"{{"cluster":{},"fast_checkpoint":true{streaming}{method_setting}{replay_setting}}}"#,
                 json!(cluster)
             )
         }

@@ -17,6 +17,7 @@ mod members;
 mod newest_state;
 mod pitfalls;
 mod point_in_time;
+mod recovery_time;
 mod standby;
 mod table;
 mod test_restore;

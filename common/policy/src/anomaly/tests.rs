@@ -357,3 +357,26 @@ fn new_selection_resets_history_and_extreme_numbers_do_not_panic() {
         }
     }
 }
+
+#[test]
+fn extra_backups_do_not_hide_a_gradual_loss() {
+    let backup = |rows: u64| Backup {
+        kind: DataKind::Postgres,
+        measures: Measures {
+            items: Some(rows),
+            ..Measures::default()
+        },
+        ..Backup::default()
+    };
+    let (mut with_extras, mut with_scheduled) = (History::default(), History::default());
+    let mut rows = 1_000_000;
+    with_extras.assess(&backup(rows));
+    with_scheduled.assess(&backup(rows));
+    while rows > 50_000 {
+        rows = rows / 10 * 9;
+        assert_eq!(with_scheduled.assess(&backup(rows)), Assessment::Normal);
+        let is_suspect = with_extras.assess_extra(&backup(rows)).anomaly().is_some();
+        assert_eq!(is_suspect, lost_most(1_000_000, rows), "{rows}");
+        assert_eq!(with_extras.has_extra(), !is_suspect);
+    }
+}

@@ -336,3 +336,22 @@ fn partial_snapshots_are_retained_if_none_is_complete() {
         assert_eq!(kept, all[..4], "{rules:?}");
     }
 }
+
+#[test]
+fn extra_snapshots_are_thinned_to_one_per_hour_for_a_day() {
+    let at_minute = |minute: u64| RetentionCandidate {
+        at: minute * 60_000,
+        counted: None,
+        is_whole: true,
+    };
+    // One every ten minutes for three days.
+    let extras = Vec::from_iter((0..432).rev().map(|number| at_minute(number * 10)));
+    let retained = |newest: u64| {
+        let flags = recent_extras(&at_minute(newest), &extras);
+        Vec::from_iter((0..flags.len()).filter(|index| flags[*index]))
+    };
+    let hourly = (1..24).map(|hour| hour * 6);
+    assert_eq!(retained(4310), Vec::from_iter((0..3).chain(hourly)));
+    // After the load has ended, a later scheduled snapshot makes all of them expire.
+    assert!(retained(4310 + 1440).is_empty());
+}

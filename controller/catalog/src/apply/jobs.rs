@@ -6,7 +6,7 @@
 mod cluster_restores;
 pub(super) mod clusters;
 pub(super) mod history;
-mod test_restores;
+pub(super) mod test_restores;
 
 use super::{
     Context, Outcome, groups::turns, journal::streams, policies, refuse, sessions, storage::replicas,

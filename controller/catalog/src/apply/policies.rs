@@ -19,7 +19,7 @@ use crate::{
     query::{Queries, groups::GroupQueries as _},
 };
 use holdfast_core::{JobId, Name, SnapshotId, SourceRef, UnixMillis};
-use holdfast_policy::{ChangeBaseline, FileCountBaseline, STANDARD};
+use holdfast_policy::{ChangeBaseline, ExtraOutcome, FileCountBaseline, STANDARD};
 
 /// Maximum size of a policy document, in bytes.
 const DOCUMENT_MAX: usize = 16 * 1024;
@@ -34,6 +34,8 @@ const FREE_SPACE_HISTORY_DAYS: usize = 30;
 const DAY_MS: u64 = 24 * 3600 * 1000;
 /// The prefix of a scheduled job's `requested_by`, which is followed by the policy's name.
 const REQUESTED_BY_PREFIX: &str = "policy/";
+/// What follows the policy's name for an extra backup.
+const EXTRA_SUFFIX: &str = "/max_replay";
 
 /// Creates or updates a policy.
 pub(super) fn put<R: Read>(
@@ -180,6 +182,7 @@ pub(super) fn assign<R: Read>(
             .map_or_else(ChangeBaseline::default, |previous| previous.usual),
         tested: previous.as_ref().map_or(0, |previous| previous.tested),
         saved_at: previous.as_ref().map_or(0, |previous| previous.saved_at),
+        extra_run: previous.as_ref().and_then(|previous| previous.extra_run),
         whole_at: previous.map_or(0, |previous| previous.whole_at),
     };
     cx.txn.put(keys::source_plan(source), &schedule)?;
@@ -210,9 +213,66 @@ pub(super) fn queue_backup<R: Read>(
     Ok(Reply::Job(job))
 }
 
-/// Returns the policy that scheduled the job, if any.
+/// Queues an extra backup. It follows the window and the priority of the source's policy, but not its schedule.
+pub(super) fn queue_extra_backup<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    id: JobId,
+    source: &SourceRef,
+    agent: &Name,
+) -> Outcome {
+    let Some(schedule) = cx.txn.source_plan(source)? else {
+        return refuse::conflict(format!("source {source} no longer has a policy"));
+    };
+    let Reply::Job(mut job) = jobs::create(cx, id, &JobWork::Backup, source, agent)? else {
+        return refuse::internal("unexpected reply when creating a job");
+    };
+    job.requested_by = format!("{REQUESTED_BY_PREFIX}{}{EXTRA_SUFFIX}", schedule.policy);
+    cx.txn.put(keys::job(id), &*job)?;
+    Ok(Reply::Job(job))
+}
+
+/// Returns the policy that scheduled the job, or under which it runs as an extra backup.
 pub fn of_job(job: &Job) -> Option<Name> {
-    job.requested_by.strip_prefix(REQUESTED_BY_PREFIX)?.parse().ok()
+    let name = job.requested_by.strip_prefix(REQUESTED_BY_PREFIX)?;
+    name.strip_suffix(EXTRA_SUFFIX).unwrap_or(name).parse().ok()
+}
+
+/// Whether the source's `max_replay` started the job.
+#[must_use]
+pub fn is_extra_backup(job: &Job) -> bool {
+    (job.requested_by.strip_prefix(REQUESTED_BY_PREFIX)).is_some_and(|name| name.ends_with(EXTRA_SUFFIX))
+}
+
+/// Records the outcome of an extra backup, which determines only when the next extra one may start.
+fn record_extra_outcome<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    job: &Job,
+    outcome: &JobOutcome,
+) -> Outcome<()> {
+    let Some(mut schedule) = cx.txn.source_plan(&job.source)? else {
+        return Ok(());
+    };
+    let snapshot = outcome
+        .snapshot
+        .map(|id| cx.txn.snapshot(id))
+        .transpose()?
+        .flatten();
+    let result = match snapshot.as_ref().filter(|_| outcome.state == JobState::Succeeded) {
+        None => ExtraOutcome::Failed,
+        Some(snapshot) if snapshot.full_read == 0 => ExtraOutcome::FullRead,
+        Some(_) => ExtraOutcome::Increment,
+    };
+    // A job can finish long after its snapshot, and can be cancelled before it has started.
+    let finished_at = snapshot.map_or(cx.now, |snapshot| snapshot.finished_at);
+    let started_at = if job.started_at > 0 {
+        job.started_at
+    } else {
+        finished_at
+    };
+    schedule.extra_run =
+        Some((schedule.extra_run.unwrap_or_default()).after(started_at, finished_at, result));
+    cx.txn.put(keys::source_plan(&job.source), &schedule)?;
+    Ok(())
 }
 
 /// Records the outcome of a backup, which determines when the next one starts.
@@ -223,6 +283,9 @@ pub(super) fn record_backup_outcome<R: Read>(
 ) -> Outcome<()> {
     if job.work != JobWork::Backup {
         return Ok(());
+    }
+    if is_extra_backup(job) {
+        return record_extra_outcome(cx, job, outcome);
     }
     if outcome.state != JobState::Cancelled {
         let has_failed = matches!(outcome.state, JobState::Failed | JobState::Interrupted);

@@ -11,7 +11,7 @@ use crate::{
     command::{Actor, NewSnapshot, Reply},
     keys,
     kv::Read,
-    model::{Now, RunStats, Session, SessionState, Snapshot, SnapshotState, Source},
+    model::{Now, RunStats, Session, SessionState, Snapshot, SnapshotState, Source, UNDO_MIN_MS},
     paged,
     query::{Queries, groups::GroupQueries as _},
 };
@@ -83,6 +83,7 @@ pub(super) fn commit<R: Read>(
         held_at: None,
         is_brought_back: false,
         policy: job.as_ref().and_then(policies::of_job),
+        is_extra: job.as_ref().is_some_and(policies::is_extra_backup),
         is_on_change: job.is_some_and(|job| job.requested_by == agent_actor),
         finished_counted: cx.txn.counted_time()?,
         committed_index: cx.index,
@@ -235,6 +236,12 @@ pub(super) fn delete_by_policy<R: Read>(
         if snapshot.source != *source || snapshot.state != SnapshotState::Visible {
             return refuse::invalid(format!("snapshot {id} does not belong to {source}"));
         }
+        // Extra snapshots are numerous, and each occupies its space until it can no longer be undeleted.
+        let undo_ms = if snapshot.is_extra {
+            undo_ms.min(UNDO_MIN_MS)
+        } else {
+            undo_ms
+        };
         mark_deleted(cx, snapshot, undo_ms)?;
     }
     refresh_latest(cx, source)?;

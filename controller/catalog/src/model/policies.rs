@@ -2,7 +2,7 @@
 
 use super::Now;
 use holdfast_core::{Name, UnixMillis};
-use holdfast_policy::ChangeBaseline;
+use holdfast_policy::{ChangeBaseline, ExtraRun};
 use serde::{Deserialize, Serialize};
 
 /// A policy as it was applied.
@@ -61,6 +61,9 @@ pub struct SourcePlan {
     pub saved_at: UnixMillis,
     /// Like `saved_at`, but only complete backups count.
     pub whole_at: UnixMillis,
+    /// The last extra backup. Such backups change none of the other fields.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub extra_run: Option<ExtraRun>,
 }
 
 /// The policy assignment in a source's document.

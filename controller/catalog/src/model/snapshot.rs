@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 /// The part of the undo period (in which a deleted snapshot can be undeleted) that `ignore_undo` cannot skip. It leaves
 /// time to notice a mistake, or a deletion with stolen administrator keys.
-const UNDO_MIN_MS: u64 = 24 * 3600 * 1000;
+pub(crate) const UNDO_MIN_MS: u64 = 24 * 3600 * 1000;
 
 /// An inclusive range of WAL segments.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -128,6 +128,9 @@ pub struct Snapshot {
     /// otherwise 0.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub full_read: u64,
+    /// Whether it is an extra backup, which `max_replay` started between the scheduled ones.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_extra: bool,
 }
 
 impl Now {
@@ -158,6 +161,12 @@ impl Snapshot {
     #[must_use]
     pub fn is_in_use(&self, now: Now) -> bool {
         self.used_at.is_some_and(|at| now.since(at) < Self::USE_PERIOD_MS)
+    }
+
+    /// Whether it is an increment that may lack a changed page. Replaying WAL does not repair that.
+    #[must_use]
+    pub fn has_missed_changes(&self) -> bool {
+        self.anomaly == Some(Anomaly::MissedChanges)
     }
 
     /// Whether the snapshot has an active hold. Setting the clock ahead does not end a hold.

@@ -4,7 +4,10 @@ use super::{
     FilesSpec, Journal, JournalMode, Origin, PostgresSpec, SourceSpec, Streaming, Succession, TestSummary,
     is_zero,
 };
-use holdfast_core::{Generation, HostLimits, JobId, Name, SessionId, SnapshotId, SourceRef, UnixMillis};
+use holdfast_core::{
+    Generation, HostLimits, JobId, Name, SessionId, Size, SnapshotId, SourceRef, UnixMillis,
+};
+use holdfast_policy::Timing;
 use serde::{Deserialize, Serialize};
 
 /// A set of data to back up.
@@ -61,6 +64,9 @@ pub struct Source {
     /// The recovered data that `holdfast-agent protect recovered` last set it up for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<Origin>,
+    /// The measurements of its recent PostgreSQL test restores, newest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub timings: Vec<Timing>,
 }
 
 impl Source {
@@ -88,6 +94,7 @@ impl Source {
             last_test: None,
             successions: Vec::new(),
             origin: None,
+            timings: Vec::new(),
         }
     }
 
@@ -106,6 +113,14 @@ impl Source {
         }
         let settings: serde_json::Value = serde_json::from_str(&self.spec.as_ref()?.settings).ok()?;
         settings["on_change"].as_str().map(str::to_owned)
+    }
+
+    /// The bytes of WAL that start an extra backup, if it is a PostgreSQL source with that setting.
+    #[must_use]
+    pub fn max_replay(&self) -> Option<u64> {
+        let options: serde_json::Value = serde_json::from_str(&self.postgres.as_ref()?.options).ok()?;
+        let Size(bytes) = options["max_replay"].as_str()?.parse::<Size>().ok()?;
+        (bytes > 0).then_some(bytes)
     }
 
     /// The name of its kind, which is the key of its settings in its document.

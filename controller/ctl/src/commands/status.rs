@@ -5,6 +5,7 @@ mod alerts;
 mod discovery;
 pub(super) mod next_steps;
 mod proof;
+mod recovery_times;
 mod standbys;
 
 use super::access::certificates::{self, Certificate};
@@ -20,6 +21,7 @@ use holdfast_client::row;
 use holdfast_core::{Clock as _, ClusterId, StoreId, SystemClock};
 use holdfast_policy::format_duration;
 use holdfast_proto::v1;
+use recovery_times::RecoveryTime;
 use serde::Serialize;
 use standbys::Standby;
 use std::collections::BTreeMap;
@@ -98,6 +100,8 @@ row! {
         /// The latest recovery point of each PostgreSQL source that has a snapshot, and of each other source that has
         /// stream data.
         pub(crate) recoverable: Vec<Recoverable>,
+        /// The estimated recovery time of each PostgreSQL source that has a snapshot, the longest first.
+        recovery_times: Vec<RecoveryTime>,
         /// The sources with a stream, those with a problem first.
         pub(crate) streams: Vec<StreamRow>,
         // `oldest_at`, `tested_at` and `scrubbed_at` in Unix milliseconds, for the text output. 0 means never.
@@ -253,6 +257,7 @@ fn text(status: &Status, is_wide: bool) -> String {
         at => format!("tested     last test restore {} ago\n", ago(at)),
     });
     text.push_str(&status.untested_lines(is_wide));
+    text.push_str(&recovery_times::lines(&status.recovery_times, is_wide));
     if status.scrubbed_millis > 0 {
         text.push_str(&format!(
             "verified   last full read of the primary store {} ago\n",

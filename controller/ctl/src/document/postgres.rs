@@ -104,6 +104,13 @@ mod tests {
         assert_eq!(options("increments: false").unwrap(), r#"{"increments":false}"#);
         assert_eq!(options("full_read: 1d").unwrap(), r#"{"full_read":"1d"}"#);
         assert_eq!(options("full_read: often"), None);
+        assert_eq!(
+            options("max_replay: 512MiB").unwrap(),
+            r#"{"max_replay":"512MiB"}"#
+        );
+        for invalid in ["max_replay: 1KiB", "max_replay: 1G", "max_replay: much"] {
+            assert_eq!(options(invalid), None);
+        }
     }
 
     #[test]

@@ -145,7 +145,7 @@ row! {
         /// Whether retention would delete the snapshot now.
         pub(crate) goes: bool = stays.is_empty(),
         /// The reasons why the snapshot is retained.
-        stays: Vec<String>,
+        pub(crate) stays: Vec<String>,
         #[serde(skip)]
         finished_millis: u64 = finished_at,
     }

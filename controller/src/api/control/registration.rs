@@ -44,11 +44,18 @@ impl Control {
     async fn register_source(
         &self,
         agent: &Name,
-        request: v1::RegisterSourceRequest,
+        mut request: v1::RegisterSourceRequest,
     ) -> Result<v1::RegisterSourceResponse> {
         let policy = parse_policy_change(&request.policy)?;
-        let new = new_source(own_source(agent, &request.name)?, &request, policy)?;
-        let view = self.catalog.read().await?;
+        let (name, view) = (own_source(agent, &request.name)?, self.catalog.read().await?);
+        // An existing source keeps its settings, and a successor inherits those of its original.
+        if request.recovered.is_some()
+            || view.source(&name)?.is_some()
+            || level::in_force(&view)? < level::INCREMENTS
+        {
+            request.max_replay_mib = 0;
+        }
+        let new = new_source(name, &request, policy)?;
         let adds_on_change = level::adds_on_change(&view, &new)?;
         // A successor inherits the setting from its original.
         let has_on_change = match view.source(&new.source)?.filter(|_| request.recovered.is_none()) {

@@ -24,6 +24,8 @@ const SOURCES_MAX: usize = 5000;
 const REASON_MAX: usize = 800;
 /// Maximum number of streams in one response.
 const STREAMS_MAX: usize = 1000;
+/// Maximum number of recovery times in one response.
+const RECOVERY_TIMES_MAX: usize = 1000;
 
 impl Control {
     pub(super) async fn status(&self, actor: Actor, _: v1::StatusRequest) -> Result<v1::StatusResponse> {
@@ -41,8 +43,11 @@ impl Control {
             counts,
             concerns,
             recoverable,
+            mut recovery_times,
             mut streams,
         } = report;
+        recovery_times.sort_by_key(|time| std::cmp::Reverse(time.estimate_ms));
+        recovery_times.truncate(RECOVERY_TIMES_MAX);
         // Sort the problems first, so that truncation drops healthy streams. The sources are sorted likewise.
         streams.sort_by_key(|stream| stream.state == "streaming");
         streams.truncate(STREAMS_MAX);
@@ -129,6 +134,7 @@ impl Control {
             tested_at: counts.tested_at,
             scrubbed_at: counts.scrubbed_at,
             recoverable,
+            recovery_times,
             streams,
             broken: concerns.iter().filter(|concern| concern.is_broken).count() as u64,
         })

@@ -309,6 +309,7 @@ impl Gc {
             is_assessed: false,
             used_at: None,
             full_read: 0,
+            is_extra: false,
         })
     }
 

@@ -275,6 +275,7 @@ fn check_missed_page(major: u32, method: &'static str, pages: u32) {
     assert_eq!(fixture.suspects(), [later.id, bad.id, good.id]);
     let status = cluster.ctl(["status", "-o", "json"]).text();
     assert!(status.contains("increments had missed"), "{status}");
+    assert!(status.contains("to turn increments on again"), "{status}");
 
     // A recovery to a time in the affected period starts from the earlier full read.
     fixture.world.archive_all();

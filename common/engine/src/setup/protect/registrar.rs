@@ -42,6 +42,8 @@ pub struct SourceData {
     pub is_continuous: bool,
     /// Whether changes are to start backups; `None` for a kind that has no such setting.
     pub on_change: Option<bool>,
+    /// The `max_replay` of a new PostgreSQL source, in MiB; 0 for none.
+    pub max_replay_mib: u32,
     /// Whether the plan omits the check of the source.
     pub skips_check: bool,
     /// The subject of the findings of the check that the plan has already explained.
@@ -114,6 +116,7 @@ impl Registrar {
             continuous: data.is_continuous,
             policy: policy.map(ToString::to_string).unwrap_or_default(),
             dry_run,
+            max_replay_mib: data.max_replay_mib,
             on_change: if data.on_change == Some(true) {
                 ON_CHANGE_DELAY
             } else {

@@ -1,6 +1,6 @@
 //! The settings in a source document.
 
-use holdfast_core::{Name, SourceRef};
+use holdfast_core::{Name, Size, SourceRef};
 use holdfast_kind::document::{Document, Input, Narrowing, Setting, SourceSettings};
 use serde::{Deserialize, Serialize};
 
@@ -8,6 +8,8 @@ const NOT_STREAMED: &str =
     "WAL is no longer streamed; only archive_command, if it is set, protects new commits";
 
 const FULL_READ_DEFAULT: &str = "7d";
+/// The size of the smallest WAL segment.
+const MAX_REPLAY_MIN: u64 = 1 << 20;
 
 pub(crate) const DOCUMENT: Document = Document {
     title: Some("PostgreSQL"),
@@ -67,6 +69,9 @@ pub struct Settings {
     /// The interval between the backups that read and check every page. Defaults to 7 days.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub full_read: Option<String>,
+    /// The amount of WAL since the newest snapshot that starts an extra backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_replay: Option<String>,
 }
 
 /// The settings that have no field of their own in the protocol. [`Settings`] describes them.
@@ -77,6 +82,8 @@ pub struct Options {
     increments: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
     full_read: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    max_replay: Option<String>,
 }
 
 impl Options {
@@ -128,6 +135,10 @@ impl SourceSettings for Settings {
         if self.options().full_read_ms() == 0 {
             return Err("`full_read` must be a duration, for example 7d".into());
         }
+        let is_valid = |text: &str| text.parse::<Size>().is_ok_and(|size| size.0 >= MAX_REPLAY_MIN);
+        if !self.max_replay.as_deref().is_none_or(is_valid) {
+            return Err("`max_replay` must be a size of at least 1MiB, for example 512MiB".into());
+        }
         Ok(())
     }
 }
@@ -139,6 +150,7 @@ impl Settings {
         Options {
             increments: self.increments,
             full_read: self.full_read.clone(),
+            max_replay: self.max_replay.clone(),
         }
     }
 
@@ -158,6 +170,7 @@ impl Settings {
             method: self.method.filter(|method| *method != Method::Local),
             increments: self.increments.filter(|is_on| !is_on),
             full_read: self.full_read.clone(),
+            max_replay: self.max_replay.clone(),
         }
     }
 }

@@ -98,7 +98,10 @@ fn describe(command: &Command) -> (&'static str, String) {
         }
         Command::PutPolicy { name, .. } => ("policy.put", name.to_string()),
         Command::DeletePolicy { name } => ("policy.delete", name.to_string()),
-        Command::RunPlanned { source, job, .. } => ("backup.run", format!("{source} ({job})")),
+        Command::RunPlanned { source, job, .. } | Command::RunExtraBackup { source, job, .. } => {
+            ("backup.run", format!("{source} ({job})"))
+        }
+        Command::RecordTiming { source, .. } => ("test-restore.measure", source.to_string()),
         Command::DeleteByPolicy {
             source, snapshots, ..
         } => (

@@ -189,8 +189,10 @@ pub(crate) fn operation(view: &impl Queries, command: &Command) -> Result<Option
         | Command::PauseRetention
         | Command::Primary(_)
         | Command::PruneJournal { .. }
+        | Command::RecordTiming { .. }
         | Command::RegisterPacks { .. }
         | Command::RootsRemoved { .. }
+        | Command::RunExtraBackup { .. }
         | Command::RunPlanned { .. }
         | Command::StartJob { .. }
         | Command::TestPlanned { .. }

@@ -2,11 +2,31 @@
 
 use crate::{
     apply::{Context, Outcome},
+    command::Reply,
     keys,
     kv::Read,
     model::{Job, JobOutcome, JobWork, TestSummary},
     query::Queries,
 };
+use holdfast_core::SourceRef;
+use holdfast_policy::Timing;
+
+/// The number of test restores whose measurements a source retains.
+const TIMINGS_MAX: usize = 8;
+
+/// Adds the measurements of a test restore to its source, if that still exists.
+pub(crate) fn record_timing<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    name: &SourceRef,
+    timing: Timing,
+) -> Outcome {
+    if let Some(mut source) = cx.txn.source(name)? {
+        source.timings.insert(0, timing);
+        source.timings.truncate(TIMINGS_MAX);
+        cx.txn.put(keys::source(name), &source)?;
+    }
+    Ok(Reply::Done)
+}
 
 /// Stores the verdict of a test restore in the records of its snapshot and source, if they still exist.
 pub(super) fn record_verdict<R: Read>(

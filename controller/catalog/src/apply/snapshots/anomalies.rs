@@ -63,7 +63,11 @@ pub(super) fn assess<R: Read>(
     let mut current = detector_input(&source, &snapshot.stats, comparison.measures);
     current.new_bytes = shortfalls::new_bytes(cx, snapshot.job, &snapshot.stats)?;
     current.allows_clean_up = comparison.tracks_items;
-    let assessment = state.history.assess(&current);
+    let assessment = if snapshot.is_extra {
+        state.history.assess_extra(&current)
+    } else {
+        state.history.assess(&current)
+    };
     snapshot.anomaly = assessment.anomaly();
     snapshot.is_assessed = true;
     match assessment {

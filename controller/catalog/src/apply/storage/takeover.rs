@@ -90,6 +90,8 @@ pub(crate) fn import_source<R: Read>(
         } else {
             None
         },
+        // They were measured with the earlier controller, and an older member would drop them.
+        timings: Vec::new(),
         ..imported.clone()
     };
     cx.txn.put(keys::source(name), &source)?;

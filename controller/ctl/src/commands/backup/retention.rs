@@ -21,8 +21,15 @@ pub(crate) async fn plan(cluster: &Cluster, source: &SourceRef, format: Format) 
     output::print(&output::rows(&rows, format)?)?;
     if matches!(format, Format::Table | Format::Wide) {
         let to_delete = rows.iter().filter(|row| row.goes).count();
+        let has_extras =
+            (rows.iter().flat_map(|row| &row.stays)).any(|reason| reason.contains("extra backup"));
+        let exception = if has_extras {
+            " (extra backups: one day)"
+        } else {
+            ""
+        };
         message!(
-            "policy {}: {to_delete} of {} will be deleted automatically; each deletion can be undone for 7 days",
+            "policy {}: {to_delete} of {} will be deleted automatically; each deletion can be undone for 7 days{exception}",
             response.policy,
             output::count_of(rows.len(), "snapshot")
         );

@@ -48,6 +48,8 @@ fn debian_layout_is_restored_to_a_time_beside_the_original() {
     let line = format!("postgres --user postgres --port {port}");
     let output = host.protect(&line).ok().text();
     assert!(output.contains("db1/postgres is protected"));
+    let sources = host.ctl("get sources db1/postgres -o json").ok().rows();
+    assert_eq!(sources[0]["document"]["postgres"]["max_replay"], "512MiB");
     assert_eq!(fs::read_to_string(etc.join("pg_hba.conf")).unwrap(), rules);
     let password_file = host.path("agent.d/source-postgres.password");
     assert_eq!(password_file.metadata().unwrap().mode() & 0o777, 0o600);
