@@ -12,7 +12,7 @@ use crate::{
     KIND,
     detect::{self, PostgresServer},
     restore::programs,
-    source::{slot_name, test_login},
+    source::{max_replay, slot_name, test_login},
 };
 use admin::Admin;
 use async_trait::async_trait;
@@ -43,8 +43,6 @@ use std::{os::unix::fs::MetadataExt as _, path::PathBuf, time::Duration};
 
 /// How long a login is retried while the server reloads `pg_hba.conf`.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// The smallest default of `max_replay`. This much WAL is replayed in 10 to 20 seconds.
-const MAX_REPLAY_MIN_MIB: u32 = 512;
 
 /// The options for a server on this host.
 #[derive(Debug, Default, Args)]
@@ -147,9 +145,9 @@ async fn plan<'a>(host: &'a Host, args: &PostgresArgs) -> Result<Plan<'a>> {
         plan.note("This server is a standby, so its WAL is not streamed, and a restore reaches only the end of a backup. For point-in-time recovery, protect the primary.");
     } else if record.is_streamed {
         plan.note(format!("WAL is streamed asynchronously through the slot {}. Each backup starts with an immediate checkpoint.", role.name));
-        max_replay_mib = default_max_replay_mib(&admin).await?;
+        max_replay_mib = admin.value(max_replay::DEFAULT_MIB_QUERY).await?;
         if host.is_new(&record) {
-            plan.note(format!("From cluster level 9, a new source also gets an increment after every {max_replay_mib} MiB of WAL (`max_replay`), which keeps recoveries short."));
+            plan.note(max_replay::note(max_replay_mib));
         }
         limit = slot_limit::choose(
             &mut plan,
@@ -253,15 +251,6 @@ async fn plan<'a>(host: &'a Host, args: &PostgresArgs) -> Result<Plan<'a>> {
     )
     .await?;
     Ok(plan)
-}
-
-/// The server starts a checkpoint after about half of `max_wal_size`. Backups at that distance therefore add few
-/// checkpoints, and few of the page images that follow each one.
-async fn default_max_replay_mib(admin: &Admin) -> Result<u32> {
-    let max_wal_mib: u32 = admin
-        .value("SELECT setting FROM pg_settings WHERE name = 'max_wal_size'")
-        .await?;
-    Ok(MAX_REPLAY_MIN_MIB.max(max_wal_mib / 2))
 }
 
 /// The names of the roles and slots that were created for a record. If the record is too old to list them, its section

@@ -12,6 +12,7 @@ mod connection;
 mod kind;
 mod local;
 mod login;
+pub mod max_replay;
 mod probe;
 pub mod remote;
 pub mod rows;

@@ -6,7 +6,7 @@ use super::{
 };
 use crate::source::{TEMPORARY_PREFIXES, try_slot};
 use holdfast_core::{ErrorKind, HasKind as _, SourceRef};
-use holdfast_driver_postgres::source::remote;
+use holdfast_driver_postgres::source::{max_replay, remote};
 use holdfast_dump::{
     Client, Server, Settings, Tls,
     backup::{Plan, Problem},
@@ -30,6 +30,8 @@ const SPARE_SLOTS: u32 = 2;
 #[derive(Default)]
 pub(super) struct Choice {
     pub is_physical: bool,
+    /// The `max_replay` for physical replication, in MiB; 0 if the server cannot send increments.
+    pub max_replay_mib: u32,
     /// The databases that must be backed up. Empty for physical replication, which includes all.
     pub databases: Vec<String>,
     /// The databases that get a stream.
@@ -68,6 +70,7 @@ pub(super) async fn choose(
         if obstacles.is_empty() {
             return Ok(Choice {
                 is_physical: true,
+                max_replay_mib: max_replay::default_for_replication(&login.cluster()).await?,
                 ..Choice::default()
             });
         }

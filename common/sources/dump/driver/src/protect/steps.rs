@@ -11,6 +11,7 @@ use super::{
 };
 use crate::KIND;
 use holdfast_core::{ErrorKind, Name};
+use holdfast_driver_postgres::source::max_replay;
 use holdfast_dump::{Content, Settings};
 use holdfast_engine::{
     blocking::blocking,
@@ -131,7 +132,11 @@ pub(super) async fn plan<'a>(
             is_inherited: !host.is_new(&record),
             ..record.clone()
         };
-        (own, coverage.registration(&source.scope))
+        let data = SourceData {
+            max_replay_mib: choice.max_replay_mib,
+            ..coverage.registration(&source.scope)
+        };
+        (own, data)
     });
     let registrations = Vec::from_iter(registrations);
     source::register_all(host, &mut plan, registrations).await?;
@@ -212,6 +217,9 @@ fn explain(host: &Host, plan: &mut Plan<'_>, record: &Record, wanted: &[Source],
                 format!("{source} dumps {}. Their changes since the last dump can be lost.", others.join(", "))
             }
         });
+    }
+    if choice.max_replay_mib > 0 && host.is_new(record) {
+        plan.note(max_replay::note(choice.max_replay_mib));
     }
     if !choice.streamed.is_empty() {
         plan.note("A stream prevents dropping or renaming its database and using it as a TEMPLATE, and can prevent a major upgrade. Release it first with --exclude-database or --undo.");
