@@ -23,7 +23,7 @@ pub(super) fn file_kind(stat: &Stat, previous: Option<EntryKind>) -> EntryKind {
     }
 }
 
-pub(super) fn mtime(stat: &Stat) -> Timestamp {
+pub(crate) fn mtime(stat: &Stat) -> Timestamp {
     Timestamp {
         secs: stat.st_mtime,
         nanos: stat.st_mtime_nsec as u32,
