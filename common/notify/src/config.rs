@@ -162,7 +162,7 @@ impl ChannelConfig {
         severity >= self.min_severity.unwrap_or_default()
     }
 
-    /// Whether the channel is a monitoring URL that expects a daily call ([`ping`](crate::ping)).
+    /// Whether the channel is a monitoring URL that expects regular calls ([`ping`](crate::ping)).
     #[must_use]
     pub fn is_ping(&self) -> bool {
         matches!(self.channel(), Ok(Channel::Ping(_)))

@@ -28,6 +28,8 @@ pub struct SnapshotWriter<'w> {
 /// The role of an engine run within a backup.
 pub enum Pass {
     First,
+    /// A first pass that receives a database's files, and therefore has the larger signature cache.
+    Database,
     /// Reads the same selection again and compares it with these trees from the first pass.
     Repeat(Vec<RootTree>),
     /// Reads additional trees. It has separate caches, because a run retains only the cache entries that it used.
@@ -83,13 +85,16 @@ impl SnapshotWriter<'_> {
     ) -> Result<Outcome> {
         let (context, state) = (self.context, &self.context.state);
         let caches = match pass {
-            Pass::First | Pass::Repeat(_) => state.caches(self.source),
+            Pass::First | Pass::Database | Pass::Repeat(_) => state.caches(self.source),
             Pass::Additional => state.end_caches(self.source),
         };
         // In an empty vault, the first pass needs no deduplication lookups. Later passes do, because they can reuse the
         // chunks that the first pass uploaded.
-        let nothing_known =
-            self.session.vault_empty && self.missing.is_empty() && matches!(pass, Pass::First);
+        let nothing_known = self.session.vault_empty
+            && self.missing.is_empty()
+            && matches!(pass, Pass::First | Pass::Database);
+        let is_database = matches!(pass, Pass::Database)
+            || (selection.roots.iter()).any(|root| root.rules.read_plan().is_some());
         let remote = Arc::new(
             GrpcRemote::new(
                 tokio::runtime::Handle::current(),
@@ -106,7 +111,7 @@ impl SnapshotWriter<'_> {
             // `is_parent_of_here` means that the parent trees were recorded on this host, as those of the first pass
             // were.
             Pass::Repeat(trees) => (trees, true, HashSet::new()),
-            Pass::First | Pass::Additional => (
+            Pass::First | Pass::Database | Pass::Additional => (
                 self.parent_trees().to_vec(),
                 // Timestamps and inodes recorded on another host cannot show that a file is unchanged.
                 self.parent
@@ -129,8 +134,7 @@ impl SnapshotWriter<'_> {
         let (stats, cancel) = (Arc::clone(&context.stats), Arc::clone(&context.cancel));
         blocking(move || {
             let copy_dir = Some(caches.with_extension("sqlite"));
-            let roots = &settings.selection.roots;
-            let caches = if roots.iter().any(|root| root.rules.read_plan().is_some()) {
+            let caches = if is_database {
                 Caches::open_for_database(&caches, &settings.parent)
             } else {
                 Caches::open(&caches, !settings.parent.is_empty())

@@ -36,7 +36,7 @@ use holdfast_engine::{
         increments::ReadPlan,
         pages::{DamagedPage, PageWatch},
     },
-    sources::writer::SnapshotWriter,
+    sources::writer::{Pass, SnapshotWriter},
 };
 use holdfast_postgres::{IncrementalFrom, Lsn, PAGE_LEN, PageCheck, PgVersion, SegmentSize};
 use holdfast_proto::v1::WalRange;
@@ -221,7 +221,7 @@ async fn attempt(
         increment,
     };
     let result = writer
-        .streams(move |streams| {
+        .streams_in(Pass::Database, move |streams| {
             let result = receive(streams, &mut backup, &transfer);
             // The engine reports a failed read as a file error. The connection's own error has the right kind.
             match result.map_err(|error| backup.take_failure().unwrap_or(error)) {
