@@ -5,6 +5,7 @@ use holdfast_integration::{
     harness::{
         Archiving, Cluster, Options, Server,
         archiving::{AGENT, SOURCE},
+        console::Console,
     },
     wait,
 };
@@ -104,6 +105,8 @@ fn status_estimates_the_recovery_time_and_compares_it_with_the_rto() {
     let time = status(&world)["recovery_times"][0].clone();
     assert!(time["basis"] == "none" && time["estimate_ms"].is_null(), "{time}");
     assert!(!has_alert(&world, TOO_LONG));
+    let (console, page) = (Console::start(&world.cluster), format!("/source?source={SOURCE}"));
+    let _ = console.get(&page).shows(&["Recovery time Unknown No estimate"]);
 
     world.archive_all();
     let _ = world
@@ -115,6 +118,7 @@ fn status_estimates_the_recovery_time_and_compares_it_with_the_rto() {
         time["basis"] == "estimate" && time["tested_at"].is_string(),
         "{time}"
     );
+    let _ = console.get(&page).shows(&["Recovery time About", "Estimated "]);
     let text = world.cluster.ctl(["status"]).ok().text();
     assert!(
         text.contains(&format!("recovery   {SOURCE}: estimated ")),
