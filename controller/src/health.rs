@@ -35,7 +35,7 @@ pub use span_cache::SpanCache;
 use crate::{
     catalog::{
         CatalogView, Queries as _,
-        model::{Job, JobState},
+        model::{Job, JobState, JobWork},
         paged,
     },
     cluster::{LocalMember, mirror::tail_spans::TailSpans},
@@ -169,7 +169,7 @@ pub struct Counts {
     pub unplanned: u64,
     /// Visible snapshots.
     pub snapshots: u64,
-    /// Jobs of the last day that failed.
+    /// Jobs of the last day that failed, without dry runs.
     pub failed_last_day: u64,
     /// The source whose newest snapshot is the oldest, and when that snapshot finished.
     pub oldest: Option<(SourceRef, UnixMillis)>,
@@ -377,11 +377,16 @@ fn count_agents(view: &CatalogView, scope: &Scope, counts: &mut Counts) -> Resul
     Ok(())
 }
 
-/// Counts the failed jobs of the last day.
+/// Counts the failed jobs of the last day. A dry run is omitted, because its refusal only answers a question.
 fn failed_jobs(view: &CatalogView, scope: &Scope, now: UnixMillis) -> Result<u64> {
     let mut count = 0;
     for_jobs_of_last_day(view, now, |job| {
-        if matches!(job.state, JobState::Failed | JobState::Interrupted) {
+        let is_dry_run = match &job.work {
+            JobWork::Restore(spec) => spec.options.as_ref().is_some_and(|options| options.dry_run),
+            JobWork::RestoreSource(spec) => spec.dry_run,
+            _ => false,
+        };
+        if !is_dry_run && matches!(job.state, JobState::Failed | JobState::Interrupted) {
             count += u64::from(scope.has_source(&job.source)?);
         }
         Ok(())

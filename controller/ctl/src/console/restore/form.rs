@@ -104,6 +104,10 @@ pub(super) async fn view(cluster: &Cluster, mut fields: Fields) -> Result<Value>
     // Propose the original location, unless the form is shown again with the user's input.
     if is_original && fields.to.is_empty() && fields.into.is_empty() {
         fields.agent = source.agent.to_string();
+        // The browser would replace a deleted agent with the first host of the list, which is this machine.
+        if !agent_names.contains(&fields.agent) {
+            fields.agent = UNCHOSEN.into();
+        }
         if is_into {
             fields.into = section_of(cluster, source, kind).await?;
         } else if is_uncertain {

@@ -31,6 +31,9 @@ fn a_deleted_file_is_put_back_after_following_the_previews_advice() {
 
     let found = console.get("/files/search?source=db1/files&name=uploads.txt");
     let refused = preview(&console.get(&restore_links(&found)[0])).shows(&["Host db1 refuses this restore"]);
+    // A refused dry run is not a failed job, but a refused restore is.
+    let failed_jobs = || host.ctl("status -o json").json()["jobs_failed_last_day"].clone();
+    assert_eq!(failed_jobs(), 0);
     let advised = refused.commands().remove(0);
     let _ = host
         .protect(advised.strip_prefix("holdfast-agent protect ").unwrap())
@@ -63,4 +66,12 @@ fn a_deleted_file_is_put_back_after_following_the_previews_advice() {
     let _ = console
         .follow(console.submit(&form, &[("agent", "db1")]))
         .shows(&[&proposed, "--to /var/lib/holdfast-restore/db1-files-"]);
+
+    let _ = host.ctl("restore db1/files --agent db1 --to /not-allowed");
+    assert_eq!(failed_jobs(), 1);
+
+    // This machine does not take the place of a deleted agent.
+    let _ = host.ctl("delete agent db1").ok();
+    let form = console.get(&restore_links(&found)[0]).expect(200);
+    let _ = console.submit(&form, &[]).shows(&["Choose a host."]);
 }
