@@ -12,7 +12,7 @@ use crate::{
     selection::AcceptedLoss,
 };
 use holdfast_core::{SnapshotId, SourceRef};
-use holdfast_policy::FileCountBaseline;
+use holdfast_policy::{Anomaly, FileCountBaseline};
 use std::collections::BTreeMap;
 
 /// Maximum time for which an incident suspends the expiry of WAL and streams. The hold is limited because a journal
@@ -60,12 +60,17 @@ pub(crate) fn incidents(view: &impl Queries, source: &SourceRef) -> Result<Vec<I
 }
 
 /// Whether the journal's expiry is suspended, so that the moment before an anomaly stays recoverable. This requires
-/// that the last good snapshot before the oldest incident still exists, and ends after `JOURNAL_HOLD_MS`.
+/// that the last good snapshot before the oldest incident still exists, and ends after `JOURNAL_HOLD_MS`. Missed
+/// changes are always listed first, so they have a hold of their own.
 pub(crate) fn holds_journal(view: &impl Queries, source: &SourceRef) -> Result<bool> {
     let now = view.catalog_time()?;
-    let Some(first) = incidents(view, source)?.into_iter().next() else {
-        return Ok(false);
-    };
-    let base = first.last_good.map(|id| view.snapshot(id)).transpose()?.flatten();
-    Ok(base.is_some() && now.saturating_sub(first.since) < JOURNAL_HOLD_MS)
+    let (missed, others): (Vec<Incident>, Vec<Incident>) = (incidents(view, source)?.into_iter())
+        .partition(|incident| incident.anomaly == Anomaly::MissedChanges);
+    for first in missed.first().into_iter().chain(others.first()) {
+        let base = first.last_good.map(|id| view.snapshot(id)).transpose()?.flatten();
+        if base.is_some() && now.saturating_sub(first.since) < JOURNAL_HOLD_MS {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }

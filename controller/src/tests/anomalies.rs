@@ -15,6 +15,19 @@ fn world() -> World {
 /// Runs backup number `n` one day later, with `files` files of 1000 bytes each, of which `bytes_new` bytes are new.
 /// Without `is_assessed`, it commits as at cluster level 1, which has no anomaly detection.
 fn back_up(world: &mut World, n: u8, files: u64, bytes_new: u64, is_assessed: bool) -> SnapshotId {
+    back_up_with(world, n, files, bytes_new, |snapshot| {
+        snapshot.comparison = is_assessed.then(Box::default);
+    })
+}
+
+/// Like `back_up` with an assessment, after `adjust` has changed the report.
+fn back_up_with(
+    world: &mut World,
+    n: u8,
+    files: u64,
+    bytes_new: u64,
+    adjust: impl FnOnce(&mut crate::catalog::NewSnapshot),
+) -> SnapshotId {
     world.time += DAY;
     let (session, fence, job) = world.session(n);
     let stats = RunStats {
@@ -27,7 +40,8 @@ fn back_up(world: &mut World, n: u8, files: u64, bytes_new: u64, is_assessed: bo
     let mut commit = commit(session, fence, world.index);
     if let Command::CommitSnapshot { snapshot, .. } = &mut commit {
         snapshot.stats = stats;
-        snapshot.comparison = is_assessed.then(Box::default);
+        snapshot.comparison = Some(Box::default());
+        adjust(snapshot);
     }
     world.ok(commit);
     let id = world.kv.source(&source()).unwrap().unwrap().latest.unwrap();
@@ -98,4 +112,21 @@ fn a_loss_from_before_an_upgrade_becomes_an_incident() {
         (vec![good], vec![lost, still_lost])
     );
     assert_eq!(world.kv.source_plan(&source()).unwrap().unwrap().lost_since, None);
+}
+
+#[test]
+fn missed_changes_do_not_cancel_the_journal_hold_of_another_incident() {
+    let mut world = world();
+    let full_read = back_up(&mut world, 1, 4000, 0, true);
+    back_up_with(&mut world, 2, 4000, 0, |snapshot| snapshot.is_increment = true);
+    back_up_with(&mut world, 3, 4000, 0, |snapshot| {
+        snapshot.found_missed_changes = true
+    });
+    assert!(holds_journal(&world.kv, &source()).unwrap());
+    world.time += 30 * DAY;
+    let good = back_up(&mut world, 4, 4000, 0, true);
+    assert!(!holds_journal(&world.kv, &source()).unwrap());
+    back_up(&mut world, 5, 12, 0, true);
+    assert_eq!(held(&world), [full_read, good]);
+    assert!(holds_journal(&world.kv, &source()).unwrap());
 }
