@@ -100,6 +100,19 @@ fn any_doubt_causes_a_full_transfer_in_the_same_job() {
     take_full(&fixture, "WAL summaries are required");
     let _ = take_increment(&fixture);
 
+    // The WAL has no checkpoint at the parent's start, as after a virtual machine was reverted. A summary's name
+    // consists of its timeline, start and end.
+    summarize(server);
+    for summary in entries(&server.data().join("pg_wal/summaries")) {
+        let name = summary.file_name().unwrap().to_str().unwrap();
+        let start = u64::from_str_radix(&name[8..24], 16).unwrap() - 8;
+        let earlier = summary.with_file_name(format!("{}{start:016X}{}", &name[..8], &name[24..]));
+        fs::hard_link(&summary, earlier).unwrap();
+        fs::remove_file(&summary).unwrap();
+    }
+    take_full(&fixture, "does not continue the previous backup");
+    let _ = take_increment(&fixture);
+
     // The agent abandons the transfer.
     let stray = server.data().join("base/5/INCREMENTAL.4000000");
     fs::copy(server.data().join("PG_VERSION"), &stray).unwrap();

@@ -40,6 +40,9 @@ pub(super) struct Increment {
 impl Increment {
     /// Reads the truncations from all WAL summaries that the server has written since `from`. They must cover the WAL up
     /// to the position `to` on `timeline`.
+    ///
+    /// A summary begins at each checkpoint. If none begins at `from`, the server never took that backup: its virtual
+    /// machine may have been reverted to an earlier state, which keeps the start time and the timeline.
     pub async fn query(
         request: &BackupContext,
         description: &Description,
@@ -55,12 +58,16 @@ impl Increment {
              WHERE is_limit_block AND relforknumber = 0 AND relblocknumber > 0 GROUP BY 1, 2 LIMIT {TRUNCATIONS_MAX}) \
              SELECT (SELECT coalesce(range_agg(span), '{{}}') @> numrange({start}, {end}) FROM summaries), \
              coalesce(array_agg(reldatabase), '{{}}'), coalesce(array_agg(relfilenode), '{{}}'), \
-             coalesce(array_agg(blocks), '{{}}') FROM truncations"
+             coalesce(array_agg(blocks), '{{}}'), \
+             (SELECT coalesce(min(lower(span)) < {start}, false) FROM summaries) FROM truncations"
         );
         let session = Session::open(&request.settings, &request.cancel).await?;
         let row = session.last_row("query the WAL summaries", &sql).await?;
         if !column::<bool>(&row, 0)? {
             return Err(conflict("its WAL summaries are incomplete"));
+        }
+        if column::<bool>(&row, 4)? {
+            return Err(conflict("its WAL does not continue the previous backup"));
         }
         let numbers = |index: usize| column::<Vec<u32>>(&row, index);
         let relations = numbers(1)?.into_iter().zip(numbers(2)?);
