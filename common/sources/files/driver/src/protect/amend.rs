@@ -1,5 +1,5 @@
 //! Plans changes to an existing set-up of `protect files`: further paths and exclusions, and restores to the original
-//! location. It takes no backup, so it also works while data is missing.
+//! location. It takes no backup, so restores can be allowed while data is missing.
 //!
 //! A host cannot change what its source backs up, because a compromised one could then exclude everything. It allows the
 //! new paths, and prints the command for an administrator.
