@@ -29,6 +29,9 @@ pub(super) const SERVER_START_QUERY: &str =
     "SELECT (extract(epoch FROM pg_postmaster_start_time()) * 1000000)::int8";
 /// The number of WAL segments that are always worth reading. Backups switch segments, which leaves them almost empty.
 const FREE_SEGMENTS: u64 = 4;
+/// The regular full read may start this fraction of its interval early. Otherwise a schedule with the same interval would
+/// miss it by seconds, and postpone it to the next backup.
+const EARLY_FULL_READ_DIVISOR: u64 = 50;
 
 /// How a snapshot was read, as its `backup.json` records it.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -156,7 +159,8 @@ impl Planner<'_> {
             };
             let (parent, previous) = self.parent(root).await?;
             let age = now.checked_sub(previous.all_read_at_ms);
-            if age.is_some_and(|age| age < self.options.full_read_ms()) {
+            let interval = self.options.full_read_ms();
+            if age.is_some_and(|age| age < interval - interval / EARLY_FULL_READ_DIVISOR) {
                 (plan.reads_unchanged_files, reading.all_read_at_ms) = (false, previous.all_read_at_ms);
             }
             check_continuity(server, &parent, &previous)?;
