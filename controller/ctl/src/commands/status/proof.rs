@@ -33,7 +33,7 @@ impl Status {
             _ => String::new(),
         };
         if !caveats.is_empty() {
-            text.push_str(&format!(", but {}", caveats.join(" and ")));
+            text.push_str(&format!(", but {}", join_clauses(&caveats)));
         }
         text
     }
@@ -58,10 +58,25 @@ impl Status {
     }
 }
 
+fn join_clauses(clauses: &[String]) -> String {
+    match clauses {
+        [first @ .., last] if first.len() > 1 => format!("{}, and {last}", first.join(", ")),
+        _ => clauses.join(" and "),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::super::headline;
     use holdfast_proto::v1;
+
+    #[test]
+    fn three_clauses_are_separated_by_commas() {
+        let clauses = ["a", "b", "c"].map(String::from);
+        assert_eq!(super::join_clauses(&clauses[..1]), "a");
+        assert_eq!(super::join_clauses(&clauses[..2]), "a and b");
+        assert_eq!(super::join_clauses(&clauses), "a, b, and c");
+    }
 
     #[test]
     fn the_headline_names_untested_sources_and_single_disks() {
