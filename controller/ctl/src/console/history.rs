@@ -5,6 +5,7 @@ use super::{
     query::RecentJobs,
     zone::{from_local, to_local},
 };
+use crate::rows::JobRow;
 use holdfast_core::{SourceRef, UnixMillis};
 use holdfast_proto::job_state;
 use serde::Serialize;
@@ -44,6 +45,18 @@ struct JobCounts {
 /// Returns the start of the first of the `DAYS` days that end today.
 pub(super) fn start(now: UnixMillis) -> UnixMillis {
     from_local((to_local(now) / DAY).saturating_sub(DAYS as u64 - 1) * DAY)
+}
+
+/// Returns the newest backup of `source` that has finished and was not cancelled, if it failed. The source remains
+/// protected until a backup is overdue, so its protection state does not show such a failure.
+pub(super) fn last_failure<'a>(recent: Option<&'a RecentJobs>, source: &SourceRef) -> Option<&'a JobRow> {
+    let has_failed = |job: &JobRow| matches!(job.state.as_str(), job_state::FAILED | job_state::INTERRUPTED);
+    let has_snapshot = |job: &JobRow| matches!(job.state.as_str(), job_state::SUCCEEDED | job_state::PARTIAL);
+    let jobs = recent?.jobs.iter();
+    jobs.filter(|job| job.source == *source && job.kind == "backup")
+        .filter(|job| has_failed(job) || has_snapshot(job))
+        .max_by_key(|job| job.created_millis)
+        .filter(|job| has_failed(job))
 }
 
 impl History {

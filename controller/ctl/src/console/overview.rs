@@ -85,6 +85,7 @@ pub(super) async fn show(page: Page, Query(filter): Query<Filter>) -> Reply {
             verdict => Value::from(Serde(verdicts.get(&name))),
             recoverable => Value::from(Serde(recoverable.get(&name))),
             days => Value::from(Serde(history.of(&source.name))),
+            last_failure => Value::from(Serde(history::last_failure(recent.as_ref().ok(), &source.name))),
             source => Value::from(Serde(source)),
         }
     });

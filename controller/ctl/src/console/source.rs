@@ -121,6 +121,7 @@ pub(super) async fn show(page: Page, Query(selection): Query<Selection>) -> Repl
         sizes => chart(|row| Some(row.stats.as_ref()?.bytes), format_size),
         durations => chart(duration, format::duration),
         days => Value::from(Serde(History::new(history_start, recent_jobs.as_ref().ok()).of(name))),
+        last_failure => Value::from(Serde(history::last_failure(recent_jobs.as_ref().ok(), name))),
         rows => Value::from(Serde(rows)),
         jobs => section(recent_jobs.map(|recent| Paged::of(recent.jobs, 1, JOBS_SHOWN).items)),
         // `goes` is set if retention will delete the snapshot.

@@ -180,3 +180,29 @@ fn everything_becomes_protected(cluster: &Cluster, console: &Console) {
         "snapshots Protected",
     ]);
 }
+
+#[test]
+fn a_failed_backup_is_shown_before_the_source_is_at_risk() {
+    const FAILED: &str = "The last backup failed";
+    let mut cluster = Cluster::start();
+    let allowed = cluster.dir().join("data");
+    let root = allowed.join("uploads");
+    fs::create_dir_all(&root).unwrap();
+    fs::write(root.join("file"), "content").unwrap();
+    cluster.add_agent("web1", &[&allowed]);
+    cluster.apply_source("web1/data", &root);
+    let console = Console::start(&cluster);
+    back_up(&cluster, &console, "web1/data", "succeeded");
+
+    fs::remove_dir_all(&root).unwrap();
+    back_up(&cluster, &console, "web1/data", "failed");
+    let _ = page(&console, "/").shows(&[FAILED]);
+    let _ = page(&console, "/source?source=web1/data").shows(&[FAILED]);
+
+    fs::create_dir(&root).unwrap();
+    fs::write(root.join("file"), "content").unwrap();
+    back_up(&cluster, &console, "web1/data", "succeeded");
+    for path in ["/", "/source?source=web1/data"] {
+        assert!(!page(&console, path).text().contains(FAILED), "{path}");
+    }
+}
