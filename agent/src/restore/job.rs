@@ -11,9 +11,11 @@ use async_trait::async_trait;
 use holdfast_core::{ChunkId, ErrorKind, PackId, SnapshotId, SourceRef, count_of};
 use holdfast_engine::{
     cancel::cancelled,
+    config::drop_in::DEFAULT_CONFIG,
     error::{AgentError, Result, error_with_hint, to_agent_error},
     job_context::{JobContext, Phase, succeeded},
     limits::JobLimits,
+    running::RunningAgent,
     sources::finding,
 };
 use holdfast_net::client::Connection;
@@ -63,7 +65,7 @@ pub(crate) async fn execute(
     } = spec;
     let requested = requested.clone().unwrap_or_default();
     let (target, allowed) = (Path::new(target), allowed_targets(context));
-    check_target(target, &allowed)?;
+    check_target(target, &allowed).map_err(|error| with_config_path(error, context))?;
     let id = snapshot_id(id_bytes)?;
     let opened = open(context, id).await?;
     opened.check_source(source)?;
@@ -395,6 +397,19 @@ pub(crate) fn check_target(target: &Path, allowed: &AllowedTargets) -> Result<()
             place: target.display().to_string(),
         })),
     }
+}
+
+/// Adds the path of the agent's configuration file to a refusal of [`check_target`], unless it is the default.
+/// `holdfastctl` parses this sentence to advise a command with `--config`.
+fn with_config_path(mut error: AgentError, context: &JobContext) -> AgentError {
+    if let AgentError::Remote(fault) = &mut error
+        && let Some(agent) = RunningAgent::find(&context.config.state_dir)
+        && agent.config != Path::new(DEFAULT_CONFIG)
+    {
+        let path = agent.config.display();
+        fault.message = format!("{}. The agent's configuration file is `{path}`", fault.message);
+    }
+    error
 }
 
 #[cfg(test)]

@@ -71,10 +71,10 @@ impl Host {
 
     fn run(&self, line: &str, kill_after: usize) -> Output {
         let mut command = self.cluster.command(&self.cluster.binaries().agent());
-        command
-            .arg("protect")
-            .args(line.split_whitespace())
-            .args(["--config", "agent.toml"]);
+        command.arg("protect").args(line.split_whitespace());
+        if !line.contains("--config ") {
+            command.args(["--config", "agent.toml"]);
+        }
         command.env("HOLDFAST_TEST_KILL_AFTER_STEP", kill_after.to_string());
         let output = Output::of(command);
         println!("$ protect {line}\n{}{}", output.text(), output.stderr);

@@ -4,7 +4,7 @@
 //! advice therefore limits both the permission and the target to the directories of the source.
 
 use crate::{cli::RestoreArgs, cluster::Cluster};
-use holdfast_core::{ErrorKind, Name, SourceRef, shell};
+use holdfast_core::{ErrorKind, Name, SourceRef, escape, shell};
 use holdfast_net::Fault;
 use holdfast_repo::EntryKind;
 use holdfast_restore::Snapshot;
@@ -12,6 +12,8 @@ use std::path::{Path, PathBuf};
 
 /// The part of an agent's error that identifies a target outside `restore_targets`.
 const REFUSAL: &str = "is not a restore target on this host";
+/// The text that precedes the path of a non-default configuration file in that error.
+const CONFIG_PREFIX: &str = "The agent's configuration file is `";
 
 /// The command with which the administrator of a source's host allows restores to its directories.
 pub(crate) fn allow_command(source: &SourceRef) -> String {
@@ -19,6 +21,16 @@ pub(crate) fn allow_command(source: &SourceRef) -> String {
         "holdfast-agent protect files --name {} --allow-in-place",
         source.source
     )
+}
+
+/// The `--config` option that [`allow_command`] needs on the host that sent `refusal`, after a space. It is empty for
+/// the default file.
+pub(crate) fn config_option(refusal: &str) -> String {
+    refusal
+        .rsplit_once(CONFIG_PREFIX)
+        .and_then(|(_, rest)| rest.split_once('`'))
+        .map(|(path, _)| format!(" --config {}", shell::word(&escape(path))))
+        .unwrap_or_default()
 }
 
 /// Replaces the advice of `fault`, if it is such a refusal. `snapshot` is `None` if the user cannot open it.
@@ -50,7 +62,7 @@ pub(super) async fn advise(
     {
         roots.retain(|root| root.as_bytes() != tree.path.as_slice());
     }
-    let hint = next_steps(source, agent, target, &roots);
+    let hint = next_steps(source, agent, target, &roots, &config_option(&fault.message));
     if target != Path::new("/") {
         return fault.with_hint(hint);
     }
@@ -73,7 +85,7 @@ fn selected_roots<'r>(roots: &'r [String], target: &Path, paths: &[PathBuf]) -> 
     roots
 }
 
-fn next_steps(source: &SourceRef, agent: &Name, target: &Path, roots: &[&str]) -> String {
+fn next_steps(source: &SourceRef, agent: &Name, target: &Path, roots: &[&str], config: &str) -> String {
     if roots.is_empty() {
         return format!(
             "restore to a directory in the `restore_targets` of {agent}, and copy the files from there"
@@ -85,7 +97,7 @@ fn next_steps(source: &SourceRef, agent: &Name, target: &Path, roots: &[&str]) -
     );
     let mut text = if *agent == source.agent {
         format!(
-            "unless {agent} allows restores to the source's directories already, run there:\n    {}\n  \
+            "unless {agent} allows restores to the source's directories already, run there:\n    {}{config}\n  \
              If `protect` did not set up the source, {manually}.",
             allow_command(source)
         )
@@ -120,6 +132,7 @@ mod tests {
             &agent.parse().unwrap(),
             target,
             &selected_roots(&roots, target, &paths),
+            "",
         )
     }
 

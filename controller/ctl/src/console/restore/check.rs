@@ -129,7 +129,10 @@ fn verdict(row: JobRow, is_postgres: bool) -> Value {
             statement => description.statement,
             messages => Serde(description.messages),
         },
-        Err(ErrorKind::Denied) => context! { state => "failed", is_denied => true, reason },
+        Err(ErrorKind::Denied) => {
+            let config_option = restore::original::config_option(&reason);
+            context! { state => "failed", is_denied => true, reason, config_option }
+        }
         Err(ErrorKind::Unsupported | ErrorKind::Interrupted) => unknown(&reason),
         Err(_) if is_postgres => unknown(&reason),
         Err(_) => context! { state => "failed", reason },

@@ -35,6 +35,7 @@ fn a_deleted_file_is_put_back_after_following_the_previews_advice() {
     let failed_jobs = || host.ctl("status -o json").json()["jobs_failed_last_day"].clone();
     assert_eq!(failed_jobs(), 0);
     let advised = refused.commands().remove(0);
+    assert!(advised.contains(" --config /"), "{advised}");
     let _ = host
         .protect(advised.strip_prefix("holdfast-agent protect ").unwrap())
         .ok();

@@ -62,6 +62,7 @@ fn a_deleted_file_is_put_back_only_with_the_hosts_consent() {
     assert_eq!(target, format!("--to {uploads} --strip-prefix {uploads}"));
     let refused = restore(&target).expect_code(12);
     let allow = advised(&refused, "holdfast-agent protect ");
+    assert!(allow.contains(" --config /"), "{allow}");
     let _ = host.protect(&allow).ok();
     let _ = restore(&target).ok();
     assert_eq!(fs::read_to_string(&file).unwrap(), "uploads");
