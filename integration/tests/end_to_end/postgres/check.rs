@@ -280,5 +280,7 @@ fn check_settings_that_need_a_restart(fixture: &mut Fixture) {
     let data = fixture.0.server.data().display().to_string();
     let _ = fixture.shell(&format!("pg_checksums --disable -D {data}")).ok();
     fixture.0.server.start();
+    let fixes = fixture.wait_for_findings(&["data_checksums"]);
+    assert!(fixes[0].contains("/bin/pg_checksums --enable"), "{fixes:?}");
     fixture.fix_findings(&["data_checksums"]);
 }

@@ -19,6 +19,7 @@ use holdfast_engine::{
     selection::check_allowed,
 };
 use holdfast_postgres::{Layout, Place};
+use holdfast_restore_core::error::postgres::program_dirs::package_bin_dirs;
 use std::{
     os::unix::{ffi::OsStrExt as _, fs::MetadataExt as _},
     path::{Path, PathBuf},
@@ -148,6 +149,7 @@ async fn collect_facts(
         recovery_target: column::<Option<&str>>(&target_row, 0)?.map(str::to_owned),
         has_isolated_workers: column(&workers_row, 0)?,
         data_checksums: is_on(2)?,
+        checksums_program: checksums_program(server, files),
         full_page_writes: is_on(3)?,
         fsync: is_on(4)?,
         slots_max: column(&row, 5)?,
@@ -193,6 +195,15 @@ fn archive_backlog(dir: &Path) -> (usize, Duration) {
         }
     }
     (count, oldest)
+}
+
+/// Returns the path of a local server's `pg_checksums`, which most packages do not put on `PATH`, or else its name.
+fn checksums_program(server: &Server, files: &ServerFiles) -> String {
+    package_bin_dirs(server.version.major())
+        .into_iter()
+        .map(|dir| format!("{dir}/pg_checksums"))
+        .find(|path| !files.is_isolated() && Path::new(path).is_file())
+        .unwrap_or_else(|| "pg_checksums".into())
 }
 
 fn wal_space(dir: &Path) -> Option<WalSpace> {

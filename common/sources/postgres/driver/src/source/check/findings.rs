@@ -72,6 +72,8 @@ pub struct Facts {
     pub has_isolated_workers: bool,
     /// `data_checksums`.
     pub data_checksums: bool,
+    /// The path of `pg_checksums`, or only its name if the path is unknown.
+    pub checksums_program: String,
     /// `full_page_writes`.
     pub full_page_writes: bool,
     /// `fsync`.
@@ -221,13 +223,14 @@ fn check_settings(facts: &Facts, found: &mut FindingList) {
         );
     }
     if !facts.data_checksums {
+        let program = &facts.checksums_program;
         let data = shell_word(&facts.data_directory.display().to_string());
         found.add(
             "data_checksums",
             "data checksums are disabled, so corruption in the cluster is backed up undetected",
             format!(
                 "stop the server, run this command as the server's user, and start the server again:\n\
-                 pg_checksums --enable -D {data}"
+                 {program} --enable -D {data}"
             ),
         );
     }
@@ -467,6 +470,7 @@ mod tests {
             recovery_target: None,
             has_isolated_workers: false,
             data_checksums: true,
+            checksums_program: "pg_checksums".into(),
             full_page_writes: true,
             fsync: true,
             slots_max: 10,
