@@ -112,10 +112,14 @@ impl Draft {
         let outcome = set.apply(cluster, |_| {}).await?;
         // After an approval, only the remaining documents are submitted.
         set.documents.drain(..outcome.applied.len());
-        changes.drain(..outcome.applied.len());
-        let applied = outcome.applied.into_iter();
-        self.applied
-            .extend(applied.map(|applied| context! { title => applied.title, outcome => applied.outcome }));
+        for (change, mut applied) in changes.drain(..outcome.applied.len()).zip(outcome.applied) {
+            // The controller reports the first edit of the built-in policy as a creation.
+            if applied.outcome == "created" && change.before.is_some() {
+                applied.outcome = "changed";
+            }
+            self.applied
+                .push(context! { title => applied.title, outcome => applied.outcome });
+        }
         outcome.error.map_or(Ok(()), Err)
     }
 }

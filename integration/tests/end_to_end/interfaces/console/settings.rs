@@ -112,7 +112,9 @@ fn a_bucket_is_added_without_showing_its_key(cluster: &Cluster, console: &Consol
         .expect(400);
     let preview = proceed(console, &refused, &[("capacity", "1TiB"), secret])
         .shows(&["Policy standard", "store add cloud"]);
-    let _ = proceed(console, &preview, &[]).shows(APPLIED);
+    let _ = proceed(console, &preview, &[])
+        .shows(APPLIED)
+        .shows(&["Policy standard: changed"]);
     assert_eq!(document(cluster, "policies", "standard")["sites"][0], "cloud");
     let form = console.get("/settings/store?edit=cloud");
     let _ = apply(console, &form, &[("bandwidth", "20MiB/s")]);
