@@ -42,6 +42,7 @@ fn a_deleted_file_is_put_back_after_following_the_previews_advice() {
     // The first form of a refused preview is "Check again".
     let accepted = preview(&refused).shows(&["Host db1 accepted a dry run", "new: 1"]);
     assert!(!file.exists());
+    assert!(!accepted.text().contains("Missing directories"));
     let started = console.submit(&accepted, &[]).expect(303);
     let result = wait::until("the end of the restore", || {
         Some(console.get(started.header("location").unwrap())).filter(|page| !page.reloads())
