@@ -117,6 +117,13 @@ fn the_error_for_an_unprivileged_role_names_the_missing_grant() {
     // Run the statement that the error suggests; the backup must then succeed.
     server.execute(&text[text.find("ALTER ROLE").unwrap()..]);
     backups.back_up();
+
+    server.execute("REVOKE pg_read_all_settings FROM \"Backup\"");
+    let text = refusal(&backups).to_string();
+    assert!(
+        text.contains("GRANT pg_read_all_settings") && !text.contains("ALTER ROLE"),
+        "{text}"
+    );
 }
 
 #[test]

@@ -67,6 +67,8 @@ pub(super) struct ServerOverview {
     wal_level: String,
     role: String,
     has_privileges: bool,
+    /// Whether the role is a superuser or has the `REPLICATION` attribute.
+    may_replicate: bool,
     /// Whether backups call the SQL functions that start and stop backup mode.
     needs_functions: bool,
 }
@@ -86,6 +88,7 @@ impl ServerOverview {
         let needs_functions = *files != ServerFiles::Inaccessible;
         let text = |index| column::<&str>(&row, index).map(str::to_owned);
         let system_id: i64 = column(&row, 5)?;
+        let may_replicate: bool = column(&row, 6)?;
         Ok(Self {
             version,
             version_text: text(1)?.split(' ').next().unwrap_or_default().to_owned(),
@@ -94,9 +97,10 @@ impl ServerOverview {
             is_standby: column(&row, 2)?,
             wal_level: text(3)?,
             role: text(4)?,
-            has_privileges: column(&row, 6)?
+            has_privileges: may_replicate
                 && column(&row, 7)?
                 && (!needs_functions || column(&may_execute, 0)?),
+            may_replicate,
             needs_functions,
         })
     }
@@ -114,7 +118,10 @@ impl ServerOverview {
         }
         if !self.has_privileges {
             let role = format!("\"{}\"", self.role.replace('"', "\"\""));
-            let mut fix = format!("ALTER ROLE {role} REPLICATION; GRANT pg_read_all_settings TO {role};");
+            let mut fix = format!("GRANT pg_read_all_settings TO {role};");
+            if !self.may_replicate {
+                fix = format!("ALTER ROLE {role} REPLICATION; {fix}");
+            }
             if self.needs_functions {
                 let functions = backup_functions(self.version).join(", ");
                 fix.push_str(&format!(" GRANT EXECUTE ON FUNCTION {functions} TO {role};"));
