@@ -176,7 +176,10 @@ fn logs_are_copied_expire_by_time_and_outlast_their_deletion_by_a_week() {
     fixture.collect_until("the source to be deleted", |fixture| {
         fixture.json("status")["sources"] == 0
     });
-    assert_eq!(root_objects(&store), Vec::<PathBuf>::new());
+    // The daily collection removes the source from the catalog before it deletes the objects.
+    wait::until("its pages to be deleted", || {
+        root_objects(&store).is_empty().then_some(())
+    });
 }
 
 #[test]
