@@ -5,15 +5,15 @@ use axum::http::Method;
 
 /// A person whom the proxy has authenticated.
 #[derive(Clone)]
-pub(super) struct Person {
+pub(in crate::console) struct Person {
     /// A valid value of the field `on_behalf_of`.
-    pub(super) name: String,
-    pub(super) can_operate: bool,
-    pub(super) can_audit: bool,
+    pub(in crate::console) name: String,
+    pub(in crate::console) can_operate: bool,
+    pub(in crate::console) can_audit: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Decision {
+pub(in crate::console) enum Decision {
     Allowed,
     NeedsOperator,
     /// The route needs the person's own credentials.
@@ -57,7 +57,7 @@ const SHARED: &[(&str, &str, Audience)] = &[
     ("POST", "/test-restore", Operators),
 ];
 
-pub(super) fn decide(person: &Person, method: &Method, path: &str) -> Decision {
+pub(in crate::console) fn decide(person: &Person, method: &Method, path: &str) -> Decision {
     let method = match method.as_str() {
         "HEAD" => "GET",
         other => other,
@@ -129,7 +129,7 @@ mod tests {
     /// Lists the router's routes as `METHOD PATH`. axum reveals the paths only in its `Debug` output, and their methods
     /// only in the response to an unsupported one.
     async fn all_routes() -> BTreeSet<String> {
-        let router = crate::console::routes(Arc::default(), Arc::default());
+        let router = crate::console::pages::routes(Arc::default(), Arc::default());
         let description = format!("{router:?}");
         let paths = description
             .split('"')

@@ -11,11 +11,11 @@ use serde::Serialize;
 use std::sync::Arc;
 
 /// What a handler returns.
-pub(super) type Reply = Result<Response, Failure>;
+pub(in crate::console) type Reply = Result<Response, Failure>;
 
 /// A [`Fault`] that can become a response; `?` converts to it.
 #[derive(Clone)]
-pub(super) struct Failure(Arc<Fault>);
+pub(in crate::console) struct Failure(Arc<Fault>);
 
 impl From<Fault> for Failure {
     fn from(fault: Fault) -> Self {
@@ -24,7 +24,7 @@ impl From<Fault> for Failure {
 }
 
 /// A section of a page that can fail without failing the page: it has either a `value` or a `failure`.
-pub(super) fn section(result: Result<impl Serialize, Fault>) -> Value {
+pub(in crate::console) fn section(result: Result<impl Serialize, Fault>) -> Value {
     match result {
         Ok(value) => context! { value => Value::from(Serde(value)) },
         Err(fault) => context! { failure => Failure::from(fault).view() },
@@ -32,12 +32,12 @@ pub(super) fn section(result: Result<impl Serialize, Fault>) -> Value {
 }
 
 impl Failure {
-    pub(super) fn status(&self) -> StatusCode {
+    pub(in crate::console) fn status(&self) -> StatusCode {
         self.classify().0
     }
 
     /// Returns the argument of the template macro `failure`, for a whole page or for one section of it.
-    pub(super) fn view(&self) -> Value {
+    pub(in crate::console) fn view(&self) -> Value {
         context! {
             title => self.classify().1,
             message => self.0.message.clone(),

@@ -5,9 +5,11 @@ use super::{
     failure::{Failure, Reply},
     page::{Console, Mode, Page, RELOAD_COOKIE, Theme, Visitor},
     session::{COOKIE, Session, matches_secret},
-    zone,
 };
-use crate::error::{fault, invalid, not_found};
+use crate::{
+    console::view::zone,
+    error::{fault, invalid, not_found},
+};
 use axum::{
     Router,
     body::{Body, to_bytes},
@@ -82,7 +84,9 @@ async fn admit(
         "/console.css" if is_read => {
             return Ok(asset("text/css; charset=utf-8", &console.templates.stylesheet));
         }
-        "/icon.svg" if is_read => return Ok(asset("image/svg+xml", include_str!("templates/icon.svg"))),
+        "/icon.svg" if is_read => {
+            return Ok(asset("image/svg+xml", include_str!("../view/templates/icon.svg")));
+        }
         _ => {}
     }
 

@@ -5,11 +5,10 @@ use super::{
     failure::{Failure, Reply},
     session::Session,
     shared::Shared,
-    templates::Templates,
-    zone,
 };
 use crate::{
     cluster::Cluster,
+    console::view::{command, format, templates::Templates, zone},
     error::{Result, internal},
 };
 use axum::{
@@ -23,23 +22,23 @@ use std::sync::Arc;
 
 /// The cookie that is `off` if the browser's user has turned automatic reloads off. A reload resets the keyboard focus
 /// and the position of a screen reader.
-pub(super) const RELOAD_COOKIE: &str = "holdfast_reload";
+pub(in crate::console) const RELOAD_COOKIE: &str = "holdfast_reload";
 
 /// The state that all requests share while the console runs.
-pub(super) struct Console {
-    pub(super) cluster: Cluster,
-    pub(super) mode: Mode,
-    pub(super) templates: Templates,
+pub(in crate::console) struct Console {
+    pub(in crate::console) cluster: Cluster,
+    pub(in crate::console) mode: Mode,
+    pub(in crate::console) templates: Templates,
 }
 
 /// How the console authenticates requests.
-pub(super) enum Mode {
+pub(in crate::console) enum Mode {
     Personal(Session),
     Shared(Box<Shared>),
 }
 
 impl Console {
-    pub(super) fn new(cluster: Cluster, mode: Mode) -> Result<Self> {
+    pub(in crate::console) fn new(cluster: Cluster, mode: Mode) -> Result<Self> {
         Ok(Self {
             cluster,
             mode,
@@ -48,7 +47,7 @@ impl Console {
     }
 
     /// The error page for a request that was not admitted. It reveals neither the base path nor the cluster.
-    pub(super) fn refusal(&self, theme: Theme, failure: &Failure) -> Response {
+    pub(in crate::console) fn refusal(&self, theme: Theme, failure: &Failure) -> Response {
         let values = context! { theme => theme.name(), failure => failure.view() };
         let rendered = self.templates.render("refused.html", values);
         error_page(failure, rendered.map(|page| Html(page.html).into_response()))
@@ -57,7 +56,7 @@ impl Console {
 
 /// The colour scheme that the browser's user chose.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) enum Theme {
+pub(in crate::console) enum Theme {
     #[default]
     System,
     Light,
@@ -65,15 +64,15 @@ pub(super) enum Theme {
 }
 
 impl Theme {
-    pub(super) const COOKIE: &str = "holdfast_theme";
+    pub(in crate::console) const COOKIE: &str = "holdfast_theme";
 
-    pub(super) fn parse(name: &str) -> Option<Self> {
+    pub(in crate::console) fn parse(name: &str) -> Option<Self> {
         [Self::System, Self::Light, Self::Dark]
             .into_iter()
             .find(|theme| theme.name() == name)
     }
 
-    pub(super) fn name(self) -> &'static str {
+    pub(in crate::console) fn name(self) -> &'static str {
         match self {
             Self::System => "system",
             Self::Light => "light",
@@ -84,20 +83,20 @@ impl Theme {
 
 /// The authenticated sender of a request.
 #[derive(Clone)]
-pub(super) struct Visitor {
+pub(in crate::console) struct Visitor {
     /// The prefix of every page's path. It is empty in the shared console.
-    pub(super) base: String,
+    pub(in crate::console) base: String,
     /// The value that this visitor's forms must carry in their `csrf` field.
-    pub(super) csrf: String,
+    pub(in crate::console) csrf: String,
     /// `None` in the personal console.
-    pub(super) person: Option<Person>,
+    pub(in crate::console) person: Option<Person>,
 }
 
 /// An admitted request. It is cheap to clone, and may be moved into a task.
 #[derive(Clone)]
-pub(super) struct Page {
-    pub(super) console: Arc<Console>,
-    pub(super) visitor: Visitor,
+pub(in crate::console) struct Page {
+    pub(in crate::console) console: Arc<Console>,
+    pub(in crate::console) visitor: Visitor,
     theme: Theme,
     /// Whether pages may reload automatically.
     reloads: bool,
@@ -106,7 +105,7 @@ pub(super) struct Page {
 }
 
 impl Page {
-    pub(super) fn new(
+    pub(in crate::console) fn new(
         console: Arc<Console>,
         visitor: Visitor,
         theme: Theme,
@@ -122,16 +121,16 @@ impl Page {
         }
     }
 
-    pub(super) fn cluster(&self) -> &Cluster {
+    pub(in crate::console) fn cluster(&self) -> &Cluster {
         &self.console.cluster
     }
 
-    pub(super) fn is_shared(&self) -> bool {
+    pub(in crate::console) fn is_shared(&self) -> bool {
         self.visitor.person.is_some()
     }
 
     /// The value for the field `on_behalf_of`. Every action of the shared console must send it, for the audit log.
-    pub(super) fn on_behalf_of(&self) -> String {
+    pub(in crate::console) fn on_behalf_of(&self) -> String {
         let person = self.visitor.person.as_ref();
         person.map(|person| person.name.clone()).unwrap_or_default()
     }
@@ -139,23 +138,23 @@ impl Page {
     /// Renders a template. Besides `values`, it sees `base` (the prefix of every link), `csrf`, `here` and `now`. It
     /// uses `is_shared`, `can_operate` and `can_audit` to omit the links and buttons that the visitor cannot use. A
     /// value named `refresh` reloads the page after that many seconds, unless the user has turned that off.
-    pub(super) fn render(&self, template: &str, values: Value) -> Reply {
+    pub(in crate::console) fn render(&self, template: &str, values: Value) -> Reply {
         Ok(self.html(template, values)?)
     }
 
     /// Renders a form again, with the reason why its input was refused as `failure`.
-    pub(super) fn refuse(&self, template: &str, fault: Fault, values: Value) -> Reply {
+    pub(in crate::console) fn refuse(&self, template: &str, fault: Fault, values: Value) -> Reply {
         let failure = Failure::from(fault);
         let html = self.html(template, context! { failure => failure.view(), ..values })?;
         Ok((failure.status(), html).into_response())
     }
 
     /// Redirects to a path below the base path, such as `/jobs`. The path must already be URL-encoded.
-    pub(super) fn redirect(&self, path: &str) -> Reply {
+    pub(in crate::console) fn redirect(&self, path: &str) -> Reply {
         Ok(Redirect::to(&format!("{}{path}", self.visitor.base)).into_response())
     }
 
-    pub(super) fn failure(&self, failure: &Failure) -> Response {
+    pub(in crate::console) fn failure(&self, failure: &Failure) -> Response {
         error_page(
             failure,
             self.html("error.html", context! { failure => failure.view() }),
@@ -168,7 +167,7 @@ impl Page {
             // The person runs commands with their own configuration directory.
             Some(person) => ("holdfastctl".to_owned(), person.name.clone()),
             None => (
-                super::command::program(cluster),
+                command::program(cluster),
                 cluster.context.tls.identity().name.to_string(),
             ),
         };
@@ -179,7 +178,7 @@ impl Page {
             can_operate => person.is_none_or(|person| person.can_operate),
             can_audit => person.is_none_or(|person| person.can_audit),
             here => self.here.clone(),
-            now => super::format::now(),
+            now => format::now(),
             theme => self.theme.name(),
             reloads => self.reloads,
             zone => zone::name(&zone::current()),

@@ -31,7 +31,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
 /// Lets the socket's owner and group connect.
 const SOCKET_MODE: u32 = 0o660;
 
-pub(super) enum Listener {
+pub(in crate::console) enum Listener {
     Tcp(TcpListener),
     Unix(UnixListener),
 }
@@ -42,7 +42,7 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
 impl Listener {
     /// Listens on a Unix socket. It replaces the socket of an earlier process, but no other file.
-    pub(super) async fn bind_socket(path: &Path) -> Result<Self> {
+    pub(in crate::console) async fn bind_socket(path: &Path) -> Result<Self> {
         let failed = || io(format!("listen on {}", path.display()));
         if let Ok(found) = fs::symlink_metadata(path) {
             let is_stale = found.file_type().is_socket()
@@ -78,7 +78,7 @@ impl Listener {
     }
 }
 
-pub(super) async fn serve(listener: Listener, console: Arc<Console>, routes: Router) {
+pub(in crate::console) async fn serve(listener: Listener, console: Arc<Console>, routes: Router) {
     // A proxy does not repeat a form that it sent on an idle connection just as that was closed.
     let keeps_alive = matches!(listener, Listener::Tcp(_));
     let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));

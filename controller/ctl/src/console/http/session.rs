@@ -9,21 +9,21 @@ use parking_lot::Mutex;
 use std::net::SocketAddr;
 
 /// Name of the session cookie.
-pub(super) const COOKIE: &str = "holdfast_session";
+pub(in crate::console) const COOKIE: &str = "holdfast_session";
 
-pub(super) struct Session {
+pub(in crate::console) struct Session {
     address: SocketAddr,
     /// The token in the current sign-in link.
     token: Mutex<String>,
     /// Prefix of every page's path, with a leading slash and no trailing one.
-    pub(super) base: String,
+    pub(in crate::console) base: String,
     cookie: String,
     /// The value that every form must carry in its `csrf` field.
-    pub(super) csrf: String,
+    pub(in crate::console) csrf: String,
 }
 
 impl Session {
-    pub(super) fn new(address: SocketAddr) -> Result<Self> {
+    pub(in crate::console) fn new(address: SocketAddr) -> Result<Self> {
         Ok(Self {
             address,
             token: Mutex::new(random_secret()?),
@@ -34,13 +34,13 @@ impl Session {
     }
 
     /// The link that signs the next browser in.
-    pub(super) fn link(&self) -> String {
+    pub(in crate::console) fn link(&self) -> String {
         format!("http://{}/login?token={}", self.address, self.token.lock())
     }
 
     /// Exchanges the current token for a `Set-Cookie` value, or returns `None` if `offered` is wrong. A token works
     /// once, because a link can end up in a browser's history or command line.
-    pub(super) fn sign_in(&self, offered: &str) -> Result<Option<String>> {
+    pub(in crate::console) fn sign_in(&self, offered: &str) -> Result<Option<String>> {
         let mut token = self.token.lock();
         if !matches_secret(offered.as_bytes(), &token) {
             return Ok(None);
@@ -53,24 +53,24 @@ impl Session {
     }
 
     /// The part of a request target after the base path, starting with a slash.
-    pub(super) fn below_base<'a>(&self, target: &'a str) -> Option<&'a str> {
+    pub(in crate::console) fn below_base<'a>(&self, target: &'a str) -> Option<&'a str> {
         let (base, rest) = target.split_at_checked(self.base.len())?;
         (matches_secret(base.as_bytes(), &self.base) && rest.starts_with('/')).then_some(rest)
     }
 
-    pub(super) fn is_cookie(&self, offered: &str) -> bool {
+    pub(in crate::console) fn is_cookie(&self, offered: &str) -> bool {
         matches_secret(offered.as_bytes(), &self.cookie)
     }
 }
 
 /// 128 random bits in hexadecimal.
-pub(super) fn random_secret() -> Result<String> {
+pub(in crate::console) fn random_secret() -> Result<String> {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes).map_err(|e| internal(format!("generate random bytes: {e}")))?;
     Ok(hex::encode(bytes))
 }
 
 /// Compares without revealing the length of the common prefix through timing.
-pub(super) fn matches_secret(offered: &[u8], secret: &str) -> bool {
+pub(in crate::console) fn matches_secret(offered: &[u8], secret: &str) -> bool {
     blake3::hash(offered) == blake3::hash(secret.as_bytes())
 }

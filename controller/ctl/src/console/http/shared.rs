@@ -20,9 +20,9 @@ const ENCODED: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
 const CREATE_USER: &str = "create a user without --keys, and pass its directory with --config-dir: holdfastctl user \
                            create console --role operator --out DIR";
 
-pub(super) struct Shared {
-    pub(super) socket: PathBuf,
-    pub(super) url: PublicUrl,
+pub(in crate::console) struct Shared {
+    pub(in crate::console) socket: PathBuf,
+    pub(in crate::console) url: PublicUrl,
     user_header: HeaderName,
     groups_header: HeaderName,
     operator_groups: Vec<String>,
@@ -36,7 +36,7 @@ pub(super) struct Shared {
 
 impl Shared {
     /// Fails if the credentials allow more than a shared console may do, or less than `args` needs.
-    pub(super) async fn new(cluster: &Cluster, args: SharedArgs) -> Result<Self> {
+    pub(in crate::console) async fn new(cluster: &Cluster, args: SharedArgs) -> Result<Self> {
         let (Some(socket), Some(url)) = (args.socket, args.url) else {
             return Err(invalid("--shared needs --socket and --url"));
         };
@@ -54,7 +54,7 @@ impl Shared {
     }
 
     /// Requires the public URL's `Host`, and its `Origin`, which only a read may omit.
-    pub(super) fn check_origin(&self, headers: &HeaderMap, is_read: bool) -> Result<()> {
+    pub(in crate::console) fn check_origin(&self, headers: &HeaderMap, is_read: bool) -> Result<()> {
         let PublicUrl { origin, host } = &self.url;
         let offered_host = headers.get(header::HOST);
         if !offered_host.is_some_and(|offered| offered.as_bytes().eq_ignore_ascii_case(host.as_bytes())) {
@@ -69,7 +69,7 @@ impl Shared {
     }
 
     /// Reads the person and their groups from the proxy's headers.
-    pub(super) fn identify(&self, headers: &HeaderMap) -> Result<Visitor> {
+    pub(in crate::console) fn identify(&self, headers: &HeaderMap) -> Result<Visitor> {
         let name = self.name_in(headers).ok_or_else(|| {
             let hint = format!(
                 "The proxy must send one name of at most {PERSON_NAME_MAX} characters in the header {}.",

@@ -1,9 +1,12 @@
 //! The page that lists requests for two-person approval, and the handler that approves or rejects a request.
 
-use super::{failure::Reply, page::Page, paging::Paged};
 use crate::{
     cluster::{Control, request_id},
     commands::access::approve,
+    console::{
+        http::{failure::Reply, page::Page},
+        view::paging::Paged,
+    },
 };
 use axum::{Form, extract::Query};
 use holdfast_proto::v1;

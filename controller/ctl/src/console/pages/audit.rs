@@ -1,7 +1,10 @@
 //! The audit log, newest first.
 
-use super::{failure::Reply, page::Page};
-use crate::{cluster::Control, rows::AuditRow};
+use crate::{
+    cluster::Control,
+    console::http::{failure::Reply, page::Page},
+    rows::AuditRow,
+};
 use axum::extract::Query;
 use holdfast_proto::v1;
 use minijinja::{Value, context, value::Serde};

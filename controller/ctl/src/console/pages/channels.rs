@@ -1,10 +1,13 @@
 //! The pages that list, add, test and remove notification channels, with the code of the `notify` commands.
 
-use super::{command::CommandLine, failure::Reply, page::Page};
 use crate::{
     cli::settings::AddChannelArgs,
     cluster::Cluster,
     commands::notify::{self, stored},
+    console::{
+        http::{failure::Reply, page::Page},
+        view::command::CommandLine,
+    },
     error::{Result, lift_display},
 };
 use axum::{

@@ -1,7 +1,9 @@
 //! The page that lists the data that no source covers, and the handler that ignores an item.
 
-use super::{failure::Reply, page::Page};
-use crate::commands::discover;
+use crate::{
+    commands::discover,
+    console::http::{failure::Reply, page::Page},
+};
 use axum::Form;
 use minijinja::{context, value::Serde};
 use serde::Deserialize;

@@ -4,8 +4,10 @@ mod download;
 pub(super) mod location;
 mod search;
 
-use super::{failure::Reply, page::Page};
-use crate::error::lift;
+use crate::{
+    console::http::{failure::Reply, page::Page},
+    error::lift,
+};
 use axum::{Router, extract::Query, http::StatusCode, routing::get};
 use holdfast_client::data::Opener;
 use holdfast_core::ErrorKind;

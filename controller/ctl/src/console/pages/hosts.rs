@@ -1,15 +1,16 @@
 //! The list of hosts, and the page that adds one: it creates a join token and shows the commands to run there.
 
-use super::{
-    command::CommandLine,
-    failure::{Reply, section},
-    page::Page,
-    paging::Paged,
-};
 use crate::{
     cli::TokenArgs,
     cluster::Cluster,
     commands::{access::token, apply, get, status},
+    console::{
+        http::{
+            failure::{Reply, section},
+            page::Page,
+        },
+        view::{command::CommandLine, paging::Paged},
+    },
     error::{Result, lift_display},
 };
 use axum::{Form, extract::Query};

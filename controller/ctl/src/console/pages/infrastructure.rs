@@ -1,12 +1,12 @@
 //! The cluster page: controllers, stores, certificates and background tasks.
 
-use super::{
-    failure::{Reply, section},
-    page::Page,
-};
 use crate::{
     cluster::{Cluster, Control},
     commands::status,
+    console::http::{
+        failure::{Reply, section},
+        page::Page,
+    },
     error::Result,
     rows::TaskRow,
 };

@@ -1,8 +1,11 @@
 //! The list of jobs, the page of one job, and cancellation. Pages with unfinished jobs reload themselves.
 
-use super::{failure::Reply, format, page::Page, paging::Paged, query};
 use crate::{
     cluster::{Cluster, Control, bytes_of, request_id, retry},
+    console::{
+        http::{failure::Reply, page::Page},
+        view::{format, paging::Paged, query},
+    },
     error::{Result, denied, unavailable},
     rows::JobRow,
 };

@@ -1,15 +1,19 @@
 //! The overview page: the protection state that the controller reports for each source, the most urgent first.
 
-use super::{
-    failure::{Reply, section},
-    format,
-    history::{self, History},
-    page::Page,
-    paging::Paged,
-    query,
-};
 use crate::{
     commands::{access::approve, apply, status},
+    console::{
+        http::{
+            failure::{Reply, section},
+            page::Page,
+        },
+        view::{
+            format,
+            history::{self, History},
+            paging::Paged,
+            query,
+        },
+    },
     rows::SourceRow,
 };
 use axum::extract::Query;

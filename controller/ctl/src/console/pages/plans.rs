@@ -1,10 +1,10 @@
 //! Recovery plans with their readiness, and their runs. Pages with an unfinished run reload themselves.
 
-use super::{
-    failure::{Reply, section},
-    page::Page,
-};
 use crate::{
+    console::http::{
+        failure::{Reply, section},
+        page::Page,
+    },
     drills,
     error::{lift_display, not_found},
     recovery::{self, RunReport},

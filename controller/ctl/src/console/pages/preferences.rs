@@ -1,11 +1,15 @@
 //! A browser's choice of theme, time zone and automatic reloads.
 
-use super::{
-    failure::Reply,
-    page::{Page, RELOAD_COOKIE, Theme},
-    zone,
+use crate::{
+    console::{
+        http::{
+            failure::Reply,
+            page::{Page, RELOAD_COOKIE, Theme},
+        },
+        view::zone,
+    },
+    error::invalid,
 };
-use crate::error::invalid;
 use axum::{Form, extract::Query, http::header, response::IntoResponse as _};
 use minijinja::{Value, context};
 use serde::Deserialize;

@@ -1,7 +1,9 @@
 //! The report of a drill, as a page and as signed files.
 
-use super::{failure::Reply, page::Page};
-use crate::drills;
+use crate::{
+    console::http::{failure::Reply, page::Page},
+    drills,
+};
 use axum::{extract::Query, http::header, response::IntoResponse as _};
 use holdfast_core::Name;
 use holdfast_net::signed_file::Format;

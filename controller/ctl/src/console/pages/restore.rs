@@ -12,10 +12,10 @@ mod runs;
 mod targets;
 mod task;
 
-pub(super) use execute::stop;
-pub(super) use runs::Runs;
+pub(in crate::console) use execute::stop;
+pub(in crate::console) use runs::Runs;
 
-use super::{failure::Reply, page::Page};
+use crate::console::http::{failure::Reply, page::Page};
 use axum::{
     Form, Router,
     extract::{Path, Query, State},

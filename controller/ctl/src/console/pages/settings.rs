@@ -9,12 +9,16 @@ mod objects;
 mod preview;
 mod schema;
 
-use super::{
-    failure::{Reply, section},
-    page::Page,
-    schedule,
+use crate::{
+    commands::{apply, stores},
+    console::{
+        http::{
+            failure::{Reply, section},
+            page::Page,
+        },
+        view::schedule,
+    },
 };
-use crate::commands::{apply, stores};
 use axum::{
     Form, Router,
     extract::{Path, Query, State},

@@ -1,21 +1,24 @@
 //! The console page of one source: its protection state, timeline, snapshots and jobs, and the buttons that start jobs.
 
-use super::{
-    chart::Bars,
-    events,
-    failure::{Reply, section},
-    format,
-    history::{self, History},
-    kind,
-    page::Page,
-    paging::Paged,
-    query, schedule,
-    timeline::{self, Archive, Timeline},
-};
 use crate::{
     address::{Address, At},
     cluster::{Cluster, Control, bytes_of, job_id, request_id, wire_source},
     commands::{apply, status},
+    console::{
+        http::{
+            failure::{Reply, section},
+            page::Page,
+        },
+        view::{
+            chart::Bars,
+            events, format,
+            history::{self, History},
+            kind,
+            paging::Paged,
+            query, schedule,
+            timeline::{self, Archive, Timeline},
+        },
+    },
     error::{Result, not_found},
     rows::{PolicyRow, RetentionRow, ScheduleRow, SnapshotRow, SourceRow, StreamDescription},
 };

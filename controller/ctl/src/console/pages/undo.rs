@@ -5,11 +5,14 @@
 
 mod runs;
 
-pub(super) use runs::Runs;
+pub(in crate::console) use runs::Runs;
 
-use super::{command::CommandLine, events, failure::Reply, page::Page};
 use crate::{
     cli::UndoArgs,
+    console::{
+        http::{failure::Reply, page::Page},
+        view::{command::CommandLine, events},
+    },
     error::{Result, invalid, lift_display},
 };
 use axum::{

@@ -16,20 +16,20 @@ const TICK_STEPS: [u64; 12] = [1, 5, 15, 60, 180, 360, 720, 1440, 2880, 7200, 20
 const BAR_SLOTS_MIN: usize = 14;
 
 /// A linear time axis.
-pub(super) struct Axis {
+pub(in crate::console) struct Axis {
     from: UnixMillis,
     to: UnixMillis,
 }
 
 #[derive(Debug, Serialize)]
-pub(super) struct Tick {
+pub(in crate::console) struct Tick {
     x: f64,
     label: String,
 }
 
 impl Axis {
     /// Creates an axis from `first` to `last`, at least five minutes long, with margins of 2.5% before and 1.25% after.
-    pub(super) fn new(first: UnixMillis, last: UnixMillis) -> Self {
+    pub(in crate::console) fn new(first: UnixMillis, last: UnixMillis) -> Self {
         let span = last.saturating_sub(first).max(5 * MINUTE);
         Self {
             from: last.saturating_sub(span.saturating_add(span / 40)),
@@ -38,11 +38,11 @@ impl Axis {
     }
 
     /// The horizontal position of a time, in percent.
-    pub(super) fn x(&self, at: UnixMillis) -> f64 {
+    pub(in crate::console) fn x(&self, at: UnixMillis) -> f64 {
         percent(at.saturating_sub(self.from), self.to - self.from)
     }
 
-    pub(super) fn ticks(&self) -> Vec<Tick> {
+    pub(in crate::console) fn ticks(&self) -> Vec<Tick> {
         let step_min = (self.to - self.from).div_ceil(TICKS_MAX);
         let step = TICK_STEPS
             .into_iter()
@@ -66,7 +66,7 @@ impl Axis {
 
 /// A bar chart with one bar per snapshot.
 #[derive(Serialize)]
-pub(super) struct Bars {
+pub(in crate::console) struct Bars {
     bars: Vec<Bar>,
     width: f64,
     /// The largest value, formatted. `latest` is the newest value.
@@ -84,7 +84,7 @@ struct Bar {
 
 impl Bars {
     /// Lays out `values`, which are ordered oldest first. `format_value` produces their labels.
-    pub(super) fn new(values: &[(UnixMillis, u64)], format_value: fn(u64) -> String) -> Self {
+    pub(in crate::console) fn new(values: &[(UnixMillis, u64)], format_value: fn(u64) -> String) -> Self {
         let top = values.iter().map(|(_, value)| *value).max().unwrap_or_default();
         // Each slot is 10 units wide: a bar of 8 units with a gap of 1 on each side.
         let slots = values.len().max(BAR_SLOTS_MIN) as u64;

@@ -13,14 +13,14 @@ use std::{
     os::unix::ffi::OsStrExt as _,
 };
 
-pub(super) struct CommandLine {
+pub(in crate::console) struct CommandLine {
     subcommand: &'static str,
     arguments: Vec<OsString>,
 }
 
 impl CommandLine {
     /// Starts a command. The caller has validated the operands, so that none looks like an option.
-    pub(super) fn new(subcommand: &'static str, operands: &[&str]) -> Self {
+    pub(in crate::console) fn new(subcommand: &'static str, operands: &[&str]) -> Self {
         Self {
             subcommand,
             arguments: operands.iter().map(OsString::from).collect(),
@@ -28,7 +28,7 @@ impl CommandLine {
     }
 
     /// Adds an option unless its value is empty.
-    pub(super) fn option(&mut self, name: &str, value: impl AsRef<OsStr>) {
+    pub(in crate::console) fn option(&mut self, name: &str, value: impl AsRef<OsStr>) {
         let (mut option, value) = (OsString::from(format!("--{name}")), value.as_ref());
         if value.len() > 1 && value.as_bytes().starts_with(b"-") {
             option.extend([OsStr::new("="), value]);
@@ -38,12 +38,12 @@ impl CommandLine {
         }
     }
 
-    pub(super) fn flag(&mut self, name: &str, is_set: bool) {
+    pub(in crate::console) fn flag(&mut self, name: &str, is_set: bool) {
         self.arguments.extend(is_set.then(|| format!("--{name}").into()));
     }
 
     /// Parses the arguments with the subcommand's definition.
-    pub(super) fn parse<A: clap::Args>(&self) -> Result<A> {
+    pub(in crate::console) fn parse<A: clap::Args>(&self) -> Result<A> {
         let parser = A::augment_args(clap::Command::new(self.subcommand).no_binary_name(true));
         let parsed = parser
             .try_get_matches_from(&self.arguments)
@@ -61,7 +61,7 @@ impl CommandLine {
     }
 
     /// The command, quoted for bash or zsh.
-    pub(super) fn text(&self, cluster: &Cluster) -> String {
+    pub(in crate::console) fn text(&self, cluster: &Cluster) -> String {
         let mut words = vec![program(cluster), self.subcommand.to_owned()];
         words.extend(self.arguments.iter().map(|word| quote(word)));
         words.join(" ")
@@ -69,7 +69,7 @@ impl CommandLine {
 }
 
 /// The start of every command: `holdfastctl`, with `--config-dir` unless the default directory is in use.
-pub(super) fn program(cluster: &Cluster) -> String {
+pub(in crate::console) fn program(cluster: &Cluster) -> String {
     let dir = &cluster.context.dir;
     if context::directory(None).is_ok_and(|default| default == *dir) {
         return "holdfastctl".into();

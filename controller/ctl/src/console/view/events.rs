@@ -30,9 +30,9 @@ static FOUND: Mutex<VecDeque<(String, String, Value)>> = Mutex::new(VecDeque::ne
 
 /// The result of a search.
 #[derive(Serialize)]
-pub(super) struct Events {
+pub(in crate::console) struct Events {
     /// Newest first.
-    pub(super) items: Vec<Item>,
+    pub(in crate::console) items: Vec<Item>,
     omitted: usize,
     scanned: Option<(UnixMillis, UnixMillis)>,
     not_scanned: Vec<String>,
@@ -40,26 +40,30 @@ pub(super) struct Events {
 }
 
 #[derive(Serialize)]
-pub(super) struct Item {
+pub(in crate::console) struct Item {
     id: EventId,
     /// The query parameter that makes the restore form stop before the event.
-    pub(super) target: String,
-    pub(super) at: UnixMillis,
+    pub(in crate::console) target: String,
+    pub(in crate::console) at: UnixMillis,
     is_undoable: bool,
     is_recoverable: bool,
     /// The kind, name and size of each damage.
-    pub(super) lines: Vec<[String; 3]>,
+    pub(in crate::console) lines: Vec<[String; 3]>,
 }
 
 /// The time and the lines of an event, if a recent search has found it.
-pub(super) fn describe(source: &str, id: &str) -> Option<Value> {
+pub(in crate::console) fn describe(source: &str, id: &str) -> Option<Value> {
     let found = FOUND.lock();
     let event = found.iter().find(|event| event.0 == source && event.1 == id);
     event.map(|event| event.2.clone())
 }
 
 /// Searches the last `days`, or does nothing if it is zero.
-pub(super) async fn search(cluster: &Cluster, source: &SourceRef, days: u16) -> Result<Option<Events>> {
+pub(in crate::console) async fn search(
+    cluster: &Cluster,
+    source: &SourceRef,
+    days: u16,
+) -> Result<Option<Events>> {
     if days == 0 {
         return Ok(None);
     }

@@ -6,11 +6,11 @@ use jiff::Timestamp;
 use minijinja::{Environment, Value};
 
 /// The `strftime` pattern of a time.
-pub(super) const TIME: &str = "%Y-%m-%d %H:%M:%S %Z";
+pub(in crate::console) const TIME: &str = "%Y-%m-%d %H:%M:%S %Z";
 const YEAR: u64 = 365 * 24 * 3600 * 1000;
 const MISSING: &str = "–";
 
-pub(super) fn add_filters(environment: &mut Environment<'static>) {
+pub(in crate::console) fn add_filters(environment: &mut Environment<'static>) {
     let mut add = |name: &'static str, filter: fn(&Value) -> Option<String>| {
         environment.add_filter(name, move |value: Value| {
             filter(&value).unwrap_or_else(|| MISSING.to_owned())
@@ -53,22 +53,22 @@ pub(super) fn add_filters(environment: &mut Environment<'static>) {
 }
 
 /// The current time in Unix milliseconds.
-pub(super) fn now() -> u64 {
+pub(in crate::console) fn now() -> u64 {
     holdfast_core::unix_millis(holdfast_core::now())
 }
 
 /// Formats Unix milliseconds in the request's time zone with a `strftime` pattern.
-pub(super) fn date(millis: u64, pattern: &str) -> String {
+pub(in crate::console) fn date(millis: u64, pattern: &str) -> String {
     let time = holdfast_restore::timestamp(millis).map(|time| time.to_zoned(zone::current()));
     time.map_or_else(|| MISSING.to_owned(), |time| time.strftime(pattern).to_string())
 }
 
 /// Parses RFC 3339 text into Unix milliseconds.
-pub(super) fn millis(text: &str) -> Option<u64> {
+pub(in crate::console) fn millis(text: &str) -> Option<u64> {
     u64::try_from(text.parse::<Timestamp>().ok()?.as_millisecond()).ok()
 }
 
-pub(super) fn duration(millis: u64) -> String {
+pub(in crate::console) fn duration(millis: u64) -> String {
     match millis {
         0..1000 => format!("{millis} ms"),
         1000..10_000 => format!("{}.{} s", millis / 1000, millis % 1000 / 100),

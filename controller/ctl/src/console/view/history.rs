@@ -11,13 +11,13 @@ use holdfast_proto::job_state;
 use serde::Serialize;
 use std::collections::BTreeMap;
 
-pub(super) const DAYS: usize = 30;
-pub(super) const DAY: UnixMillis = 24 * 3600 * 1000;
+pub(in crate::console) const DAYS: usize = 30;
+pub(in crate::console) const DAY: UnixMillis = 24 * 3600 * 1000;
 /// Maximum number of pages of jobs read for the history: enough for a daily backup of about 1,300 sources. Earlier days
 /// are shown as not loaded.
-pub(super) const PAGES_MAX: usize = 40;
+pub(in crate::console) const PAGES_MAX: usize = 40;
 
-pub(super) struct History {
+pub(in crate::console) struct History {
     /// The start of the first day, on the local clock.
     start: u64,
     /// Index of the first day whose jobs were all read.
@@ -27,7 +27,7 @@ pub(super) struct History {
 
 /// The backup outcome of one source on one day.
 #[derive(Debug, Serialize)]
-pub(super) struct Day {
+pub(in crate::console) struct Day {
     /// `ok`, `warn`, `bad`, `running`, `none` or `unknown`.
     kind: &'static str,
     text: String,
@@ -43,13 +43,16 @@ struct JobCounts {
 }
 
 /// Returns the start of the first of the `DAYS` days that end today.
-pub(super) fn start(now: UnixMillis) -> UnixMillis {
+pub(in crate::console) fn start(now: UnixMillis) -> UnixMillis {
     from_local((to_local(now) / DAY).saturating_sub(DAYS as u64 - 1) * DAY)
 }
 
 /// Returns the newest backup of `source` that has finished and was not cancelled, if it failed. The source remains
 /// protected until a backup is overdue, so its protection state does not show such a failure.
-pub(super) fn last_failure<'a>(recent: Option<&'a RecentJobs>, source: &SourceRef) -> Option<&'a JobRow> {
+pub(in crate::console) fn last_failure<'a>(
+    recent: Option<&'a RecentJobs>,
+    source: &SourceRef,
+) -> Option<&'a JobRow> {
     let has_failed = |job: &JobRow| matches!(job.state.as_str(), job_state::FAILED | job_state::INTERRUPTED);
     let has_snapshot = |job: &JobRow| matches!(job.state.as_str(), job_state::SUCCEEDED | job_state::PARTIAL);
     let jobs = recent?.jobs.iter();
@@ -61,7 +64,7 @@ pub(super) fn last_failure<'a>(recent: Option<&'a RecentJobs>, source: &SourceRe
 
 impl History {
     /// Counts the backup jobs of each source and day. If `recent` is `None`, every day is unknown.
-    pub(super) fn new(start: UnixMillis, recent: Option<&RecentJobs>) -> Self {
+    pub(in crate::console) fn new(start: UnixMillis, recent: Option<&RecentJobs>) -> Self {
         let start = to_local(start) / DAY * DAY;
         // Later times count as today, because the controller's clock may be slightly ahead of this machine's.
         let day_of =
@@ -84,7 +87,7 @@ impl History {
     }
 
     /// The days of a source, oldest first.
-    pub(super) fn of(&self, source: &SourceRef) -> Vec<Day> {
+    pub(in crate::console) fn of(&self, source: &SourceRef) -> Vec<Day> {
         let days = self.runs.get(source).copied().unwrap_or_default();
         let days = days.iter().enumerate().map(|(index, runs)| {
             let (kind, text) = if index < self.first_known {

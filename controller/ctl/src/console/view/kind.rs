@@ -4,12 +4,12 @@ use holdfast_kind::restore::Restore;
 use minijinja::{Value, context, value::Serde};
 
 /// The restore rules of a kind. An unknown kind is restored as plain files.
-pub(super) fn rules(kind: &str) -> &'static Restore {
+pub(in crate::console) fn rules(kind: &str) -> &'static Restore {
     holdfast_specs::find(kind).map_or(&Restore::DEFAULT, |kind| &kind.restore)
 }
 
 /// The template value `traits` of a kind.
-pub(super) fn traits(rules: &Restore) -> Value {
+pub(in crate::console) fn traits(rules: &Restore) -> Value {
     context! {
         options => rules.help.options.split(' ').map(str::to_owned).collect::<Value>(),
         is_log => rules.is_log(),
@@ -20,7 +20,7 @@ pub(super) fn traits(rules: &Restore) -> Value {
 }
 
 /// The template value `traits` of a log source.
-pub(super) fn log_traits() -> Value {
+pub(in crate::console) fn log_traits() -> Value {
     traits(&Restore {
         directory: None,
         ..Restore::DEFAULT

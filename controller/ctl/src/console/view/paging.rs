@@ -4,8 +4,8 @@ use serde::Serialize;
 
 /// One page of a list.
 #[derive(Serialize)]
-pub(super) struct Paged<T> {
-    pub(super) items: Vec<T>,
+pub(in crate::console) struct Paged<T> {
+    pub(in crate::console) items: Vec<T>,
     /// Counts from 1.
     number: usize,
     pages: usize,
@@ -14,7 +14,7 @@ pub(super) struct Paged<T> {
 
 impl<T> Paged<T> {
     /// Selects a page of `size` items. A number beyond either end selects the nearest page.
-    pub(super) fn of(all: Vec<T>, number: usize, size: usize) -> Self {
+    pub(in crate::console) fn of(all: Vec<T>, number: usize, size: usize) -> Self {
         let total = all.len();
         let pages = total.div_ceil(size).max(1);
         let number = number.clamp(1, pages);
@@ -26,7 +26,7 @@ impl<T> Paged<T> {
         }
     }
 
-    pub(super) fn map<U>(self, convert: impl FnMut(T) -> U) -> Paged<U> {
+    pub(in crate::console) fn map<U>(self, convert: impl FnMut(T) -> U) -> Paged<U> {
         Paged {
             items: self.items.into_iter().map(convert).collect(),
             number: self.number,

@@ -9,14 +9,14 @@ use holdfast_core::{SourceRef, UnixMillis};
 use holdfast_proto::v1;
 
 /// The newest jobs, newest first.
-pub(super) struct RecentJobs {
-    pub(super) jobs: Vec<JobRow>,
+pub(in crate::console) struct RecentJobs {
+    pub(in crate::console) jobs: Vec<JobRow>,
     /// Set if the scan stopped at the page limit. Jobs created at or before this time may then be missing.
-    pub(super) cut_at: Option<UnixMillis>,
+    pub(in crate::console) cut_at: Option<UnixMillis>,
 }
 
 /// Reads the jobs created since a time, of one source or of all, from at most `pages_max` pages.
-pub(super) async fn recent_jobs(
+pub(in crate::console) async fn recent_jobs(
     cluster: &Cluster,
     source: Option<&SourceRef>,
     since: UnixMillis,

@@ -6,17 +6,17 @@ use holdfast_policy::{Policy, describe_schedule};
 use minijinja::{Value, context};
 
 /// Describes a stored policy. Returns `None` if this version cannot read it.
-pub(super) fn of_row(row: &PolicyRow) -> Option<Value> {
+pub(in crate::console) fn of_row(row: &PolicyRow) -> Option<Value> {
     Some(view(&row.policy()?, &row.time_zone))
 }
 
 /// Describes the stored policy with this name, if it is among `rows`.
-pub(super) fn find(rows: &[PolicyRow], name: &str) -> Option<Value> {
+pub(in crate::console) fn find(rows: &[PolicyRow], name: &str) -> Option<Value> {
     of_row(rows.iter().find(|row| row.name == name)?)
 }
 
 /// Describes a policy that has not been applied yet.
-pub(super) async fn of_edited(cluster: &Cluster, policy: &Policy) -> Value {
+pub(in crate::console) async fn of_edited(cluster: &Cluster, policy: &Policy) -> Value {
     let rows = apply::policies(cluster).await.unwrap_or_default();
     // A policy without a time zone is listed with that of the controller.
     let default_zone = rows

@@ -48,19 +48,19 @@ const TEMPLATES: &[(&str, &str)] = embedded![
     "run.html",
 ];
 
-pub(super) struct Templates {
+pub(in crate::console) struct Templates {
     environment: Environment<'static>,
-    pub(super) stylesheet: String,
+    pub(in crate::console) stylesheet: String,
 }
 
-pub(super) struct Rendered {
-    pub(super) html: String,
+pub(in crate::console) struct Rendered {
+    pub(in crate::console) html: String,
     /// The value `refresh`, which the handler or the template has set.
-    pub(super) refresh_seconds: Option<u64>,
+    pub(in crate::console) refresh_seconds: Option<u64>,
 }
 
 impl Templates {
-    pub(super) fn load() -> Result<Self> {
+    pub(in crate::console) fn load() -> Result<Self> {
         let mut environment = Environment::new();
         environment.set_auto_escape_callback(|_| AutoEscape::Html);
         // `None` is shown as nothing.
@@ -83,7 +83,7 @@ impl Templates {
         })
     }
 
-    pub(super) fn render(&self, name: &str, values: Value) -> Result<Rendered> {
+    pub(in crate::console) fn render(&self, name: &str, values: Value) -> Result<Rendered> {
         let template = self.environment.get_template(name).map_err(template_fault)?;
         let captured = template.render_captured(values).map_err(template_fault)?;
         let refresh = captured.state().lookup("refresh");

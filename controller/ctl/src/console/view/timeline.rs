@@ -26,16 +26,16 @@ type Period = (UnixMillis, UnixMillis);
 
 /// The periods that a source's journal covers.
 #[derive(Default)]
-pub(super) struct Archive {
+pub(in crate::console) struct Archive {
     /// The periods of consecutive WAL segments. `None` if the journal holds a stream other than PostgreSQL's WAL.
-    pub(super) wal: Option<Vec<Period>>,
+    pub(in crate::console) wal: Option<Vec<Period>>,
     /// The periods that the stream covers, for source kinds other than PostgreSQL.
-    pub(super) streamed: Vec<Period>,
-    pub(super) gaps: Vec<Period>,
+    pub(in crate::console) streamed: Vec<Period>,
+    pub(in crate::console) gaps: Vec<Period>,
 }
 
 #[derive(Serialize)]
-pub(super) struct Timeline {
+pub(in crate::console) struct Timeline {
     ticks: Vec<Tick>,
     now_x: f64,
     marks: Vec<Mark>,
@@ -74,7 +74,7 @@ struct Band {
 impl Timeline {
     /// Lays out the timeline. `snapshots` are ordered newest first. `until` is the latest time to which, according to
     /// the controller, the source can be recovered from its newest complete snapshot.
-    pub(super) fn new<'e>(
+    pub(in crate::console) fn new<'e>(
         snapshots: &[SnapshotRow],
         archive: &Archive,
         events: impl Iterator<Item = &'e Item>,
@@ -146,7 +146,7 @@ impl Timeline {
 }
 
 /// The periods in which consecutive WAL segments were archived. `files` are ordered by name.
-pub(super) fn archived_periods(files: &[JournalFileRow]) -> Result<Vec<Period>> {
+pub(in crate::console) fn archived_periods(files: &[JournalFileRow]) -> Result<Vec<Period>> {
     let names = files.iter().map(|file| (file.name.as_str(), file.bytes));
     // Pass no list of deleted segments, so that segments deleted by retention interrupt a period like any other gap.
     let timelines = contents(names, std::iter::empty()).map_err(lift_display)?;

@@ -8,24 +8,24 @@ use holdfast_core::UnixMillis;
 use holdfast_restore::timestamp;
 use jiff::{civil::DateTime, tz::TimeZone};
 
-pub(super) const COOKIE: &str = "holdfast_zone";
+pub(in crate::console) const COOKIE: &str = "holdfast_zone";
 /// Stands for the zone of the machine that runs the console.
-pub(super) const SYSTEM: &str = "system";
+pub(in crate::console) const SYSTEM: &str = "system";
 
 tokio::task_local! {
     /// The zone of the request that is being handled.
-    pub(super) static CURRENT: TimeZone;
+    pub(in crate::console) static CURRENT: TimeZone;
 }
 
-pub(super) fn current() -> TimeZone {
+pub(in crate::console) fn current() -> TimeZone {
     CURRENT.try_with(TimeZone::clone).unwrap_or(TimeZone::UTC)
 }
 
-pub(super) fn system() -> TimeZone {
+pub(in crate::console) fn system() -> TimeZone {
     TimeZone::try_system().unwrap_or(TimeZone::UTC)
 }
 
-pub(super) fn parse(name: &str) -> Option<TimeZone> {
+pub(in crate::console) fn parse(name: &str) -> Option<TimeZone> {
     match name {
         SYSTEM => Some(system()),
         name => TimeZone::get(name).ok(),
@@ -33,18 +33,18 @@ pub(super) fn parse(name: &str) -> Option<TimeZone> {
 }
 
 /// The name that [`parse`] accepts.
-pub(super) fn name(zone: &TimeZone) -> String {
+pub(in crate::console) fn name(zone: &TimeZone) -> String {
     zone.iana_name().unwrap_or(SYSTEM).to_owned()
 }
 
 /// Converts a time to milliseconds since 1970 on the local clock, on which every day has 24 hours.
-pub(super) fn to_local(at: UnixMillis) -> u64 {
+pub(in crate::console) fn to_local(at: UnixMillis) -> u64 {
     let offset = timestamp(at).map_or(0, |at| current().to_offset(at).seconds());
     at.saturating_add_signed(i64::from(offset) * 1000)
 }
 
 /// The reverse of [`to_local`]. Of a repeated time, it returns the first occurrence.
-pub(super) fn from_local(local: u64) -> UnixMillis {
+pub(in crate::console) fn from_local(local: u64) -> UnixMillis {
     let at = timestamp(local).and_then(|local| current().to_timestamp(TimeZone::UTC.to_datetime(local)).ok());
     at.and_then(|at| u64::try_from(at.as_millisecond()).ok())
         .unwrap_or(local)
@@ -52,7 +52,7 @@ pub(super) fn from_local(local: u64) -> UnixMillis {
 
 /// Adds the offset of `zone` to an entered time that has none. The time may end with the zone's abbreviation, as pages
 /// show it. Any other text is returned unchanged, for the command to accept or refuse.
-pub(super) fn with_offset(text: &str, zone: &str) -> Result<String> {
+pub(in crate::console) fn with_offset(text: &str, zone: &str) -> Result<String> {
     let (Some(zone), None) = (parse(zone), parse_time(text)) else {
         return Ok(text.to_owned());
     };

@@ -4,11 +4,11 @@
 //! file's declared length or an archive's final chunk, and the browser reports an incomplete download. An archive then
 //! also lacks its gzip trailer, so `tar` refuses it even if it ends between two entries.
 
-use super::{
-    super::{failure::Reply, page::Page},
-    location::{self, Location},
+use super::location::{self, Location};
+use crate::{
+    console::http::{failure::Reply, page::Page},
+    error::{conflict, invalid, lift},
 };
-use crate::error::{conflict, invalid, lift};
 use axum::{body::Body, extract::Query, http::header, response::IntoResponse as _};
 use bytes::Bytes;
 use flate2::{Compression, write::GzEncoder};

@@ -1,11 +1,11 @@
 //! The query parameters that identify a path in a snapshot, and the template values shared by the pages that read
 //! snapshots.
 
-use super::super::{format, zone};
 use crate::{
     address::{Address, At, snapshot_id},
     cluster::Cluster,
     commands::browse::kind_and_size,
+    console::view::{format, zone},
     error::{Result, lift_display},
     rows::SnapshotRow,
 };

@@ -1,11 +1,9 @@
 //! Searches a source's snapshots for file names, and lists the versions of one path.
 
-use super::{
-    super::{failure::Reply, page::Page},
-    location::{self, Location, encode_path, entry_view, snapshot_view},
-};
+use super::location::{self, Location, encode_path, entry_view, snapshot_view};
 use crate::{
     cluster::Cluster,
+    console::http::{failure::Reply, page::Page},
     error::{Result, internal, invalid, not_found},
     rows::SnapshotRow,
 };

@@ -1,7 +1,6 @@
 //! Checks a restore on an agent's host with a dry run there, because only the agent knows which targets it allows.
 
 use super::{
-    super::command::CommandLine,
     execute::describe_job,
     fields::{Fields, Target},
     task::Task,
@@ -14,6 +13,7 @@ use crate::{
         get,
         restore::{self, Method, by_kind},
     },
+    console::view::command::CommandLine,
     error::{Result, internal, unavailable},
     rows::JobRow,
 };

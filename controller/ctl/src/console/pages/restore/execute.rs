@@ -1,7 +1,6 @@
 //! Starts a previewed restore, and reports its progress and result.
 
 use super::{
-    super::failure::Failure,
     runs::{Controls, Pending, Runs, State},
     task::{Task, restore_logs},
 };
@@ -11,6 +10,7 @@ use crate::{
         access::audit::report_restore,
         restore::{by_kind, description::Description, start_server},
     },
+    console::http::failure::Failure,
     error::{Result, conflict, unavailable},
     rows::{ClusterReportRow, JobRow},
 };
@@ -93,7 +93,7 @@ fn submitted(answer: Result<JobId>, pending: &Pending) -> State {
 }
 
 /// Interrupts the restore that runs in this process, and gives it time to finish the files that it is writing.
-pub(in super::super) async fn stop(runs: &Runs) {
+pub(in crate::console) async fn stop(runs: &Runs) {
     let Some(controls) = runs.running() else { return };
     controls.cancel.store(true, Relaxed);
     if controls.is_starting_server.load(Relaxed) {

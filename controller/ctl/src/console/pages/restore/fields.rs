@@ -1,8 +1,9 @@
 //! The fields of the restore form, and their conversion to a `holdfastctl restore` command.
 
-use super::super::{command::CommandLine, files::location::decode_path, zone};
+use super::super::files::location::decode_path;
 use crate::{
     address::{Address, At},
+    console::view::{command::CommandLine, zone},
     error::{Result, invalid},
 };
 use serde::{Deserialize, Serialize};

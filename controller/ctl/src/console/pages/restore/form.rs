@@ -1,17 +1,17 @@
 //! The template values of the restore form. The source kind and the chosen destination determine its fields.
 
 use super::{
-    super::{
-        events,
-        files::location::{self, address},
-        kind::{log_traits, rules, traits},
-    },
+    super::files::location::{self, address},
     fields::{Fields, UNCHOSEN},
     targets,
 };
 use crate::{
     cluster::Cluster,
     commands::{get::agents, logs::is_log_source, restore::this_host},
+    console::view::{
+        events,
+        kind::{log_traits, rules, traits},
+    },
     error::{Result, lift},
     rows::SourceRow,
 };

@@ -1,16 +1,17 @@
 //! The page on which a restore begins, and which lists the running and past restores.
 
-use super::{
-    super::{
-        failure::{Reply, section},
-        history,
-        page::Page,
-        paging::Paged,
-        query,
+use super::runs::Runs;
+use crate::{
+    commands::apply,
+    console::{
+        http::{
+            failure::{Reply, section},
+            page::Page,
+        },
+        view::{history, paging::Paged, query},
     },
-    runs::Runs,
+    rows::JobRow,
 };
-use crate::{commands::apply, rows::JobRow};
 use axum::extract::{Query, State};
 use minijinja::{Value, context, value::Serde};
 use serde::Deserialize;

@@ -1,7 +1,7 @@
 //! Builds the preview of a restore: its restore plan, warnings and equivalent command. Nothing is written.
 
 use super::{
-    super::{events, files::location::address},
+    super::files::location::address,
     check::{self, Check},
     fields::{Fields, Target},
     form::has_stream,
@@ -21,7 +21,10 @@ use crate::{
             this_host,
         },
     },
-    console::kind::{log_traits, rules, traits},
+    console::view::{
+        events,
+        kind::{log_traits, rules, traits},
+    },
     error::{Result, lift},
 };
 use holdfast_client::{

@@ -57,7 +57,7 @@ struct Run {
 
 /// The runs by their numbers, which are never reused.
 #[derive(Default)]
-pub(in super::super) struct Runs(Mutex<BTreeMap<u64, Run>>);
+pub(in crate::console) struct Runs(Mutex<BTreeMap<u64, Run>>);
 
 impl Runs {
     pub(super) fn add(&self, preview: Preview) -> u64 {

@@ -1,10 +1,7 @@
 //! The target directories that the restore form proposes, and the advice for a restore to the original location.
 
-use super::super::{
-    files::location::{encode_path, is_directory},
-    format,
-};
-use crate::commands::restore::original::allow_command;
+use super::super::files::location::{encode_path, is_directory};
+use crate::{commands::restore::original::allow_command, console::view::format};
 use holdfast_core::SourceRef;
 use holdfast_restore::{Snapshot, names, shown};
 use minijinja::{Value, context};

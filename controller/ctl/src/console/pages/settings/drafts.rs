@@ -1,9 +1,10 @@
 //! The previewed changes and their results. They are kept only in memory.
 
-use super::{super::failure::Failure, preview::Preview};
+use super::preview::Preview;
 use crate::{
     cluster::Cluster,
     commands::apply::ChangeSet,
+    console::http::failure::Failure,
     error::{Result, conflict, not_found},
 };
 use holdfast_core::ErrorKind;

@@ -1,7 +1,6 @@
 //! The input of a settings form, and its conversion from and to a document.
 
 use super::{
-    super::schedule,
     objects::{self, Kind, Object},
     schema,
 };
@@ -11,6 +10,7 @@ use crate::{
         apply::{self, BucketCredentials},
         get,
     },
+    console::view::schedule,
     error::{Result, conflict, lift_display, not_found},
 };
 use minijinja::{Value, context, value::Serde};

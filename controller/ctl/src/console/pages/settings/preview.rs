@@ -1,10 +1,6 @@
 //! Builds the preview of a change: its diffs, warnings and equivalent commands. Nothing is applied.
 
 use super::{
-    super::{
-        command::{CommandLine, program},
-        schedule,
-    },
     form::Input,
     objects::{self, Kind},
 };
@@ -13,6 +9,10 @@ use crate::{
     commands::{
         apply::{BucketCredentials, ChangeSet, KEEP_WITH_KIT, change_set::Change},
         stores::add::copy_plan,
+    },
+    console::view::{
+        command::{CommandLine, program},
+        schedule,
     },
     document::{self, Document},
     error::{Result, conflict, invalid},

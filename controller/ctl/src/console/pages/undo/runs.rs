@@ -1,10 +1,10 @@
 //! Runs the previews and undos, one at a time, and keeps their states in memory.
 
-use super::super::failure::Failure;
 use crate::{
     cli::UndoArgs,
     cluster::Cluster,
     commands::undo::{self, Prepared},
+    console::http::failure::Failure,
     error::{Result, conflict, internal, not_found},
 };
 use holdfast_core::{ErrorKind, message};
@@ -56,7 +56,7 @@ impl Run {
 
 /// The runs by their numbers, which are never reused.
 #[derive(Default)]
-pub(in super::super) struct Runs(Mutex<BTreeMap<usize, Run>>);
+pub(in crate::console) struct Runs(Mutex<BTreeMap<usize, Run>>);
 
 impl Runs {
     /// Starts a preview, and returns its number. Earlier previews expire, because each can occupy much disk space.
@@ -188,7 +188,7 @@ impl Runs {
     }
 
     /// Interrupts the work in progress, waits for it, and removes the files of the previews.
-    pub(in super::super) async fn stop(&self) {
+    pub(in crate::console) async fn stop(&self) {
         for run in self.0.lock().values().filter(|run| run.is_working) {
             run.cancel.store(true, Relaxed);
             if run.state == "running" {
