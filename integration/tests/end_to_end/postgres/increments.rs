@@ -1,5 +1,6 @@
 //! Tests backups that read only the pages that the WAL names, and the full reads that check them.
 
+mod collection;
 mod property;
 mod replication;
 mod standby;
