@@ -2,6 +2,10 @@
 
 use super::Fixture;
 use holdfast_integration::{harness::archiving::SOURCE, wait};
+use std::time::Duration;
+
+/// A file that changed less than two seconds before a backup is read again by the next one.
+const SETTLING_TIME: Duration = Duration::from_secs(3);
 
 #[test]
 fn an_increment_needs_a_new_restartpoint() {
@@ -25,6 +29,8 @@ fn an_increment_needs_a_new_restartpoint() {
         .world
         .reconfigure(|text| text.replacen(&allowed, &both, 1) + section.as_str());
     fixture.configure("cluster: standby");
+    // All files of the standby have just been written.
+    wait::pause_for(SETTLING_TIME);
     let full = fixture.back_up();
 
     let primary = &fixture.world.server;
