@@ -73,23 +73,18 @@ pub fn run(plan: &BenchPlan) -> anyhow::Result<()> {
     run_rounds(plan, &[&names[..], &archive::EXTRA_MODES].concat(), Bench::round)
 }
 
-/// Like [`run`], but only for Holdfast and pgBackRest. The backups are made once, and each round restores them to disk.
+/// Like [`run`], but only for Holdfast and pgBackRest, and without archiving or restores in place.
 ///
 /// # Errors
 /// As [`run`].
 pub fn run_restores(plan: &BenchPlan) -> anyhow::Result<()> {
     let mut tools = [Tool::Holdfast, Tool::PgBackRest];
-    let mut backups = None;
-    run_rounds(plan, &tools.map(Tool::name), move |bench, number| {
-        let round = match backups.take() {
-            Some(round) => Round { number, ..round },
-            None => bench.back_up(number, &tools)?,
-        };
+    run_rounds(plan, &tools.map(Tool::name), |bench, number| {
+        let round = bench.back_up(number, &tools)?;
         for tool in tools {
-            bench.measure_restores(tool, &round, &[Destination::Disk])?;
+            bench.measure_restores(tool, &round, &[Destination::Memory, Destination::Disk])?;
         }
         tools.rotate_left(1);
-        backups = Some(round);
         Ok(())
     })
 }
@@ -139,8 +134,6 @@ fn run_rounds(
         bench.report.save(&plan.json)?;
     }
     println!("\n{}\nJSON: {}", bench.report.table(), plan.json.display());
-    // It may own a cluster, which must stop before its directory is removed.
-    drop(run_round);
     bench.server.stop();
     Ok(())
 }
