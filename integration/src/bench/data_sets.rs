@@ -161,8 +161,7 @@ impl DataSet {
         match self {
             Self::Tree(_) => &[Step::First, Step::Unchanged, Step::Changed],
             Self::Image(_) | Self::Text(_) | Self::TextImage(..) => &[Step::First, Step::Changed],
-            Self::Many(_) => &[Step::First, Step::Unchanged],
-            Self::Real(_) => &[Step::First],
+            Self::Many(_) | Self::Real(_) => &[Step::First, Step::Unchanged],
         }
     }
 
