@@ -75,6 +75,10 @@ test_postgres_versions() {
                 13 | 18)
                     end_to_end "recovery points in PostgreSQL $version" \
                         --ignored --show-output "postgres::continuous::property::version_${version}_"
+                    ;;
+            esac
+            case $version in
+                13 | 17 | 18 | 19)
                     end_to_end "increments in PostgreSQL $version" \
                         --ignored --show-output "postgres::increments::property::version_$version"
                     ;;

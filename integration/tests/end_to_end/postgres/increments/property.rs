@@ -17,7 +17,7 @@ use std::fs;
 
 const SCHEMA: &str = include_str!("schema.sql");
 const CHANGES: &str = include_str!("changes.sql");
-/// Checks the B-tree indexes on a server that is too old for `pg_amcheck`.
+/// Checks the B-tree indexes where `pg_amcheck` is missing.
 const CHECK_INDEXES: &str =
     "SELECT bt_index_check(c.oid, true) FROM pg_class c JOIN pg_am a ON a.oid = c.relam
     WHERE amname = 'btree' AND relkind = 'i' AND relpersistence = 'p'";
@@ -111,11 +111,12 @@ impl Trial {
         self.server().execute("ANALYZE big, queue, accounts");
     }
 
-    /// Starts the restored copy, and checks its structures and checksums.
+    /// Starts the restored copy, and checks its structures and checksums. Version 13 has no `pg_amcheck`, and the package
+    /// of version 19 has neither that nor `pg_checksums`.
     fn check_copy(&self, mut copy: Server) {
         copy.start();
         assert_eq!(copy.number("SELECT sum(balance) FROM accounts"), 1_000_000);
-        if self.major >= 14 {
+        if (14..19).contains(&self.major) {
             let mut amcheck = as_server(&copy, &self.fixture.programs.join("pg_amcheck"));
             amcheck.arg("--heapallindexed").arg(copy.connection());
             let _ = Output::of(amcheck).ok();
@@ -123,7 +124,9 @@ impl Trial {
             copy.execute(CHECK_INDEXES);
         }
         copy.stop_with("fast");
-        self.fixture.checksums(&copy, "--check");
+        if self.major < 19 {
+            self.fixture.checksums(&copy, "--check");
+        }
     }
 
     /// Scans the WAL between two backups, which must still be in `pg_wal`.
@@ -289,6 +292,12 @@ fn version_15() {
 
 #[test]
 #[ignore = "needs that server: integration/run.sh --long"]
+fn version_17_over_replication() {
+    check_increments(17, REPLICATION);
+}
+
+#[test]
+#[ignore = "needs that server: integration/run.sh --long"]
 fn version_18() {
     check_increments(18, "local");
 }
@@ -297,4 +306,16 @@ fn version_18() {
 #[ignore = "needs that server: integration/run.sh --long"]
 fn version_18_over_replication() {
     check_increments(18, REPLICATION);
+}
+
+#[test]
+#[ignore = "needs that server: integration/run.sh --long"]
+fn version_19() {
+    check_increments(19, "local");
+}
+
+#[test]
+#[ignore = "needs that server: integration/run.sh --long"]
+fn version_19_over_replication() {
+    check_increments(19, REPLICATION);
 }
