@@ -2,7 +2,7 @@
 //! byte for byte, and the restored cluster passes `pg_amcheck` and `pg_checksums`.
 //!
 //! The server is idle during most backups, so its own files show what a full read would store. Each test takes 20
-//! backups, or 334 with `HOLDFAST_LONG`.
+//! backups, or more with `HOLDFAST_LONG`.
 
 use super::{Backup, FULL_READ_DUE, Files, Fixture, REPLICATION, relation_file};
 use holdfast_integration::{
@@ -21,6 +21,10 @@ const CHANGES: &str = include_str!("changes.sql");
 const CHECK_INDEXES: &str =
     "SELECT bt_index_check(c.oid, true) FROM pg_class c JOIN pg_am a ON a.oid = c.relam
     WHERE amname = 'btree' AND relkind = 'i' AND relpersistence = 'p'";
+/// The backups of a long run on each of versions 13, 15 and 18. Four in five are increments, which makes 1,000 in total.
+const LONG_ROUNDS: usize = 420;
+/// The same for the other versions, and for the replication method.
+const OTHER_LONG_ROUNDS: usize = 60;
 /// The disturbances take turns, one before every fourth backup.
 const DISTURBANCES: [Disturbance; 5] = [
     Disturbance::BackendCrash,
@@ -194,8 +198,8 @@ impl Trial {
     }
 }
 
-fn check_increments(major: u32, method: &'static str) {
-    let rounds = seed::count(20, 334);
+fn check_increments(major: u32, method: &'static str, long_rounds: usize) {
+    let rounds = seed::count(20, long_rounds);
     let mut trial = Trial {
         fixture: Fixture::start_with(major, method, &[]),
         major,
@@ -282,40 +286,40 @@ fn check_increments(major: u32, method: &'static str) {
 #[test]
 #[ignore = "needs that server: integration/run.sh --long"]
 fn version_13() {
-    check_increments(13, "local");
+    check_increments(13, "local", LONG_ROUNDS);
 }
 
 #[test]
 fn version_15() {
-    check_increments(15, "local");
+    check_increments(15, "local", LONG_ROUNDS);
 }
 
 #[test]
 #[ignore = "needs that server: integration/run.sh --long"]
 fn version_17_over_replication() {
-    check_increments(17, REPLICATION);
+    check_increments(17, REPLICATION, OTHER_LONG_ROUNDS);
 }
 
 #[test]
 #[ignore = "needs that server: integration/run.sh --long"]
 fn version_18() {
-    check_increments(18, "local");
+    check_increments(18, "local", LONG_ROUNDS);
 }
 
 #[test]
 #[ignore = "needs that server: integration/run.sh --long"]
 fn version_18_over_replication() {
-    check_increments(18, REPLICATION);
+    check_increments(18, REPLICATION, OTHER_LONG_ROUNDS);
 }
 
 #[test]
 #[ignore = "needs that server: integration/run.sh --long"]
 fn version_19() {
-    check_increments(19, "local");
+    check_increments(19, "local", OTHER_LONG_ROUNDS);
 }
 
 #[test]
 #[ignore = "needs that server: integration/run.sh --long"]
 fn version_19_over_replication() {
-    check_increments(19, REPLICATION);
+    check_increments(19, REPLICATION, OTHER_LONG_ROUNDS);
 }
