@@ -4,6 +4,19 @@
 //! Usage: `index_bench index|redb|fjall build|lookup DIR [CACHE_MIB] [THREADS]`. `build` and `lookup` are separate
 //! processes, so that `lookup` starts with a cold cache. `index` is the real index, including its list of packs, and
 //! uses its default cache size unless one is given. The other engines are bare databases.
+//!
+//! `build` inserts 10 million 36-byte keys with 12-byte values, in batches of 100,000. `lookup` queries sorted batches of
+//! 1,024 keys, half of them absent. These results are from three runs of a release build, with a warm page cache:
+//!
+//! | With a cache of 128 MiB | `fjall` 3.1 | `redb` 4.4 |
+//! | --- | --- | --- |
+//! | Inserts | 12–23 s | 107 s |
+//! | Size on disk | 638 MiB | 2,014 MiB |
+//! | Opening | 0.3–1.5 s | under 0.01 s |
+//! | `RssAnon` after the inserts | 425 MiB | 152 MiB |
+//!
+//! Their lookup rates are similar. `index` has a cache of 64 MiB and needs 60–203 MiB. One thread performs
+//! 206,000–254,000 lookups per CPU second.
 
 #![allow(
     clippy::print_stderr,
