@@ -6,8 +6,11 @@ mod replication;
 mod standby;
 
 use super::NO_FSYNC;
-use holdfast_integration::harness::{
-    Archiving, Cluster, Options, Output, Server, archiving::SOURCE, as_server, entries, managed::programs,
+use holdfast_integration::{
+    harness::{
+        Archiving, Cluster, Options, Output, Server, archiving::SOURCE, as_server, entries, managed::programs,
+    },
+    wait,
 };
 use holdfast_postgres::{Fork, PAGE_LEN, RelationFile};
 use serde_json::Value;
@@ -15,7 +18,7 @@ use std::{
     collections::BTreeMap,
     env, fs,
     path::{Path, PathBuf},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 /// Settings under which an idle server writes no pages, so that its files equal those of the last backup. Old WAL is
@@ -26,6 +29,8 @@ const QUIET: &str = "autovacuum = off\nbgwriter_lru_maxpages = 0\ncheckpoint_tim
 const FULL_READ_DUE: &str = "full_read: 1ms";
 /// The method with which the server sends its files.
 const REPLICATION: &str = "replication";
+/// A file that changed less than two seconds before a backup is read again by the next one.
+const SETTLING_TIME: Duration = Duration::from_secs(3);
 
 /// The content of relation files, by their paths below the data directory or the tablespace.
 type Files = BTreeMap<PathBuf, Vec<u8>>;
@@ -239,6 +244,7 @@ fn check_missed_page(major: u32, method: &'static str, pages: u32) {
     let cluster = &fixture.world.cluster;
     fixture.create_table(pages);
     fixture.world.server.execute("VACUUM FREEZE");
+    wait::pause_for(SETTLING_TIME);
     let full = fixture.back_up();
     assert_eq!(full.note, "");
 

@@ -1,11 +1,7 @@
 //! Tests increments that read the files of a standby.
 
-use super::Fixture;
+use super::{Fixture, SETTLING_TIME};
 use holdfast_integration::{harness::archiving::SOURCE, wait};
-use std::time::Duration;
-
-/// A file that changed less than two seconds before a backup is read again by the next one.
-const SETTLING_TIME: Duration = Duration::from_secs(3);
 
 #[test]
 fn an_increment_needs_a_new_restartpoint() {
