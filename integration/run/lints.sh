@@ -2,7 +2,7 @@
 # Checks format, lints, documentation and dependencies. Sourced by integration/run.sh.
 
 # The most words that the manual may have without docs/reference, and that its guide may have.
-readonly MANUAL_WORDS_MAX=66000 GUIDE_WORDS_MAX=10000
+readonly MANUAL_WORDS_MAX=65000 GUIDE_WORDS_MAX=10000
 
 run_lints() {
     need_rust_component fmt rustfmt
