@@ -15,7 +15,14 @@ const SOURCE: &str = "bench/data";
 /// `HOLDFAST_BENCH_BASELINE`.
 pub const VARIANTS: [&str; 3] = ["holdfast", CLUSTER, BASELINE];
 const CLUSTER: &str = "holdfast-cluster";
-const BASELINE: &str = "holdfast-baseline";
+pub(super) const BASELINE: &str = "holdfast-baseline";
+
+/// The directory of a variant's programs, unless it runs those under test.
+pub(super) fn programs_of(variant: &str) -> anyhow::Result<Option<PathBuf>> {
+    let dir = (variant == BASELINE)
+        .then(|| std::env::var("HOLDFAST_BENCH_BASELINE").context("HOLDFAST_BENCH_BASELINE"));
+    Ok(dir.transpose()?.map(PathBuf::from))
+}
 
 /// Holdfast under measurement. Each repository gets a new cluster.
 #[derive(Debug)]
@@ -97,10 +104,8 @@ impl Tool for Holdfast {
     }
 
     fn prepare(&mut self) -> anyhow::Result<()> {
-        let baseline = (self.variant == BASELINE)
-            .then(|| std::env::var("HOLDFAST_BENCH_BASELINE").context("HOLDFAST_BENCH_BASELINE"));
         let mut cluster = Cluster::start_with(Options {
-            programs: baseline.transpose()?.map(PathBuf::from),
+            programs: programs_of(self.variant)?,
             base: Some(self.dir.clone()),
             log: Some("warn".into()),
             pipeline: parse_pipeline_settings(&std::env::var("HOLDFAST_BENCH_PIPELINE").unwrap_or_default())?,

@@ -9,6 +9,7 @@ pub mod increments;
 mod restore;
 
 use super::{
+    holdfast::{BASELINE, programs_of},
     measure::{self, Cost, Resident},
     pgbackrest::PgBackRest,
     report::{Report, Row},
@@ -73,11 +74,15 @@ pub fn run(plan: &BenchPlan) -> anyhow::Result<()> {
     run_rounds(plan, &[&names[..], &archive::EXTRA_MODES].concat(), Bench::round)
 }
 
-/// Like [`run`], but only for Holdfast and pgBackRest, and without archiving or restores in place.
+/// Like [`run`], but only for Holdfast and pgBackRest, and without archiving or restores in place. If the plan's
+/// tools include `holdfast-baseline`, that replaces pgBackRest.
 ///
 /// # Errors
 /// As [`run`].
 pub fn run_restores(plan: &BenchPlan) -> anyhow::Result<()> {
+    if plan.tools.iter().flatten().any(|tool| tool == BASELINE) {
+        return compare_with_baseline(plan);
+    }
     let mut tools = [Tool::Holdfast, Tool::PgBackRest];
     run_rounds(plan, &tools.map(Tool::name), |bench, number| {
         let round = bench.back_up(number, &tools)?;
@@ -85,6 +90,21 @@ pub fn run_restores(plan: &BenchPlan) -> anyhow::Result<()> {
             bench.measure_restores(tool, &round, &[Destination::Memory, Destination::Disk])?;
         }
         tools.rotate_left(1);
+        Ok(())
+    })
+}
+
+/// Measures the backups and restores of two builds of Holdfast, in alternating order.
+fn compare_with_baseline(plan: &BenchPlan) -> anyhow::Result<()> {
+    let names = [Tool::Holdfast.name(), BASELINE];
+    let mut variants = names;
+    run_rounds(plan, &names, |bench, number| {
+        for variant in variants {
+            bench.variant = variant;
+            let round = bench.back_up(number, &[Tool::Holdfast])?;
+            bench.measure_restores(Tool::Holdfast, &round, &[Destination::Memory, Destination::Disk])?;
+        }
+        variants.rotate_left(1);
         Ok(())
     })
 }
@@ -108,6 +128,7 @@ fn run_rounds(
     let mut bench = Bench {
         pgbackrest: PgBackRest::configure(&base, &server, "pgbackrest", "")?,
         report: Report::new(&plan),
+        variant: Tool::Holdfast.name(),
         base,
         server,
         rows,
@@ -168,6 +189,8 @@ fn start_filled_server(base: &Path, rows: u64) -> anyhow::Result<Server> {
 struct Bench {
     pgbackrest: PgBackRest,
     report: Report,
+    /// The build of Holdfast that is being measured, by its name in the report.
+    variant: &'static str,
     base: PathBuf,
     server: Server,
     rows: u64,
@@ -223,6 +246,7 @@ impl Bench {
         }
         self.pgbackrest.create(&self.server)?;
         let mut cluster = Cluster::start_with(Options {
+            programs: programs_of(self.variant)?,
             base: Some(self.dirs.dir.clone()),
             log: Some("warn".into()),
             ..Options::default()
@@ -312,6 +336,8 @@ impl Bench {
     }
 
     fn record(&mut self, step: &'static str, tool: &'static str, cost: Cost, stored: Option<u64>) {
+        let is_holdfast = tool == Tool::Holdfast.name();
+        let tool = if is_holdfast { self.variant } else { tool };
         self.log(&format!(
             "{step:<17} {tool:<16} {:7.2} s  {:7.2} CPU s  {}",
             cost.wall_s,
