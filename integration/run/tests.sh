@@ -11,9 +11,10 @@ readonly FEATURES_PACKAGE=holdfast-test-features
 
 # Has two parts, because Cargo applies a selection of targets to every selected package.
 run_quick_tests() {
-    need_nextest
+    # The packages come first, because sudo may ask for a password and nextest may take minutes to build.
     need_postgres
     need_redis
+    need_nextest
     local targets=(--test end_to_end --test tidy)
     build_programs "${targets[@]}"
 
@@ -29,6 +30,7 @@ run_quick_tests() {
             fail "the quick scenario $name does not exist or is ignored: correct integration/run/selection.sh"
     done
     run_listed_tests "quick scenarios"
+    record_checks_that_need_root
 }
 
 # Runs the tests of --all, --rest or --long.
@@ -51,7 +53,7 @@ run_tests() {
     run_listed_tests "tests" "${output[@]}"
     test_btrfs
     test_guide
-    [ "$(id -u)" = 0 ] || not_tested "the checks of owners and privileges within other tests" "they need root"
+    record_checks_that_need_root
 }
 
 run_edited_crate() {
@@ -68,6 +70,11 @@ run_edited_crate() {
     fi
     skip_unsupported_tests
     run_listed_tests "tests of $crate"
+    [[ " ${PURE_CRATES[*]} " == *" $crate "* ]] || record_checks_that_need_root
+}
+
+record_checks_that_need_root() {
+    [ "$(id -u)" = 0 ] || not_tested "the checks of owners and privileges within other tests" "they need root"
 }
 
 # build_programs OPTION…: builds the programs that the tests start, and the test targets that the options select. Without

@@ -4,13 +4,14 @@
 apt_updated=no
 has_grpc_clients=no
 
+# In a terminal, sudo may ask for a password.
 as_root() {
     if [ "$(id -u)" = 0 ]; then
         "$@"
-    elif command -v sudo >/dev/null && sudo -n true 2>/dev/null; then
-        sudo -n --preserve-env=DEBIAN_FRONTEND "$@"
+    elif command -v sudo >/dev/null && { sudo -n true 2>/dev/null || [ -t 2 ]; }; then
+        sudo --preserve-env=DEBIAN_FRONTEND "$@"
     else
-        fail "needs root for: $*. Run that as root once, or allow sudo without a password, and start again."
+        fail "needs root for: $*. Start again as root, or in a terminal as a user who may use sudo."
     fi
 }
 
@@ -66,14 +67,18 @@ need_fuse() {
     as_root mknod -m 666 /dev/fuse c 10 229 || true
 }
 
-# The tests start their own servers as the user that the package creates. The package is configured not to create and
-# start a default cluster.
+# The tests start their own servers as the user that the package creates. A temporary setting keeps the package from
+# creating and starting a default cluster.
 need_postgres() {
-    local initdb=/usr/lib/postgresql/15/bin/initdb
+    local initdb=/usr/lib/postgresql/15/bin/initdb setting=/etc/postgresql-common/createcluster.d/holdfast.conf
     if [ ! -x "$initdb" ] && [ "$install" = yes ]; then
-        echo "+ disable the package's default cluster: /etc/postgresql-common/createcluster.d/holdfast.conf"
-        as_root mkdir -p /etc/postgresql-common/createcluster.d
-        echo "create_main_cluster = false" | as_root tee /etc/postgresql-common/createcluster.d/holdfast.conf >/dev/null
+        echo "+ disable the package's default cluster during its installation: $setting"
+        as_root mkdir -p "${setting%/*}"
+        echo "create_main_cluster = false" | as_root tee "$setting" >/dev/null
+        (
+            trap 'as_root rm -f "$setting"' EXIT
+            need "$initdb" postgresql-15
+        )
     fi
     need "$initdb" postgresql-15
     need runuser util-linux
