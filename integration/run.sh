@@ -17,12 +17,12 @@ Modes:
   --long        run the lints, cargo-deny and the tests with long counts (HOLDFAST_LONG=1), then test PostgreSQL 13 to 19,
                 MariaDB, Redis 8, Valkey 9, Gitea, Fossil, Kubernetes, Rotel, SeaweedFS, rclone, Garage, Ceph, ProFTPD,
                 Podman volumes, the container image, the Helm chart, and the console in Chromium and behind oauth2-proxy;
-                needs micromamba and npm
+                needs root, micromamba and npm
   --bench       benchmark against restic, borg, rustic, rsync, cp and tar|zstd
   --fuzz        run each fuzz target from its committed corpus; needs nightly Rust
 
 Options:
-  --strict      fail if a test or check of the mode could not run on this machine
+  --strict      fail if a test or check of the mode could not run on this machine; the lints install cargo-deny
   --cpu-time    record the CPU time of each test that nextest runs
   --no-install  fail instead of installing what is missing
 
@@ -34,7 +34,7 @@ Environment: CARGO_TARGET_DIR is honoured. HOLDFAST_SEED repeats a seeded test r
              dump, git, in-place, increments, logical, plan, postgres, postgres-restore, redis, replay, streaming or load alone) configure the benchmark.
              The tool holdfast-cluster has three controllers; holdfast-baseline runs the programs in HOLDFAST_BENCH_BASELINE.
              HOLDFAST_SCREENSHOTS names a directory for the screenshots that --long takes of the console in Chromium.
-             HOLDFAST_FUZZ_SECONDS (300) per target, HOLDFAST_FUZZ_TARGETS (all) configure the fuzzing.
+             HOLDFAST_FUZZ_SECONDS (300) per target, HOLDFAST_FUZZ_TARGETS (all; separated by commas or spaces) configure the fuzzing.
 TEXT
 }
 
@@ -136,6 +136,7 @@ printf 'integration/run.sh: mode %s, %s, %s cores, target directory %s\n' \
     "$mode" "$(id -un)" "$(nproc)" "$CARGO_TARGET_DIR"
 need_rust
 need cc gcc
+[ -f /usr/include/stdlib.h ] || ! command -v apt-get >/dev/null || need /usr/include/stdlib.h libc6-dev
 start_records
 case $mode in
     quick) run_quick_tests ;;
@@ -145,6 +146,7 @@ case $mode in
     fuzz) run_fuzz ;;
     lint) run_lints ;;
     long)
+        [ "$(id -u)" = 0 ] || fail "--long needs root"
         run_lints
         run_tests
         step "documentation tests" cargo test --workspace --locked --doc

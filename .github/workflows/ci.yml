@@ -1,4 +1,5 @@
-# The checks of every change. The tests mount file systems and create namespaces, so the container is privileged.
+# The checks of every change, which fail if a test is skipped. The tests mount file systems and create namespaces,
+# so the container is privileged.
 name: CI
 
 on:
@@ -28,4 +29,7 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
-      - run: ./.ci/run
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 22
+      - run: ./.ci/run --strict

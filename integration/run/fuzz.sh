@@ -3,16 +3,26 @@
 
 run_fuzz() {
     cargo +nightly --version >/dev/null 2>&1 || fail "fuzzing needs a nightly Rust: rustup toolchain install nightly"
-    local tools=$CARGO_TARGET_DIR/tools workspace target
+    local tools=$CARGO_TARGET_DIR/tools workspace target targets
     if ! "$tools/bin/cargo-fuzz" --version 2>/dev/null | grep -qF "$CARGO_FUZZ_VERSION"; then
         [ "$install" = yes ] || fail "cargo-fuzz $CARGO_FUZZ_VERSION is missing, and --no-install was given"
         step "install cargo-fuzz" cargo install cargo-fuzz --version "=$CARGO_FUZZ_VERSION" --locked --force --root "$tools"
     fi
     PATH=$tools/bin:$PATH
     export RUSTUP_TOOLCHAIN=nightly CARGO_TARGET_DIR=$CARGO_TARGET_DIR/fuzz
+    local selected=${HOLDFAST_FUZZ_TARGETS:-} known=''
+    selected=${selected//,/ }
     for workspace in $FUZZ_WORKSPACES; do
-        for target in $(cargo fuzz list --fuzz-dir "$workspace"); do
-            case " ${HOLDFAST_FUZZ_TARGETS:-$target} " in *" $target "*) ;; *) continue ;; esac
+        targets=$(cargo fuzz list --fuzz-dir "$workspace") || fail "the fuzz targets of $workspace could not be listed"
+        known+=$targets$'\n'
+    done
+    for target in $selected; do
+        grep -qxF -- "$target" <<<"$known" || fail "HOLDFAST_FUZZ_TARGETS: there is no target \"$target\""
+    done
+    for workspace in $FUZZ_WORKSPACES; do
+        targets=$(cargo fuzz list --fuzz-dir "$workspace")
+        for target in $targets; do
+            case " ${selected:-$target} " in *" $target "*) ;; *) continue ;; esac
             # New inputs go to a separate directory, so that the committed corpus stays small.
             mkdir -p "$CARGO_TARGET_DIR/corpus/$target"
             local words=()

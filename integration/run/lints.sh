@@ -116,14 +116,14 @@ check_fuzz_locks() {
 }
 
 check_licences() {
+    PATH=$PATH:$CARGO_TARGET_DIR/tools/bin
     if ! command -v cargo-deny >/dev/null; then
-        if [ "$mode" != long ] || [ "$install" = no ]; then
-            not_tested "cargo deny" "it is not installed, and only --long installs it"
+        if [[ $mode != long && $is_strict = no ]] || [ "$install" = no ]; then
+            not_tested "cargo deny" "it is not installed, and only --long and --strict install it"
             return
         fi
         step "install cargo-deny" cargo install cargo-deny --version "=$CARGO_DENY_VERSION" --locked \
             --root "$CARGO_TARGET_DIR/tools"
-        PATH=$CARGO_TARGET_DIR/tools/bin:$PATH
     fi
     local checks="bans licenses sources" workspace
     if cargo deny fetch db >/dev/null 2>&1; then

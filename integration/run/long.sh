@@ -50,7 +50,7 @@ fetch_postgres() {
 
 # Runs one short test on each other version, installed in a directory that the servers' user can read.
 test_postgres_versions() {
-    local version
+    local version available='' without_twin
     HOLDFAST_POSTGRES_DIR=$(mktemp -d)
     export HOLDFAST_POSTGRES_DIR
     trap 'rm -rf "$HOLDFAST_POSTGRES_DIR"' EXIT
@@ -60,12 +60,16 @@ test_postgres_versions() {
     end_to_end "500 increments" --ignored --show-output postgres::increments::restore_time_
     for version in 13 14 16 17 18 19; do
         if fetch_postgres "$version" "$HOLDFAST_POSTGRES_DIR/$version"; then
+            available+=" $version"
+            # The comparison with a twin covers only the oldest and the newest released version.
+            without_twin=(--skip recovery::undo::twin::)
+            case $version in 13 | 18) without_twin=() ;; esac
             end_to_end "PostgreSQL $version" --ignored --exact "postgres::versions::version_$version"
             HOLDFAST_POSTGRES_VERSION=$version end_to_end "events and undo in PostgreSQL $version" \
-                --ignored _in_other_versions
+                --ignored "${without_twin[@]}" _in_other_versions
             HOLDFAST_POSTGRES_VERSION=$version end_to_end "dropped objects in PostgreSQL $version" \
                 --include-ignored recovery::undo::schema::
-            if [ "$version" = 18 ] && [ -d "$HOLDFAST_POSTGRES_DIR/13" ] && [ -d "$HOLDFAST_POSTGRES_DIR/16" ]; then
+            if [[ $available == *13*16*18 ]]; then
                 end_to_end "replay in PostgreSQL 13, 16 and 18" --ignored the_oldest_and_newest_versions_are_replayed
             fi
             if [ "$version" = 18 ]; then
@@ -98,7 +102,7 @@ test_redis_versions() (
         prefix=$servers/${package%=*}
         if [ "$install" = yes ] && command -v micromamba >/dev/null &&
             micromamba create -q -y -p "$prefix" --override-channels -c conda-forge "$package"; then
-            PATH=$prefix/bin:$PATH end_to_end "$package" --include-ignored --skip redis::continuous:: redis::
+            PATH=$prefix/bin:$PATH end_to_end "$package" --include-ignored redis::
         else
             not_tested "$package" "it could not be installed with micromamba"
         fi
