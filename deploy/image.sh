@@ -41,8 +41,9 @@ umask 022
 programs=${HOLDFAST_BIN_DIR:+$(realpath -e "$HOLDFAST_BIN_DIR")}
 cd "$(dirname "$0")/.."
 if [ -z "$programs" ]; then
-    cargo build --profile dist --locked
-    programs=${CARGO_TARGET_DIR:-target}/dist
+    target=${CARGO_TARGET_DIR:-target}
+    cargo build --profile dist --locked --target-dir "$target"
+    programs=$target/dist
 fi
 
 # The context contains only the image's files, with modes that do not depend on the checkout.

@@ -197,7 +197,7 @@ cd "$(dirname "$0")/.."
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 out=${out:-$target/packages}
 if [ -z "$programs" ]; then
-    cargo build --profile dist --locked "${cargo_options[@]}"
+    cargo build --profile dist --locked --target-dir "$target" "${cargo_options[@]}"
     programs=$target/$profile_dir
 fi
 work=$(mktemp -d)

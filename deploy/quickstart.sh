@@ -158,7 +158,7 @@ compile() {
     command -v cc >/dev/null || fail "a C compiler is missing (Debian: apt-get install gcc): install it and run this again"
     enough_space_to_build "$target"
     # The only default feature is the Kubernetes client, which the demo does not use.
-    (cd "$repo" && cargo build --profile demo --locked --no-default-features \
+    (cd "$repo" && cargo build --profile demo --locked --no-default-features --target-dir "$target" \
         -p holdfast-controller -p holdfast-agent -p holdfastctl) ||
         fail "the build failed; see the errors above"
 }

@@ -28,6 +28,8 @@ fail() {
 check_versions() {
     local field
     [ -n "$version" ] || fail "Cargo.toml does not specify a version"
+    # RPM rejects the hyphen of a pre-release, and dpkg would sort it after the release.
+    [[ $version != *-* ]] || fail "the packages cannot have a pre-release version such as $version"
     [ -z "$tag" ] || [ "$tag" = "v$version" ] || fail "the tag is $tag, but the version in Cargo.toml is $version"
     for field in version appVersion; do
         grep -qxF "$field: $version" "$CHART/Chart.yaml" || fail "set $field to $version in $CHART/Chart.yaml"
@@ -40,6 +42,8 @@ source_commit() {
     if [ -e .git ]; then
         changes=$(git status --porcelain) || fail "git cannot read the checkout"
         [ -z "$changes" ] || fail "the checkout has uncommitted changes; commit or remove them:"$'\n'"$changes"
+        ! grep -qxE '[0-9a-f]{40,}' common/version/commit.txt ||
+            fail "the programs would report the commit in common/version/commit.txt, which comes from an archive; empty that file"
         git rev-parse HEAD
     else
         grep -xE '[0-9a-f]{40,}' common/version/commit.txt ||
@@ -82,6 +86,7 @@ esac
 [ -z "${HOLDFAST_BIN_DIR:-}" ] || fail "a release builds its own programs; unset HOLDFAST_BIN_DIR"
 engine=${HOLDFAST_ENGINE:-$(command -v podman || command -v docker)} || fail "install podman or docker"
 for tool in "$engine" helm; do command -v "$tool" >/dev/null || fail "$tool is missing: install it and start again"; done
+"$engine" info >/dev/null || fail "$engine cannot be used; see the error above"
 
 umask 022
 out=${HOLDFAST_RELEASE_DIR:+$(realpath -m "$HOLDFAST_RELEASE_DIR")}
