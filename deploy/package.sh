@@ -90,7 +90,8 @@ stage() {
             ;;
     esac
     if [ "$name" != holdfastctl ]; then
-        help2man --no-info --name "${SUMMARY[$name]}" --output "$share/man/man1/$name.1" "$program"
+        # help2man passes the path to a shell without quoting it.
+        (cd "$runnable" && help2man --no-info --name "${SUMMARY[$name]}" --output "$share/man/man1/$name.1" "./$name")
     fi
     gzip -9n "$share"/man/man1/*
 }
@@ -134,7 +135,7 @@ TEXT
     script "$name" after_remove '[ "$1" = remove ] || [ "$1" = purge ]' >"$root/DEBIAN/postrm"
     printf 'if [ "$1" = purge ]; then after_purge %s; fi\n' "${SERVICE[$name]}" >>"$root/DEBIAN/postrm"
     chmod 755 "$root"/DEBIAN/p*
-    dpkg-deb --root-owner-group --build "$root" "$out/${name}_${version}_$architecture.deb" >/dev/null
+    dpkg-deb --root-owner-group --build "$root" "$built/${name}_${version}_$architecture.deb" >/dev/null
 }
 
 # shellcheck disable=SC2016 # The package manager sets $1.
@@ -143,7 +144,7 @@ build_rpm() {
     {
         printf '%s\n' "Name: $name" "Version: $version" "Release: 1" "Summary: ${SUMMARY[$name]}" "License: Apache-2.0"
         if [ "$name" = holdfast-controller ]; then echo "Requires(post): /usr/bin/systemd-sysusers"; fi
-        printf '%s\n' %description "$DESCRIPTION" %install "cp -a '$work/$name/usr' %{buildroot}/" %files
+        printf '%s\n' %description "$DESCRIPTION" %install "cp -a '$work/$name/usr' '%{buildroot}/'" %files
         echo "%dir /usr/share/doc/$name"
         echo "%dir /usr/share/doc/$name/examples"
         find "$work/$name" -type f -printf '"/%P"\n'
@@ -151,17 +152,20 @@ build_rpm() {
         echo %preun && script "$name" before_remove '[ "$1" = 0 ]'
         echo %postun && script "$name" after_remove '[ "$1" = 0 ]'
     } >"$spec"
-    rpmbuild --quiet -bb "$spec" --target "$machine" --define "_topdir $work/rpm" --define "_rpmdir $out" \
+    rpmbuild --quiet -bb "$spec" --target "$machine" --define "_topdir $work/rpm" --define "_rpmdir $built" \
         --define '_rpmfilename %%{NAME}-%%{VERSION}-%%{RELEASE}.%%{ARCH}.rpm' \
         --define '_build_id_links none' --define 'debug_package %{nil}' --define '__os_install_post %{nil}' >/dev/null
 }
 
+# The archive has no entries for directories, because extracting one changes the mode of an existing directory and
+# replaces a symbolic link to one.
 build_tar() {
     local name top
     top=holdfast-$version-linux-$machine
     mkdir "$work/$top"
     for name in "${PACKAGES[@]}"; do cp -al "$work/$name/usr/." "$work/$top/"; done
-    tar --create --gzip --sort=name --owner=0 --group=0 --file "$out/$top.tar.gz" --directory "$work" "$top"
+    (cd "$work" && find "$top" -type f | LC_ALL=C sort |
+        tar --create --gzip --owner=0 --group=0 --file "$built/$top.tar.gz" --files-from -)
 }
 
 machine=$(uname -m)
@@ -200,12 +204,20 @@ if [ -z "$programs" ]; then
     cargo build --profile dist --locked --target-dir "$target" "${cargo_options[@]}"
     programs=$target/$profile_dir
 fi
+mkdir -p "$out"
 work=$(mktemp -d)
-trap 'rm -rf "$work"' EXIT
+# A package gets its final name only when it is complete.
+built=$(mktemp -d "$out/.incomplete.XXXXXX")
+trap 'rm -rf "$work" "$built"' EXIT
+# dpkg-deb refuses directories that inherited this bit from TMPDIR.
+chmod g-s "$work"
 runnable=$programs
 if [ -n "$cross" ]; then emulate_programs; fi
 version=$("$runnable/holdfastctl" --version | cut -d' ' -f2) || fail "$programs does not contain programs for $machine"
-mkdir -p "$out"
+for name in "${PACKAGES[@]}"; do
+    [ "$("$runnable/$name" --version | cut -d' ' -f2)" = "$version" ] ||
+        fail "$programs/$name does not have version $version, as holdfastctl does"
+done
 
 for name in "${PACKAGES[@]}"; do stage "$name"; done
 for format in "${formats[@]}"; do
@@ -214,4 +226,7 @@ for format in "${formats[@]}"; do
         *) for name in "${PACKAGES[@]}"; do "build_$format" "$name"; done ;;
     esac
 done
-ls -1d "$out"/holdfast*"$version"*
+for file in "$built"/*; do
+    mv "$file" "$out/"
+    echo "$out/${file##*/}"
+done
