@@ -43,7 +43,7 @@ source_commit() {
         changes=$(git status --porcelain) || fail "git cannot read the checkout"
         [ -z "$changes" ] || fail "the checkout has uncommitted changes; commit or remove them:"$'\n'"$changes"
         ! grep -qxE '[0-9a-f]{40,}' common/version/commit.txt ||
-            fail "the programs would report the commit in common/version/commit.txt, which comes from an archive; empty that file"
+            fail "the programs would report the commit of an imported archive; write \$Format:%H\$ to common/version/commit.txt, and commit"
         git rev-parse HEAD
     else
         grep -xE '[0-9a-f]{40,}' common/version/commit.txt ||
@@ -110,6 +110,7 @@ for machine in "$foreign" "$native"; do
 done
 check_programs
 build_image
+[ ! -e .git ] || git diff --quiet "$commit" || fail "the checkout was changed during the build; start again"
 checksums=$(cd "$files" && sha256sum -- *)
 printf '%s\n' "$checksums" >"$files/SHA256SUMS"
 chmod 755 "$files"
