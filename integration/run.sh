@@ -7,7 +7,7 @@ usage() {
     cat <<'TEXT'
 usage: integration/run.sh [MODE] [--strict] [--cpu-time] [--no-install]
 
-Modes:
+Modes, of which one can be given:
   (nothing)     the quick tier: the tests of the pure crates, and the main scenarios with PostgreSQL and Redis
   --all         run the tests with short counts, and the commands of the manual's guide
   --rest        run the tests of --all that are not in the quick tier
@@ -67,9 +67,12 @@ is_strict=no
 records_cpu_time=no
 while [ $# -gt 0 ]; do
     case $1 in
-        --all | --rest | --lint | --long | --bench | --fuzz) mode=${1#--} ;;
+        --all | --rest | --lint | --long | --bench | --fuzz)
+            [ "$mode" = quick ] || { usage >&2; exit 2; }
+            mode=${1#--}
+            ;;
         --edit)
-            [[ ${2:-} == [a-z]* ]] || { usage >&2; exit 2; }
+            [[ $mode == quick && ${2:-} == [a-z]* ]] || { usage >&2; exit 2; }
             mode=edit crate=$2
             shift
             if [[ ${2:--} != -* ]]; then

@@ -10,19 +10,20 @@ run_fuzz() {
     fi
     PATH=$tools/bin:$PATH
     export RUSTUP_TOOLCHAIN=nightly CARGO_TARGET_DIR=$CARGO_TARGET_DIR/fuzz
-    local selected=${HOLDFAST_FUZZ_TARGETS:-} known=''
-    selected=${selected//,/ }
+    local requested=${HOLDFAST_FUZZ_TARGETS:-} selected=() known=''
+    read -r -d '' -a selected <<<"${requested//,/ }" || true
     for workspace in $FUZZ_WORKSPACES; do
         targets=$(cargo fuzz list --fuzz-dir "$workspace") || fail "the fuzz targets of $workspace could not be listed"
+        [ -n "$targets" ] || fail "$workspace has no fuzz targets"
         known+=$targets$'\n'
     done
-    for target in $selected; do
+    for target in "${selected[@]}"; do
         grep -qxF -- "$target" <<<"$known" || fail "HOLDFAST_FUZZ_TARGETS: there is no target \"$target\""
     done
     for workspace in $FUZZ_WORKSPACES; do
         targets=$(cargo fuzz list --fuzz-dir "$workspace")
         for target in $targets; do
-            case " ${selected:-$target} " in *" $target "*) ;; *) continue ;; esac
+            case " ${selected[*]:-$target} " in *" $target "*) ;; *) continue ;; esac
             # New inputs go to a separate directory, so that the committed corpus stays small.
             mkdir -p "$CARGO_TARGET_DIR/corpus/$target"
             local words=()

@@ -57,6 +57,8 @@ run_tests() {
 }
 
 run_edited_crate() {
+    # Checked before any tool is installed.
+    [[ $(cargo pkgid --locked "$crate") == path+* ]] || fail "the workspace has no crate named $crate"
     # Only this crate is incremental and, because optimisation makes each edit slow, unoptimised.
     local overrides=(--config "profile.dev.package.$crate.opt-level=0" --config "profile.dev.package.$crate.incremental=true")
     selection=(--package "$crate" --package "$FEATURES_PACKAGE" --tests --profile default "${overrides[@]}")
