@@ -46,7 +46,10 @@ fn deletions_propagate_or_wait_for_confirmation() {
     let cluster = &scenario.cluster;
     set_clock(cluster, 42 * DAY);
     rename(&offline_path, &copy);
-    assert_eq!(wait_for_state(cluster, "copy", "ok")["deletions_waiting"], 1);
+    // The new day starts a garbage collection. The store may catch up before it ends and deletions are counted.
+    wait::until("the pending deletion", || {
+        (wait_for_state(cluster, "copy", "ok")["deletions_waiting"] == 1).then_some(())
+    });
     assert!(
         cluster
             .ctl(["store", "prune", "copy"])
