@@ -50,7 +50,13 @@ fn check_collection(bucket: &PrimaryBucket, scenario: &mut Scenario) {
     let (cluster, before) = (&scenario.cluster, bucket.list(Area::Packs));
     let _ = cluster.ctl(["snapshot", "delete", &garbage]).ok();
     cluster.set_clock_ahead(2 * DAY);
-    let _ = cluster.ctl(["gc", "--ignore-undo-period"]).ok();
+    // A request from an earlier outage may make its last attempt after the clock has moved. The service rejects its
+    // signature, and the bucket counts as unavailable until its next test.
+    let collected = wait::until("the controller to learn the service's time", || {
+        Some(cluster.ctl(["gc", "--ignore-undo-period"]))
+            .filter(|gc| !gc.stderr.contains("its clock differs"))
+    });
+    let _ = collected.ok();
     let after = bucket.list(Area::Packs);
     assert!(before.iter().any(|pack| !after.contains(pack)));
     assert_eq!(
