@@ -2,7 +2,7 @@
 
 use crate::{
     address::Address,
-    cluster::Cluster,
+    cluster::{Cluster, retry},
     error::{Result, corrupt, lift},
     rows::SnapshotRow,
 };
@@ -46,12 +46,16 @@ pub struct Opener<'c> {
 }
 
 impl<'c> Opener<'c> {
+    /// Opens the connections for a transfer. The cluster has already answered, so a failure is retried like a call.
     pub async fn new(cluster: &'c Cluster) -> Result<Self> {
         let tls = ClientTls::new(&cluster.context.tls, &cluster.context.root).map_err(lift)?;
-        let addresses = &cluster.addresses;
-        let connections = connect_pool(addresses, &tls, &ConnectOptions::default(), CONNECTIONS)
-            .await
-            .map_err(lift)?;
+        let options = ConnectOptions::default();
+        let connections = retry(|| async {
+            connect_pool(&cluster.addresses, &tls, &options, CONNECTIONS)
+                .await
+                .map_err(lift)
+        })
+        .await?;
         Ok(Self {
             cluster,
             connections,

@@ -23,6 +23,8 @@ struct Shared {
     target: Mutex<String>,
     open: Mutex<Vec<Connection>>,
     is_stalled: AtomicBool,
+    /// The number of the connection to close before its handshake, counted from 1; 0 means none.
+    refused: AtomicU64,
     /// Bytes per second in each direction.
     rate: AtomicU64,
     upstream_bytes: AtomicU64,
@@ -53,7 +55,10 @@ impl TcpProxy {
         shared.rate.store(rate, Ordering::Relaxed);
         let state = Arc::clone(&shared);
         thread::spawn(move || {
-            for client in listener.incoming().flatten() {
+            for (number, client) in (1..).zip(listener.incoming().flatten()) {
+                if number == state.refused.load(Ordering::Relaxed) {
+                    continue;
+                }
                 let target = state.target.lock().expect("no panic").clone();
                 if let Ok(server) = TcpStream::connect(target) {
                     forward_connection(&state, client, server);
@@ -73,6 +78,11 @@ impl TcpProxy {
     #[must_use]
     pub fn upstream_bytes(&self) -> u64 {
         self.shared.upstream_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Closes the connection with this number as soon as it arrives. The proxy's first connection is number 1.
+    pub fn refuse(&self, number: u64) {
+        self.shared.refused.store(number, Ordering::Relaxed);
     }
 
     /// Closes all connections.

@@ -122,7 +122,15 @@ fn backup_archiving_and_restore_survive_network_faults() {
         .env("HOLDFAST_CONFIG_DIR", context_via_proxy(cluster, &proxy))
         .args(["restore", SOURCE, "--to"])
         .arg(&to);
+    let mark = cluster.controller().mark();
     let restoring = thread::spawn(move || Output::of(restore));
+    // A command that cannot make its first connection fails at once.
+    cluster
+        .controller()
+        .wait_for_line(mark, Duration::from_secs(120), |line| {
+            line.contains("a local restore starts")
+        })
+        .expect("the restore to start");
     for _ in 0..faults {
         inject_fault(cluster, &proxy, &mut rng);
     }
@@ -132,4 +140,30 @@ fn backup_archiving_and_restore_survive_network_faults() {
 
     archiving.archive_all();
     let _ = archiving.cluster.ctl(["verify", "--read-data"]).ok();
+}
+
+#[test]
+fn restore_survives_a_failed_data_connection() {
+    let mut cluster = Cluster::start();
+    let root = cluster.dir().join("source");
+    fs::create_dir(&root).unwrap();
+    fs::write(root.join("file"), "content").unwrap();
+    cluster.join_agent(FILES_AGENT, &[&root]);
+    cluster.start_agent(FILES_AGENT, None);
+    cluster.wait_connected(FILES_AGENT);
+    cluster.apply_source(SOURCE, &root);
+    let _ = cluster.backup(SOURCE).ok();
+
+    // The first connection carries the control calls, and the following ones the data.
+    let proxy = TcpProxy::to(cluster.address(), RATE);
+    proxy.refuse(2);
+    let to = cluster.dir().join("restored");
+    let mut restore = cluster.command(&cluster.binaries().ctl());
+    restore
+        .env("HOLDFAST_CONFIG_DIR", context_via_proxy(&cluster, &proxy))
+        .args(["restore", SOURCE, "--to"])
+        .arg(&to);
+    let _ = Output::of(restore).ok();
+    let restored = holdfast_integration::harness::restored_root(&to, &root);
+    tree::assert_same(SOURCE, &tree::read(&root), &tree::read(&restored));
 }
