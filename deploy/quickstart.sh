@@ -20,7 +20,7 @@ readonly MARKER=.holdfast-quickstart
 # Limits on the sample of DIR that is copied, changed and backed up again: enough to show an incremental backup.
 readonly SCRATCH_FILES=3000 SCRATCH_BYTES=$((200 * 1024 * 1024))
 # What a first build takes on 2 cores.
-readonly BUILD_MINUTES=10 BUILD_BYTES=$((3 * 1024 * 1024 * 1024))
+readonly BUILD_MINUTES=12 BUILD_BYTES=$((3 * 1024 * 1024 * 1024))
 
 say() { printf '\n==> %s\n' "$*"; }
 note() { printf '    %s\n' "$*"; }
