@@ -9,7 +9,7 @@ use holdfast_engine::{
     error::{AgentError, Result},
     job_context::{JobContext, Phase, succeeded},
     journal::wire,
-    lease::{self, Outage},
+    lease,
     remote::data_client,
     sources::{Capture, SnapshotWriter, SourceKind, ancestors, hooks::Hooks, measures},
 };
@@ -60,8 +60,7 @@ pub async fn run(context: &JobContext, source: &SourceRef, work: Work) -> Result
         selection_hash: measures::selection(&work, |settings| driver.selecting_settings(settings)),
     };
     let implementation = open_source(context, source, work)?;
-    let outage = Outage::default();
-    let backup = run_capture(context, source, labels, implementation.as_ref(), &outage);
+    let backup = run_capture(context, source, labels, implementation.as_ref());
     let Some(hooks) = Hooks::of(&context.config, &context.state, source) else {
         return backup.await;
     };
@@ -76,7 +75,7 @@ pub async fn run(context: &JobContext, source: &SourceRef, work: Work) -> Result
     let (finished, limit_error) = tokio::select! {
         biased;
         outcome = &mut backup => (Some(outcome), None),
-        limit_error = hooks.wait_for_limit(context, &outage) => {
+        limit_error = hooks.wait_for_limit(context, &context.outage) => {
             context.cancel.store(true, Ordering::Relaxed);
             (tokio::time::timeout(CANCEL_GRACE, &mut backup).await.ok(), limit_error)
         }
@@ -143,11 +142,10 @@ async fn run_capture(
     source: &SourceRef,
     labels: SnapshotLabels,
     implementation: &dyn SourceKind,
-    outage: &Outage,
 ) -> Result<BackupOutcome> {
     context.trace.phase("prepare");
     let mut capture = implementation.prepare(context, source).await?;
-    let outcome = run_session(context, source, labels, capture.as_mut(), outage).await;
+    let outcome = run_session(context, source, labels, capture.as_mut()).await;
     capture.finish(outcome.is_ok()).await;
     outcome
 }
@@ -158,13 +156,12 @@ async fn run_session(
     source: &SourceRef,
     labels: SnapshotLabels,
     capture: &mut dyn Capture,
-    outage: &Outage,
 ) -> Result<BackupOutcome> {
     let connections = context.connect_data().await?;
     let system_id = capture.instance_id().unwrap_or(0);
-    let session = open_session(context, &connections[0], source, system_id, outage).await?;
+    let session = open_session(context, &connections[0], source, system_id).await?;
     // The controllers have answered, so any outage is over.
-    outage.record(false);
+    context.outage.record(false);
     // Losing the lease cancels the backup immediately.
     let renewal = lease::renew(
         Arc::clone(&context.state),
@@ -172,7 +169,7 @@ async fn run_session(
         session.session.clone().unwrap_or_default(),
         Duration::from_millis(session.lease_ttl_ms),
         Arc::clone(&context.cancel),
-        outage.clone(),
+        context.outage.clone(),
     );
     let run = BackupRun {
         context,
@@ -213,7 +210,6 @@ async fn open_session(
     connection: &Connection,
     source: &SourceRef,
     system_id: u64,
-    outage: &Outage,
 ) -> Result<OpenSessionResponse> {
     let request = OpenSessionRequest {
         source: Some(wire(source)),
@@ -230,7 +226,7 @@ async fn open_session(
             Ok(response) => return Ok(response.into_inner()),
             Err(status) => Fault::from(status),
         };
-        outage.record(fault.kind.is_transient());
+        context.outage.record(fault.kind.is_transient());
         let can_retry = fault.kind == ErrorKind::Conflict || fault.kind.is_transient();
         if !can_retry || context.is_cancelled() || !backoff.pause().await {
             return Err(fault.into());

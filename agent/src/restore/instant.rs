@@ -10,7 +10,7 @@ use holdfast_engine::{
     state::State,
 };
 use holdfast_net::{
-    client::{ClientTls, ConnectOptions, connect_pool},
+    client::{ClientTls, connect_pool_with_retries},
     shutdown,
     telemetry::{self, TelemetryConfig},
 };
@@ -210,7 +210,10 @@ async fn serve(dir: PathBuf, state_dir: &Path, controllers: &[String]) -> Result
     record.save(state_dir);
     state.name_controllers(controllers)?;
     let tls = ClientTls::new(&state.tls()?, &state.root)?;
-    let connections = connect_pool(&state.addresses, &tls, &ConnectOptions::default(), CONNECTIONS).await?;
+    let connections = tokio::select! {
+        pool = connect_pool_with_retries(&state.addresses, &tls, CONNECTIONS, || ()) => pool?,
+        () = stop.cancelled() => return Err(AgentError::Interrupted("the restore was stopped".into())),
+    };
     let first = connections.first().cloned();
     let first = first.ok_or_else(|| AgentError::Internal("not connected".into()))?;
     let (root, _) = GrpcSource::root(first, id).await.map_err(error_with_hint)?;

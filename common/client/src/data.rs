@@ -2,13 +2,13 @@
 
 use crate::{
     address::Address,
-    cluster::{Cluster, retry},
+    cluster::Cluster,
     error::{Result, corrupt, lift},
     rows::SnapshotRow,
 };
 use bytes::Bytes;
 use holdfast_core::{SnapshotId, SourceRef, VaultId};
-use holdfast_net::client::{ClientTls, ConnectOptions, Connection, connect_pool};
+use holdfast_net::client::{ClientTls, Connection, connect_pool_with_retries};
 use holdfast_proto::v1::{self, data_service_client::DataServiceClient};
 use holdfast_restore::{GrpcSource, Snapshot};
 use std::{path::Path, sync::Arc};
@@ -46,16 +46,12 @@ pub struct Opener<'c> {
 }
 
 impl<'c> Opener<'c> {
-    /// Opens the connections for a transfer. The cluster has already answered, so a failure is retried like a call.
+    /// Opens the connections for a transfer. The cluster has already answered, so a network fault is retried.
     pub async fn new(cluster: &'c Cluster) -> Result<Self> {
         let tls = ClientTls::new(&cluster.context.tls, &cluster.context.root).map_err(lift)?;
-        let options = ConnectOptions::default();
-        let connections = retry(|| async {
-            connect_pool(&cluster.addresses, &tls, &options, CONNECTIONS)
-                .await
-                .map_err(lift)
-        })
-        .await?;
+        let connections = connect_pool_with_retries(&cluster.addresses, &tls, CONNECTIONS, || ())
+            .await
+            .map_err(lift)?;
         Ok(Self {
             cluster,
             connections,

@@ -7,12 +7,13 @@ use crate::{
     config::Config,
     engine::Stats,
     error::{AgentError, Result},
+    lease::Outage,
     limits::JobLimits,
     setup::Setups,
     state::State,
 };
 use holdfast_core::{HasKind as _, HostLimits, JobId, SourceRef, limits};
-use holdfast_net::client::{ClientTls, ConnectOptions, Connection, connect_pool};
+use holdfast_net::client::{ClientTls, Connection, connect_pool_with_retries};
 use holdfast_proto::v1::{CheckFinding, JobOffer, JobProgress, JobResult};
 use parking_lot::Mutex;
 use std::{
@@ -77,6 +78,8 @@ pub struct JobContext {
     pub tls: ClientTls,
     /// Set to cancel the job.
     pub cancel: Arc<AtomicBool>,
+    /// How long the controllers have been unreachable. Hooks limit this time.
+    pub outage: Outage,
     /// The job's resource limits, which may change while it runs.
     pub limits: Arc<JobLimits>,
     /// The job's statistics.
@@ -111,6 +114,7 @@ impl JobContext {
             config,
             tls,
             cancel: Arc::default(),
+            outage: Outage::default(),
             limits: Arc::new(JobLimits::new(limits)),
             stats: Arc::default(),
             bytes_total: Arc::default(),
@@ -122,13 +126,18 @@ impl JobContext {
         }
     }
 
-    /// Opens the connections for data transfer.
+    /// Opens the connections for data transfer. A network fault is retried, and begins an [outage](Self::outage), which
+    /// the caller ends once the controllers have answered a request.
     ///
     /// # Errors
-    /// If no controller responds.
+    /// If no controller responds in time, or the job is cancelled.
     pub async fn connect_data(&self) -> Result<Vec<Connection>> {
-        let addresses = &self.state.addresses;
-        Ok(connect_pool(addresses, &self.tls, &ConnectOptions::default(), DATA_CONNECTIONS).await?)
+        let on_fault = || self.outage.record(true);
+        let pool = connect_pool_with_retries(&self.state.addresses, &self.tls, DATA_CONNECTIONS, on_fault);
+        tokio::select! {
+            pool = pool => Ok(pool?),
+            () = self.cancelled() => Err(AgentError::Interrupted("the job was cancelled".into())),
+        }
     }
 
     /// Sets the phase that progress reports and the trace show.

@@ -20,7 +20,7 @@ use std::{
 /// Timeout for one renewal, and the maximum pause after a failed one.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Tracks how long the requests that keep a session open have been failing.
+/// Tracks how long a job's requests to the controllers have been failing.
 #[derive(Clone, Default)]
 pub struct Outage(Arc<Mutex<Option<Instant>>>);
 

@@ -23,8 +23,9 @@ use crate::{
     },
     read_ahead::ReadAhead,
     relay::PEER_MARKER,
+    retry::Backoff,
 };
-use holdfast_core::{ClusterId, Name, limits};
+use holdfast_core::{ClusterId, HasKind as _, Name, limits};
 use hyper_util::rt::TokioIo;
 use parking_lot::RwLock;
 use race::race;
@@ -53,6 +54,10 @@ pub const MEMBER_PING_INTERVAL: Duration = Duration::from_secs(2);
 pub const MEMBER_DNS_NAME: &str = "member.holdfast.internal";
 /// Connection timeout between cluster members.
 const PEER_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long opening a pool is retried, counted from the first failure.
+const POOL_RETRY_MAX: Duration = Duration::from_secs(30);
+/// The longest pause between those attempts. It is short because users wait for the result.
+const POOL_PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// The client's certificate and its rule for trusting servers. Clones share the certificate, so one renewal applies to
 /// all connections.
@@ -158,6 +163,35 @@ where
         pool.push(connect(&addresses, tls, options).await?);
     }
     Ok(pool)
+}
+
+/// As [`connect_pool`] with the default options, but retries a network fault for long enough to survive the restart
+/// of a controller. `on_fault` is called before each pause.
+///
+/// # Errors
+/// The error of the last attempt.
+pub async fn connect_pool_with_retries<A>(
+    addresses: &A,
+    tls: &ClientTls,
+    count: usize,
+    on_fault: impl Fn(),
+) -> Result<Vec<Connection>>
+where
+    A: ControllerAddresses + ?Sized,
+{
+    let mut backoff = None;
+    loop {
+        let error = match connect_pool(addresses, tls, &ConnectOptions::default(), count).await {
+            Err(error) if error.kind().is_transient() => error,
+            outcome => return outcome,
+        };
+        on_fault();
+        let backoff = backoff.get_or_insert_with(|| Backoff::within(POOL_RETRY_MAX).at_most(POOL_PAUSE_MAX));
+        if !backoff.pause().await {
+            return Err(error);
+        }
+        tracing::debug!(%error, "retrying the data connections");
+    }
 }
 
 /// Connects without a client certificate, in order to join. The server is authenticated by the fingerprint of its root

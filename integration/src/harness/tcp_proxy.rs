@@ -23,8 +23,8 @@ struct Shared {
     target: Mutex<String>,
     open: Mutex<Vec<Connection>>,
     is_stalled: AtomicBool,
-    /// The number of the connection to close before its handshake, counted from 1; 0 means none.
-    refused: AtomicU64,
+    /// Counts down to the connection to close before its handshake; 0 means none.
+    until_refusal: AtomicU64,
     /// Bytes per second in each direction.
     rate: AtomicU64,
     upstream_bytes: AtomicU64,
@@ -55,8 +55,9 @@ impl TcpProxy {
         shared.rate.store(rate, Ordering::Relaxed);
         let state = Arc::clone(&shared);
         thread::spawn(move || {
-            for (number, client) in (1..).zip(listener.incoming().flatten()) {
-                if number == state.refused.load(Ordering::Relaxed) {
+            for client in listener.incoming().flatten() {
+                let (countdown, order) = (&state.until_refusal, Ordering::Relaxed);
+                if countdown.fetch_update(order, order, |left| left.checked_sub(1)) == Ok(1) {
                     continue;
                 }
                 let target = state.target.lock().expect("no panic").clone();
@@ -80,9 +81,15 @@ impl TcpProxy {
         self.shared.upstream_bytes.load(Ordering::Relaxed)
     }
 
-    /// Closes the connection with this number as soon as it arrives. The proxy's first connection is number 1.
+    /// Closes the connection with this number as soon as it arrives. The next connection is number 1.
     pub fn refuse(&self, number: u64) {
-        self.shared.refused.store(number, Ordering::Relaxed);
+        self.shared.until_refusal.store(number, Ordering::Relaxed);
+    }
+
+    /// Whether the connection that [`Self::refuse`] chose has yet to arrive.
+    #[must_use]
+    pub fn is_refusal_pending(&self) -> bool {
+        self.shared.until_refusal.load(Ordering::Relaxed) > 0
     }
 
     /// Closes all connections.

@@ -143,18 +143,25 @@ fn backup_archiving_and_restore_survive_network_faults() {
 }
 
 #[test]
-fn restore_survives_a_failed_data_connection() {
+fn backup_and_restore_survive_a_failed_data_connection() {
     let mut cluster = Cluster::start();
     let root = cluster.dir().join("source");
     fs::create_dir(&root).unwrap();
     fs::write(root.join("file"), "content").unwrap();
     cluster.join_agent(FILES_AGENT, &[&root]);
+    let proxy = TcpProxy::to(cluster.address(), RATE);
+    set_controller_address(&cluster, FILES_AGENT, proxy.address());
     cluster.start_agent(FILES_AGENT, None);
     cluster.wait_connected(FILES_AGENT);
     cluster.apply_source(SOURCE, &root);
-    let _ = cluster.backup(SOURCE).ok();
+    proxy.refuse(1);
+    let job = cluster.start_backup(SOURCE);
+    let job = cluster.wait_for_job(&job, "succeeded", |job| job["state"] == "succeeded");
+    // A second attempt would run the hooks again.
+    assert_eq!(job["attempt"], 1, "{job:#}");
+    assert!(!proxy.is_refusal_pending());
 
-    // The first connection carries the control calls, and the following ones the data.
+    // The client's first connection carries the control calls, and the following ones the data.
     let proxy = TcpProxy::to(cluster.address(), RATE);
     proxy.refuse(2);
     let to = cluster.dir().join("restored");
@@ -164,6 +171,7 @@ fn restore_survives_a_failed_data_connection() {
         .args(["restore", SOURCE, "--to"])
         .arg(&to);
     let _ = Output::of(restore).ok();
+    assert!(!proxy.is_refusal_pending());
     let restored = holdfast_integration::harness::restored_root(&to, &root);
     tree::assert_same(SOURCE, &tree::read(&root), &tree::read(&restored));
 }

@@ -200,7 +200,10 @@ impl Backup {
         let sources = async {
             let client = RegistrationServiceClient::new(context.connect_data().await?.swap_remove(0));
             let agent = context.state.membership.name.clone();
-            HostSources::request(&client, Arc::clone(&context.config), agent, context.setups).await
+            let sources =
+                HostSources::request(&client, Arc::clone(&context.config), agent, context.setups).await?;
+            context.outage.record(false);
+            Ok(sources)
         };
         survey.check_mounts(&self.config, sources).await?;
         let spec = FilesSpec {
