@@ -8,6 +8,9 @@ use holdfast_integration::{
 use std::{env, fs::File, process::Command};
 
 /// Three tables that are large because their pages are nearly empty, and objects that remain with `pg_dump`.
+///
+/// The numbers in the long row keep its blocks distinct. Identical blocks would each need an extent, so their chunk
+/// would be stored in full, together with a share of the other rows that differs for each vault.
 const SCHEMA: &str = r#"
     CREATE TABLE a (id int PRIMARY KEY, gone int, n int, body text, twice int GENERATED ALWAYS AS (id * 2) STORED)
         WITH (fillfactor = 10);
@@ -21,7 +24,8 @@ const SCHEMA: &str = r#"
     CREATE TABLE small AS SELECT 0 AS n, lo_from_bytea(0, 'large') AS object;
     INSERT INTO a SELECT id, 0, (SELECT string_agg(md5(id || '.' || i), '') FROM generate_series(1, 12) i)
         FROM generate_series(1, 6000) id;
-    INSERT INTO a VALUES (0, 0, E'\u00e9\n\\.\n' || repeat('\', 1200000));
+    INSERT INTO a SELECT 0, 0, E'\u00e9\n\\.\n' || string_agg(i || repeat('\', 1000), '')
+        FROM generate_series(1, 1200) i;
     INSERT INTO parent SELECT id, 0, reverse(body) FROM a WHERE id > 0;
     INSERT INTO c SELECT '2026-02-03', '-1 day 2 h', 1.0 / i, i, 'a', convert_to(repeat('x', 500), 'UTF8')
         FROM generate_series(1, 1200) i;
