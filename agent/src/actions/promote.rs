@@ -22,6 +22,9 @@ use std::{
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// How long the old primary may remain in an unknown state, as it does while it shuts down.
 const UNKNOWN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The old primary is checked again if the checks after it take longer than this. Checking a silent host takes up to
+/// two connection timeouts, so it is not repeated in every failover.
+const PRIMARY_CHECK_AGE_MAX: Duration = Duration::from_secs(2);
 /// Timeout for one run of a PostgreSQL program.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(30);
 const CONNECT_TIMEOUT_SECONDS: &str = "5";
@@ -87,6 +90,7 @@ async fn promote(context: &JobContext, section: &StandbyConfig, force: bool) -> 
     if !force && Replica::query(section).await?.is_standby {
         refuse_live_primary(section, &programs).await?;
     }
+    let primary_checked_at = Instant::now();
     let before = Replica::query(section).await?;
     let obstacles = Obstacles::find(context, section, &before).await?;
     if let Some(reason) = obstacles.describe()
@@ -94,6 +98,15 @@ async fn promote(context: &JobContext, section: &StandbyConfig, force: bool) -> 
     {
         let message = format!("the standby was not promoted: {reason}. To promote it anyway, use --force");
         return Err(AgentError::conflict(message));
+    }
+    // A network fault delays the comparison with the archive, and the primary may return when that fault ends.
+    if !force && primary_checked_at.elapsed() > PRIMARY_CHECK_AGE_MAX {
+        refuse_live_primary(section, &programs).await?;
+    }
+    // A cancellation may end that comparison, which is only a warning, before `run` notices it.
+    if context.is_cancelled() {
+        let message = "the job was cancelled; the standby was not promoted";
+        return Err(AgentError::Interrupted(message.into()));
     }
     let pgdata = format!("--pgdata={}", section.data_dir.display());
     let output = programs.run("pg_ctl", &["promote", "--no-wait", &pgdata]).await?;

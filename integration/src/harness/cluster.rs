@@ -418,6 +418,15 @@ impl Cluster {
         fs::write(config, toml::to_string(&table).unwrap()).unwrap();
     }
 
+    /// Makes a joined agent connect only to `address`, from its next start.
+    pub fn set_controller_address(&self, agent: &str, address: &str) {
+        let path = self.agent(agent).state_dir.join("identity/agent.json");
+        let stored = fs::read(&path).expect("a joined agent");
+        let mut membership: serde_json::Value = serde_json::from_slice(&stored).expect("JSON");
+        membership["addresses"] = serde_json::json!([address]);
+        fs::write(&path, membership.to_string()).expect("a writable state directory");
+    }
+
     /// Starts a joined agent. A `trap` can kill it in a given phase.
     pub fn start_agent(&mut self, name: &str, trap: Option<Trap>) {
         let mut command = self.command(&self.binaries.agent());

@@ -23,6 +23,7 @@ struct Shared {
     target: Mutex<String>,
     open: Mutex<Vec<Connection>>,
     is_stalled: AtomicBool,
+    refuses_all: AtomicBool,
     /// Counts down to the connection to close before its handshake; 0 means none.
     until_refusal: AtomicU64,
     /// Bytes per second in each direction.
@@ -57,7 +58,9 @@ impl TcpProxy {
         thread::spawn(move || {
             for client in listener.incoming().flatten() {
                 let (countdown, order) = (&state.until_refusal, Ordering::Relaxed);
-                if countdown.fetch_update(order, order, |left| left.checked_sub(1)) == Ok(1) {
+                if countdown.fetch_update(order, order, |left| left.checked_sub(1)) == Ok(1)
+                    || state.refuses_all.load(order)
+                {
                     continue;
                 }
                 let target = state.target.lock().expect("no panic").clone();
@@ -90,6 +93,11 @@ impl TcpProxy {
     #[must_use]
     pub fn is_refusal_pending(&self) -> bool {
         self.shared.until_refusal.load(Ordering::Relaxed) > 0
+    }
+
+    /// Sets whether every new connection is closed as soon as it arrives. Open connections keep working.
+    pub fn refuse_all(&self, refuses: bool) {
+        self.shared.refuses_all.store(refuses, Ordering::Relaxed);
     }
 
     /// Closes all connections.

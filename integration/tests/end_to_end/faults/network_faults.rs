@@ -21,14 +21,6 @@ const RATE: u64 = 6 << 20;
 /// Bytes of source data per fault during the backup, so that every fault hits a running job.
 const BYTES_PER_FAULT: usize = 20 << 20;
 
-/// Makes a joined agent connect only to `address`.
-fn set_controller_address(cluster: &Cluster, agent: &str, address: &str) {
-    let path = cluster.agent(agent).state_dir.join("identity/agent.json");
-    let mut membership: serde_json::Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
-    membership["addresses"] = serde_json::json!([address]);
-    fs::write(&path, serde_json::to_vec(&membership).unwrap()).unwrap();
-}
-
 /// Copies the administrator's context, changes it to connect through the proxy, and returns its directory.
 fn context_via_proxy(cluster: &Cluster, proxy: &TcpProxy) -> PathBuf {
     let dir = cluster.dir().join("admin-over-the-line");
@@ -89,7 +81,7 @@ fn backup_archiving_and_restore_survive_network_faults() {
     cluster.join_agent(FILES_AGENT, &[&root]);
     cluster.kill_agent(DATABASE_AGENT);
     for agent in [FILES_AGENT, DATABASE_AGENT] {
-        set_controller_address(cluster, agent, proxy.address());
+        cluster.set_controller_address(agent, proxy.address());
         cluster.start_agent(agent, None);
         cluster.wait_connected(agent);
     }
@@ -150,7 +142,7 @@ fn backup_and_restore_survive_a_failed_data_connection() {
     fs::write(root.join("file"), "content").unwrap();
     cluster.join_agent(FILES_AGENT, &[&root]);
     let proxy = TcpProxy::to(cluster.address(), RATE);
-    set_controller_address(&cluster, FILES_AGENT, proxy.address());
+    cluster.set_controller_address(FILES_AGENT, proxy.address());
     cluster.start_agent(FILES_AGENT, None);
     cluster.wait_connected(FILES_AGENT);
     cluster.apply_source(SOURCE, &root);

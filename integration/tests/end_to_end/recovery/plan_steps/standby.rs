@@ -4,7 +4,7 @@
 use super::{apply, assert_findings, assert_step, plan};
 use holdfast_integration::{
     harness::{
-        Archiving, Cluster, Server,
+        Archiving, Cluster, Server, TcpProxy,
         archiving::{AGENT, SOURCE},
     },
     wait,
@@ -13,10 +13,13 @@ use serde_json::Value;
 use std::{
     fs,
     os::unix::fs::{MetadataExt as _, chown},
+    time::Duration,
 };
 
 const STANDBY_AGENT: &str = "db2";
 const COUNT_ORDERS: &str = "SELECT count(*) FROM orders";
+/// Bytes per second through the proxy of the standby's agent.
+const RATE: u64 = 1 << 30;
 
 #[test]
 fn a_standby_is_built_monitored_and_promoted() {
@@ -33,7 +36,7 @@ fn a_standby_is_built_monitored_and_promoted() {
     let _ = fixture.cluster.backup(SOURCE).ok();
     fixture.server.execute("INSERT INTO orders VALUES (2)");
     fixture.archive_all();
-    join_standby_agent(&mut fixture, &[("standby", &standby), ("forced", &forced)]);
+    let proxy = join_standby_agent(&mut fixture, &[("standby", &standby), ("forced", &forced)]);
     let (cluster, primary) = (&fixture.cluster, &fixture.server);
     let build =
         |name: &str| format!("{{name: {name}, standby: {{agent: db2, name: {name}, source: db1/main}}}}");
@@ -110,7 +113,6 @@ fn a_standby_is_built_monitored_and_promoted() {
         (standby.number(COUNT_ORDERS) == 4).then_some(())
     });
     fixture.server.stop();
-    let stopped = standby.query("SELECT clock_timestamp()");
     wait_for_status(cluster, |row| {
         row["state"] == "disconnected" && row["lag_bytes"].is_null()
     });
@@ -119,6 +121,10 @@ fn a_standby_is_built_monitored_and_promoted() {
         warnings.contains("standby db2/standby: it is not streaming"),
         "{warnings}"
     );
+
+    cancel_delayed_promotion(cluster, &proxy, &standby);
+    restart_primary_during_promotion(cluster, &proxy, &mut fixture.server);
+    let stopped = standby.query("SELECT clock_timestamp()");
 
     let run = plan(cluster, &["resume", "promote", "--retry", "promote"]);
     let point = assert_step(&run, "promote", "succeeded", "promoted")["recovery_point"]
@@ -142,6 +148,48 @@ fn a_standby_is_built_monitored_and_promoted() {
     );
     standby.start();
     assert_eq!(standby.number(COUNT_ORDERS), 5);
+}
+
+/// Retries the promotion, and returns once it has checked the old primary and cannot connect to the archive.
+fn start_delayed_promotion(cluster: &Cluster, proxy: &TcpProxy) {
+    proxy.refuse_all(true);
+    proxy.refuse(2);
+    let _ = cluster
+        .ctl(["plan", "resume", "promote", "--retry", "promote", "--detach"])
+        .ok();
+    wait::until("the agent to retry its connection", || {
+        (!proxy.is_refusal_pending()).then_some(())
+    });
+}
+
+fn cancel_delayed_promotion(cluster: &Cluster, proxy: &TcpProxy, standby: &Server) {
+    let agent = cluster.agent_process(STANDBY_AGENT);
+    let mark = agent.mark();
+    start_delayed_promotion(cluster, proxy);
+    let _ = cluster.ctl(["plan", "stop", "promote", "--now"]).ok();
+    agent
+        .wait_for_line(mark, wait::TIMEOUT, |line| {
+            line.contains("job failed") || line.contains("job done")
+        })
+        .expect("the job to finish");
+    assert!(!standby.data().join("promote").exists());
+    assert_eq!(standby.query("SELECT pg_is_in_recovery()"), "t");
+}
+
+/// Checks that the promotion is refused if the old primary returns at the end of a network fault.
+fn restart_primary_during_promotion(cluster: &Cluster, proxy: &TcpProxy, primary: &mut Server) {
+    /// The agent relies on its check of the primary for this long.
+    const FAULT_DURATION: Duration = Duration::from_secs(2);
+    start_delayed_promotion(cluster, proxy);
+    primary.start();
+    wait::pause_for(FAULT_DURATION);
+    proxy.refuse_all(false);
+    let run = wait::until("the run to finish", || {
+        let run = plan(cluster, &["show", "promote"]);
+        (run["state"] == "stopped" || run["state"] == "succeeded").then_some(run)
+    });
+    assert_step(&run, "promote", "failed", "still accepts writes");
+    primary.stop();
 }
 
 /// Checks that a standby that lacks archived commits, or whose commits would hang, is promoted only by force, and only
@@ -242,8 +290,8 @@ fn fork_archive(fixture: &Archiving, promoted: &Server, standby: &Server) {
     copy(HISTORY, standby);
 }
 
-/// Starts an agent in the source's vault with a section for each standby.
-fn join_standby_agent(fixture: &mut Archiving, standbys: &[(&str, &Server)]) {
+/// Starts an agent in the source's vault with a section for each standby. Returns the proxy through which it connects.
+fn join_standby_agent(fixture: &mut Archiving, standbys: &[(&str, &Server)]) -> TcpProxy {
     let token = fixture.cluster.dir().join("db2.token");
     let out = token.to_str().unwrap();
     let _ = fixture
@@ -282,8 +330,13 @@ fn join_standby_agent(fixture: &mut Archiving, standbys: &[(&str, &Server)]) {
         );
     }
     fs::write(path, text).unwrap();
+    let proxy = TcpProxy::to(fixture.cluster.address(), RATE);
+    fixture
+        .cluster
+        .set_controller_address(STANDBY_AGENT, proxy.address());
     fixture.cluster.start_agent(STANDBY_AGENT, None);
     fixture.cluster.wait_connected(STANDBY_AGENT);
+    proxy
 }
 
 fn wait_for_status(cluster: &Cluster, is_expected: impl Fn(&Value) -> bool) {
