@@ -11,7 +11,11 @@ use holdfast_engine::{
     journal::wire,
     lease,
     remote::data_client,
-    sources::{Capture, SnapshotWriter, SourceKind, ancestors, hooks::Hooks, measures},
+    sources::{
+        Capture, SnapshotWriter, SourceKind, ancestors,
+        hooks::{Hooks, section_of},
+        measures,
+    },
 };
 use holdfast_net::{Fault, client::Connection, retry::Backoff};
 use holdfast_proto::v1::{
@@ -64,6 +68,16 @@ pub async fn run(context: &JobContext, source: &SourceRef, work: Work) -> Result
     let Some(hooks) = Hooks::of(&context.config, &context.state, source) else {
         return backup.await;
     };
+    // The pre-hook may pause an application, so wait for unreachable controllers first. The backup opens its own
+    // connections, because the hook may take long.
+    let section = section_of(&context.config, &context.state, source);
+    if section.is_some_and(|section| section.pre.is_some()) {
+        context
+            .connect_data()
+            .await
+            .map_err(AgentError::or_interruption)?;
+        context.outage.record(false);
+    }
     context.trace.phase("pre-hook");
     let pre_hook_result = hooks.run_pre(&context.cancel).await;
     let mut backup = Box::pin(async {
