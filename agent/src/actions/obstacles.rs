@@ -2,6 +2,7 @@
 
 use super::replica::Replica;
 use crate::restore::job::journal;
+use holdfast_core::HasKind as _;
 use holdfast_driver_postgres::{
     restore::{self as postgres, StandbyGap, StandbyPosition},
     source::will_confirm,
@@ -111,7 +112,16 @@ fn refuse_unpromotable(section: &StandbyConfig, replica: &Replica) -> Result<()>
 }
 
 async fn compare_with_archive(context: &JobContext, section: &StandbyConfig) -> Result<StandbyGap> {
-    let journal = journal::current(context, &section.source).await?;
+    // Giving up permits the promotion, so only `ARCHIVE_TIMEOUT` limits the attempts. Each one has its own pauses.
+    let connections = loop {
+        match context.connect_data().await {
+            Err(error) if error.kind().is_transient() => {
+                tracing::warn!(%error, "cannot reach the archive; will retry")
+            }
+            outcome => break outcome?,
+        }
+    };
+    let journal = journal::current(context, &section.source, connections).await?;
     // Query the standby after listing the archive. Otherwise, WAL that is streamed and archived between the two steps
     // would count as missing.
     let replica = Replica::query(section).await?;

@@ -95,9 +95,21 @@ impl TcpProxy {
         self.shared.until_refusal.load(Ordering::Relaxed) > 0
     }
 
-    /// Sets whether every new connection is closed as soon as it arrives. Open connections keep working.
-    pub fn refuse_all(&self, refuses: bool) {
-        self.shared.refuses_all.store(refuses, Ordering::Relaxed);
+    /// Refuses new connections until [`Self::accept_again`]. Calls `start`, and returns its result once the client has
+    /// tried to connect twice. Open connections keep working.
+    pub fn refuse_and_await_retry<T>(&self, start: impl FnOnce() -> T) -> T {
+        self.shared.refuses_all.store(true, Ordering::Relaxed);
+        self.refuse(2);
+        let started = start();
+        wait::until("the client to retry its connection", || {
+            (!self.is_refusal_pending()).then_some(())
+        });
+        started
+    }
+
+    /// Forwards new connections again.
+    pub fn accept_again(&self) {
+        self.shared.refuses_all.store(false, Ordering::Relaxed);
     }
 
     /// Closes all connections.

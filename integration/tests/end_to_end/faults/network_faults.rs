@@ -143,15 +143,22 @@ fn backup_and_restore_survive_a_failed_data_connection() {
     cluster.join_agent(FILES_AGENT, &[&root]);
     let proxy = TcpProxy::to(cluster.address(), RATE);
     cluster.set_controller_address(FILES_AGENT, proxy.address());
+    let (config, paused) = (&cluster.agent(FILES_AGENT).config, cluster.dir().join("paused"));
+    let joined = fs::read_to_string(config).unwrap();
+    fs::write(
+        config,
+        format!("{joined}\n[hooks.data]\npre = 'touch {paused:?}'\n"),
+    )
+    .unwrap();
     cluster.start_agent(FILES_AGENT, None);
     cluster.wait_connected(FILES_AGENT);
     cluster.apply_source(SOURCE, &root);
-    proxy.refuse(1);
-    let job = cluster.start_backup(SOURCE);
+    let job = proxy.refuse_and_await_retry(|| cluster.start_backup(SOURCE));
+    assert!(!paused.exists(), "the application waits for the connection");
+    proxy.accept_again();
     let job = cluster.wait_for_job(&job, "succeeded", |job| job["state"] == "succeeded");
-    // A second attempt would run the hooks again.
     assert_eq!(job["attempt"], 1, "{job:#}");
-    assert!(!proxy.is_refusal_pending());
+    assert!(paused.exists());
 
     // The client's first connection carries the control calls, and the following ones the data.
     let proxy = TcpProxy::to(cluster.address(), RATE);

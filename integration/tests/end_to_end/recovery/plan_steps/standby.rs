@@ -36,7 +36,7 @@ fn a_standby_is_built_monitored_and_promoted() {
     let _ = fixture.cluster.backup(SOURCE).ok();
     fixture.server.execute("INSERT INTO orders VALUES (2)");
     fixture.archive_all();
-    let proxy = join_standby_agent(&mut fixture, &[("standby", &standby), ("forced", &forced)]);
+    join_standby_agent(&mut fixture, &[("standby", &standby), ("forced", &forced)]);
     let (cluster, primary) = (&fixture.cluster, &fixture.server);
     let build =
         |name: &str| format!("{{name: {name}, standby: {{agent: db2, name: {name}, source: db1/main}}}}");
@@ -113,6 +113,7 @@ fn a_standby_is_built_monitored_and_promoted() {
         (standby.number(COUNT_ORDERS) == 4).then_some(())
     });
     fixture.server.stop();
+    let stopped = standby.query("SELECT clock_timestamp()");
     wait_for_status(cluster, |row| {
         row["state"] == "disconnected" && row["lag_bytes"].is_null()
     });
@@ -121,10 +122,6 @@ fn a_standby_is_built_monitored_and_promoted() {
         warnings.contains("standby db2/standby: it is not streaming"),
         "{warnings}"
     );
-
-    cancel_delayed_promotion(cluster, &proxy, &standby);
-    restart_primary_during_promotion(cluster, &proxy, &mut fixture.server);
-    let stopped = standby.query("SELECT clock_timestamp()");
 
     let run = plan(cluster, &["resume", "promote", "--retry", "promote"]);
     let point = assert_step(&run, "promote", "succeeded", "promoted")["recovery_point"]
@@ -150,46 +147,55 @@ fn a_standby_is_built_monitored_and_promoted() {
     assert_eq!(standby.number(COUNT_ORDERS), 5);
 }
 
-/// Retries the promotion, and returns once it has checked the old primary and cannot connect to the archive.
-fn start_delayed_promotion(cluster: &Cluster, proxy: &TcpProxy) {
-    proxy.refuse_all(true);
-    proxy.refuse(2);
-    let _ = cluster
-        .ctl(["plan", "resume", "promote", "--retry", "promote", "--detach"])
-        .ok();
-    wait::until("the agent to retry its connection", || {
-        (!proxy.is_refusal_pending()).then_some(())
-    });
-}
+#[test]
+fn a_promotion_that_waits_for_the_archive_notices_cancellation_and_a_returning_primary() {
+    /// Longer than other jobs retry a connection, and shorter than a promotion waits for the archive.
+    const FAULT_DURATION: Duration = Duration::from_secs(33);
+    let mut fixture = Archiving::start("fsync = off");
+    Server::make_dir(&fixture.path("restores"));
+    let standby = Server::at(&fixture.path("restores/standby"), &fixture.path("standby.socket")).adopt();
+    let _ = fixture.cluster.backup(SOURCE).ok();
+    let proxy = join_standby_agent(&mut fixture, &[("standby", &standby)]);
+    let (cluster, primary) = (&fixture.cluster, &mut fixture.server);
+    // A plan with an unfinished run is not checked in the background, so only the promotion uses the proxy.
+    apply(
+        cluster,
+        "over",
+        "{name: build, standby: {agent: db2, name: standby, source: db1/main}}
+         {name: promote, promote: {agent: db2, name: standby}}",
+    );
+    assert_step(
+        &plan(cluster, &["run", "over"]),
+        "promote",
+        "failed",
+        "still accepts writes",
+    );
+    primary.stop();
+    let retry = || {
+        let _ = cluster
+            .ctl(["plan", "resume", "over", "--retry", "promote", "--detach"])
+            .ok();
+    };
 
-fn cancel_delayed_promotion(cluster: &Cluster, proxy: &TcpProxy, standby: &Server) {
+    proxy.refuse_and_await_retry(retry);
     let agent = cluster.agent_process(STANDBY_AGENT);
     let mark = agent.mark();
-    start_delayed_promotion(cluster, proxy);
-    let _ = cluster.ctl(["plan", "stop", "promote", "--now"]).ok();
+    let _ = cluster.ctl(["plan", "stop", "over", "--now"]).ok();
     agent
-        .wait_for_line(mark, wait::TIMEOUT, |line| {
-            line.contains("job failed") || line.contains("job done")
-        })
-        .expect("the job to finish");
-    assert!(!standby.data().join("promote").exists());
+        .wait_for_line(mark, wait::TIMEOUT, |line| line.contains("the job was cancelled"))
+        .expect("the job to be cancelled");
     assert_eq!(standby.query("SELECT pg_is_in_recovery()"), "t");
-}
 
-/// Checks that the promotion is refused if the old primary returns at the end of a network fault.
-fn restart_primary_during_promotion(cluster: &Cluster, proxy: &TcpProxy, primary: &mut Server) {
-    /// The agent relies on its check of the primary for this long.
-    const FAULT_DURATION: Duration = Duration::from_secs(2);
-    start_delayed_promotion(cluster, proxy);
-    primary.start();
+    proxy.refuse_and_await_retry(retry);
     wait::pause_for(FAULT_DURATION);
-    proxy.refuse_all(false);
+    primary.start();
+    proxy.accept_again();
     let run = wait::until("the run to finish", || {
-        let run = plan(cluster, &["show", "promote"]);
+        let run = plan(cluster, &["show", "over"]);
         (run["state"] == "stopped" || run["state"] == "succeeded").then_some(run)
     });
     assert_step(&run, "promote", "failed", "still accepts writes");
-    primary.stop();
+    assert_eq!(standby.query("SELECT pg_is_in_recovery()"), "t");
 }
 
 /// Checks that a standby that lacks archived commits, or whose commits would hang, is promoted only by force, and only
@@ -315,8 +321,8 @@ fn join_standby_agent(fixture: &mut Archiving, standbys: &[(&str, &Server)]) -> 
             format!("{} -c archive_mode=off", server.options()),
         );
     }
-    let (first, second) = (standbys[0].1, standbys[1].1);
-    // Further sections for the same two servers, whose `primary` is unreachable or is itself a standby.
+    let (first, second) = (standbys[0].1, standbys[standbys.len() - 1].1);
+    // Further sections for the first and last server, whose `primary` is unreachable or is itself a standby.
     let nowhere = format!("host={}", fixture.path("nowhere").display());
     for (name, server, primary) in [
         ("mistyped", first, &nowhere),
