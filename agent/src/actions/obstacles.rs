@@ -19,6 +19,7 @@ use std::time::Duration;
 /// Timeout for the comparison with the archive, so that a store that was lost with the primary cannot block the
 /// promotion.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// The result of examining a standby.
 pub(super) struct Obstacles {
@@ -34,8 +35,7 @@ impl Obstacles {
     /// Examines the standby. Fails if even a forced promotion must be refused.
     pub async fn find(context: &JobContext, section: &StandbyConfig, replica: &Replica) -> Result<Self> {
         refuse_unpromotable(section, replica)?;
-        let compared = tokio::time::timeout(ARCHIVE_TIMEOUT, compare_with_archive(context, section)).await;
-        let compared = compared.unwrap_or_else(|_| Err(AgentError::timeout("timed out")));
+        let compared = compare_with_retries(context, section).await;
         let unchecked = compared.as_ref().err().map(|error| {
             finding(
                 format!(
@@ -111,17 +111,27 @@ fn refuse_unpromotable(section: &StandbyConfig, replica: &Replica) -> Result<()>
     Err(AgentError::conflict(message))
 }
 
-async fn compare_with_archive(context: &JobContext, section: &StandbyConfig) -> Result<StandbyGap> {
-    // Giving up permits the promotion, so only `ARCHIVE_TIMEOUT` limits the attempts. Each one has its own pauses.
-    let connections = loop {
-        match context.connect_data().await {
-            Err(error) if error.kind().is_transient() => {
-                tracing::warn!(%error, "cannot reach the archive; will retry")
+/// Retries transient errors until [`ARCHIVE_TIMEOUT`], because giving up permits the promotion. Then returns the last one.
+async fn compare_with_retries(context: &JobContext, section: &StandbyConfig) -> Result<StandbyGap> {
+    let mut last_error = AgentError::timeout("timed out");
+    let attempts = async {
+        loop {
+            match compare_with_archive(context, section).await {
+                Err(error) if error.kind().is_transient() && !context.is_cancelled() => {
+                    tracing::warn!(%error, "cannot compare the standby with the archive; will retry");
+                    last_error = error;
+                }
+                outcome => return outcome,
             }
-            outcome => break outcome?,
+            tokio::time::sleep(RETRY_PAUSE).await;
         }
     };
-    let journal = journal::current(context, &section.source, connections).await?;
+    let finished = tokio::time::timeout(ARCHIVE_TIMEOUT, attempts).await;
+    finished.unwrap_or(Err(last_error))
+}
+
+async fn compare_with_archive(context: &JobContext, section: &StandbyConfig) -> Result<StandbyGap> {
+    let journal = journal::current(context, &section.source).await?;
     // Query the standby after listing the archive. Otherwise, WAL that is streamed and archived between the two steps
     // would count as missing.
     let replica = Replica::query(section).await?;

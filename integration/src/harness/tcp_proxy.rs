@@ -4,7 +4,7 @@
 use super::free_port;
 use crate::wait;
 use std::{
-    io::{Read as _, Write as _},
+    io::{self, Read as _, Write as _},
     net::{Shutdown, TcpListener, TcpStream},
     sync::{
         Arc, Mutex,
@@ -24,6 +24,7 @@ struct Shared {
     open: Mutex<Vec<Connection>>,
     is_stalled: AtomicBool,
     refuses_all: AtomicBool,
+    fails_requests: AtomicBool,
     /// Counts down to the connection to close before its handshake; 0 means none.
     until_refusal: AtomicU64,
     /// Bytes per second in each direction.
@@ -64,7 +65,12 @@ impl TcpProxy {
                     continue;
                 }
                 let target = state.target.lock().expect("no panic").clone();
-                if let Ok(server) = TcpStream::connect(target) {
+                let Ok(server) = TcpStream::connect(target) else {
+                    continue;
+                };
+                if state.fails_requests.load(order) {
+                    thread::spawn(move || forward_handshake(client, server));
+                } else {
                     forward_connection(&state, client, server);
                 }
             }
@@ -107,8 +113,15 @@ impl TcpProxy {
         started
     }
 
+    /// Lets the client connect, but fails its requests, until [`Self::accept_again`]. Open connections keep working.
+    pub fn fail_requests(&self) {
+        self.shared.fails_requests.store(true, Ordering::Relaxed);
+        self.shared.refuses_all.store(false, Ordering::Relaxed);
+    }
+
     /// Forwards new connections again.
     pub fn accept_again(&self) {
+        self.shared.fails_requests.store(false, Ordering::Relaxed);
         self.shared.refuses_all.store(false, Ordering::Relaxed);
     }
 
@@ -142,6 +155,19 @@ impl TcpProxy {
         wait::pause_for(time);
         self.shared.rate.store(rate, Ordering::Relaxed);
     }
+}
+
+/// Forwards the client's first TLS record and the reply, after which a TLS 1.3 client considers itself connected.
+/// Closes the connection shortly afterwards.
+fn forward_handshake(mut client: TcpStream, mut server: TcpStream) -> io::Result<()> {
+    const LIFETIME: Duration = Duration::from_secs(1);
+    let mut header = [0; 5];
+    client.read_exact(&mut header)?;
+    server.write_all(&header)?;
+    let len = u16::from_be_bytes([header[3], header[4]]);
+    io::copy(&mut (&client).take(len.into()), &mut server)?;
+    server.set_read_timeout(Some(LIFETIME))?;
+    io::copy(&mut server, &mut client).map(drop)
 }
 
 /// Starts one forwarding thread for each direction of a connection.

@@ -149,7 +149,7 @@ fn a_standby_is_built_monitored_and_promoted() {
 
 #[test]
 fn a_promotion_that_waits_for_the_archive_notices_cancellation_and_a_returning_primary() {
-    /// Longer than other jobs retry a connection, and shorter than a promotion waits for the archive.
+    /// Longer than other jobs retry a connection or request, and shorter than a promotion waits for the archive.
     const FAULT_DURATION: Duration = Duration::from_secs(33);
     let mut fixture = Archiving::start("fsync = off");
     Server::make_dir(&fixture.path("restores"));
@@ -187,6 +187,7 @@ fn a_promotion_that_waits_for_the_archive_notices_cancellation_and_a_returning_p
     assert_eq!(standby.query("SELECT pg_is_in_recovery()"), "t");
 
     proxy.refuse_and_await_retry(retry);
+    proxy.fail_requests();
     wait::pause_for(FAULT_DURATION);
     primary.start();
     proxy.accept_again();
