@@ -39,11 +39,11 @@ pub(crate) enum PlanCommand {
     Protect(ProtectPlanArgs),
     /// Stop a run.
     ///
-    /// No further step starts. Commands and restores that have started finish first.
+    /// No further step starts. Commands, restores and promotions that have started finish first.
     Stop {
         /// Name of the plan, or ID of the run.
         run: String,
-        /// Also cancel commands and restores that have started.
+        /// Also cancel running commands and restores, and promotions that are still waiting.
         #[arg(long)]
         now: bool,
         /// End the run, so that the plan can be run again from the start.
