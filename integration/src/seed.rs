@@ -94,6 +94,11 @@ impl Rng {
         }
         chosen
     }
+
+    /// Selects phases of a kill matrix like [`Self::subset`], but returns all of them if [`every_phase`] is set.
+    pub fn phases<T: Clone>(&mut self, phases: &[T], short_count: usize) -> Vec<T> {
+        self.subset(phases, kill_rounds(short_count, phases.len(), phases.len()))
+    }
 }
 
 /// The seed of this test run. It is printed, so that a failure can be reproduced with `HOLDFAST_SEED`.
@@ -116,13 +121,34 @@ pub fn of_run(test: &str) -> u64 {
 /// Whether `HOLDFAST_LONG` selects the long test run.
 #[must_use]
 pub fn long() -> bool {
-    std::env::var("HOLDFAST_LONG").is_ok_and(|value| value != "0" && !value.is_empty())
+    is_set("HOLDFAST_LONG")
+}
+
+/// Whether kill matrices cover every phase. `HOLDFAST_EVERY_PHASE` selects this, and the long test run implies it.
+#[must_use]
+pub fn every_phase() -> bool {
+    long() || is_set("HOLDFAST_EVERY_PHASE")
 }
 
 /// The number of rounds: `short_count` in the short test run, `long_count` in the long one.
 #[must_use]
 pub fn count(short_count: usize, long_count: usize) -> usize {
     if long() { long_count } else { short_count }
+}
+
+/// Like [`count`], for a test that needs `complete_count` rounds to cover [`every_phase`].
+#[must_use]
+pub fn kill_rounds(short_count: usize, complete_count: usize, long_count: usize) -> usize {
+    let short_count = if every_phase() {
+        complete_count
+    } else {
+        short_count
+    };
+    count(short_count, long_count)
+}
+
+fn is_set(variable: &str) -> bool {
+    std::env::var(variable).is_ok_and(|value| value != "0" && !value.is_empty())
 }
 
 #[cfg(test)]
@@ -143,6 +169,12 @@ mod tests {
         assert_eq!(draw().len(), count(3, 6));
         assert_eq!(draw(), draw());
         assert!(draw().is_sorted());
+    }
+
+    #[test]
+    fn phases_are_complete_on_request() {
+        let phases = Rng::new(7).phases(&[1, 2, 3, 4, 5, 6], 2);
+        assert_eq!(phases.len(), if every_phase() { 6 } else { 2 });
     }
 
     #[test]

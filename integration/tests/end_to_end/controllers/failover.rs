@@ -48,10 +48,14 @@ fn killing_the_leader_loses_nothing() {
     };
     let (mut snapshots, mut outages) = (vec![back_up(0)], Vec::new());
 
-    for round in 0..seed::count(2, 50) {
+    let mut untested_phases = Vec::new();
+    for round in 0..seed::kill_rounds(2, PHASES.len(), 50) {
         cluster.wait_in_sync();
         let (loses_disk, seed) = (round % 3 == 1, rng.bits());
-        let phase = PHASES[rng.index(PHASES.len())];
+        if untested_phases.is_empty() {
+            untested_phases.extend(PHASES);
+        }
+        let phase = untested_phases.remove(rng.index(untested_phases.len()));
         let trap = Trap {
             delay: Duration::from_millis(rng.below(20)),
             ..Trap::at(phase)

@@ -186,7 +186,7 @@ fn the_catalog_is_linearizable_and_a_deposed_leader_deletes_nothing() {
         }
     }
     scenario.backup();
-    for round in 0..seed::count(2, 16) as u64 {
+    for round in 0..seed::kill_rounds(2, 4, 16) as u64 {
         scenario.rewrite_blob(2 << 20);
         let garbage = scenario.backup();
         scenario.forget(&garbage);

@@ -37,7 +37,7 @@ fn killing_the_leader_or_the_agent_at_any_step_repeats_no_command() {
     let mut rng = Rng::new(seed::of_run("plan_kills"));
     let mut world = World::start();
     for victim in [Victim::Leader, Victim::Agent] {
-        let mut stages = rng.subset(&STAGES, 1);
+        let mut stages = rng.phases(&STAGES, 1);
         // Always kill in the stage that has both a restore and a command.
         stages.push(STAGES[1]);
         world.kill_during_stages(victim, &stages);

@@ -201,7 +201,7 @@ impl KillTest {
 fn kill_in_each_phase(victim: Program) {
     let per_phase = seed::count(1, 20);
     let mut run = KillTest::new(&format!("kill_everywhere {victim:?}"));
-    let phases = run.rng.subset(PHASES, 4);
+    let phases = run.rng.phases(PHASES, 4);
     for (watched, phase) in &phases {
         for _ in 0..per_phase {
             run.kill_in_phase(*watched, victim, phase);

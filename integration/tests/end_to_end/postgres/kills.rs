@@ -165,7 +165,7 @@ impl KillTest {
 
 fn kill_in_every_phase(victim: Participant) {
     let mut run = KillTest::start(&format!("postgres_kills {victim:?}"));
-    let phases = run.rng.subset(PHASES, 2);
+    let phases = run.rng.phases(PHASES, 2);
     for (watched, phase) in &phases {
         for _ in 0..seed::count(1, 10) {
             run.kill_in_phase(*watched, phase, victim);

@@ -117,7 +117,7 @@ impl Host {
             .lines()
             .filter_map(|line| line.split_once('.')?.0.trim().parse().ok())
             .collect();
-        for step in seed::Rng::new(seed::of_run("protect")).subset(&steps, 2) {
+        for step in seed::Rng::new(seed::of_run("protect")).phases(&steps, 2) {
             let _ = self
                 .run(&format!("{line} --name killed{step} --no-restore --yes"), step)
                 .expect_code(KILLED);

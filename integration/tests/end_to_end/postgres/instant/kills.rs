@@ -149,7 +149,7 @@ fn run_with_fault(fault: Fault, restored: &Restored, disk: &Disk, before_fault: 
 #[test]
 fn acknowledged_commits_survive_kills_and_power_cuts() {
     let mut rng = seed::Rng::new(seed::of_run("instant_kills"));
-    let mut fixture = Fixture::start(seed::long());
+    let mut fixture = Fixture::start(seed::every_phase());
     let archiving = &fixture.archiving;
     let _ = archiving.cluster.backup(SOURCE).ok();
     pgbench(&archiving.server, &["--no-vacuum", "--transactions=100"]);
@@ -157,7 +157,8 @@ fn acknowledged_commits_survive_kills_and_power_cuts() {
     let disk = Disk::create(archiving.path("disk.img"), archiving.path("disk"));
     let dir = disk.point.join("pg");
     let faults = [Fault::Mount, Fault::Power, Fault::Server, Fault::Leader];
-    for (round, fault) in faults.into_iter().cycle().take(seed::count(3, 32)).enumerate() {
+    let rounds = seed::kill_rounds(3, faults.len(), 32);
+    for (round, fault) in faults.into_iter().cycle().take(rounds).enumerate() {
         fixture.set_paused(true);
         let restored = fixture.restore(&dir, &["restore", SOURCE]);
         let leader = fixture

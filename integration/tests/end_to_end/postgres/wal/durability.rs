@@ -152,7 +152,7 @@ impl KillTest {
 
 fn kill_in_every_phase(victim: Participant) {
     let mut run = KillTest::start(&format!("wal_is_never_lost {victim:?}"));
-    for (watched, phase) in run.rng.subset(PHASES, 3) {
+    for (watched, phase) in run.rng.phases(PHASES, 3) {
         for _ in 0..seed::count(1, 10) {
             run.kill_in_phase(watched, phase, victim);
         }
@@ -178,7 +178,7 @@ fn the_server_dies_in_every_phase_of_a_push() {
 fn kill_in_every_spool_phase(victim: Participant) {
     let archiving = Archiving::start_spooling("1GiB");
     let mut run = KillTest::new(archiving, &format!("wal_is_never_lost spool {victim:?}"));
-    for (watched, phase) in run.rng.subset(SPOOL_PHASES, 3) {
+    for (watched, phase) in run.rng.phases(SPOOL_PHASES, 3) {
         for _ in 0..seed::count(1, 10) {
             run.kill_in_phase(watched, phase, victim);
         }

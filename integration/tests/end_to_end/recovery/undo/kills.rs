@@ -49,14 +49,18 @@ enum Point {
 fn a_killed_undo_changes_everything_or_nothing() {
     use {Point::*, Victim::*};
     let mut rounds = vec![(Command, Sessions(3)), (Psql, Commit), (Backend, ForeignKey)];
+    let victims = [Command, Psql, Backend];
+    let points = [1, 2, 3, 4, 5, 6, 8]
+        .map(Sessions)
+        .into_iter()
+        .chain([RowLock, ForeignKey, Commit]);
     if seed::long() {
-        let points = [1, 2, 3, 4, 5, 6, 8]
-            .map(Sessions)
-            .into_iter()
-            .chain([RowLock, ForeignKey, Commit]);
         rounds = points
-            .flat_map(|point| [Command, Psql, Backend].map(|victim| (victim, point)))
+            .flat_map(|point| victims.map(|victim| (victim, point)))
             .collect();
+    } else if seed::every_phase() {
+        let other_points = points.filter(|point| !matches!(point, Sessions(3) | Commit | ForeignKey));
+        rounds.extend(victims.into_iter().cycle().zip(other_points));
     }
     let shop = Shop::start(SETUP);
     // Each round needs a database, and every database makes each undo slower.
