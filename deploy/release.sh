@@ -14,6 +14,7 @@ Environment: HOLDFAST_RELEASE_DIR   output directory, which must not exist (defa
              CARGO_TARGET_DIR       Cargo's target directory
 
 Needs helm, podman or docker, and the tools of deploy/package.sh for both architectures; see docs/install.md.
+It first runs `deploy/record-interface.sh --check`, which needs PostgreSQL.
 The image has the architecture of this machine. Nothing is uploaded.
 TEXT
 }
@@ -97,6 +98,7 @@ check_versions
 commit=$(source_commit)
 out=${out:-$target/releases/$version}
 [ ! -e "$out" ] || fail "$out already exists; remove it, or set HOLDFAST_RELEASE_DIR"
+deploy/record-interface.sh --check >&2
 
 # The output directory appears only when it is complete.
 mkdir -p "$(dirname "$out")"
@@ -104,7 +106,7 @@ files=$(mktemp -d "$out.XXXXXX")
 trap 'rm -rf "$files"' EXIT
 
 helm package "$CHART" --destination "$files" >/dev/null
-# The other architecture needs more tools. It is built first, so that a missing one is reported before any compilation.
+# The other architecture needs more tools. It is built first, so that a missing one is reported before the long builds.
 for machine in "$foreign" "$native"; do
     HOLDFAST_PACKAGE_DIR=$files deploy/package.sh --target "$machine" >/dev/null
 done

@@ -1,6 +1,6 @@
 //! Checks that the pages in `docs/reference/` match the programs. `HOLDFAST_BLESS=1` rewrites their generated parts.
 
-mod commands;
+pub(super) mod commands;
 mod settings;
 
 use crate::monitoring::metrics::get;
@@ -13,6 +13,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 /// The line that separates a page's introduction from its generated part.
@@ -77,9 +78,25 @@ fn exit_codes_are_current() {
     assert_current("exit-codes.md", &text);
 }
 
-/// Some metrics appear only with a PostgreSQL source, a schedule, a secondary store, a drill or a finished job.
 #[test]
 fn metrics_are_current() {
+    let Scraped { controller, agent } = scrape_all_metrics();
+    let text = format!(
+        "## Controller\n\n{}\n## Agent\n\n{}",
+        metric_table(&controller),
+        metric_table(&agent)
+    );
+    assert_current("metrics.md", &text);
+}
+
+/// The Prometheus text output of both services.
+pub(super) struct Scraped {
+    pub(super) controller: String,
+    pub(super) agent: String,
+}
+
+/// Some metrics appear only with a PostgreSQL source, a schedule, a secondary store, a drill or a finished job.
+pub(super) fn scrape_all_metrics() -> Scraped {
     let mut fixture = Archiving::start("");
     let (controller, agent) = (free_port(), free_port());
     let with_metrics_port = |text: String, port: u16| {
@@ -118,6 +135,8 @@ fn metrics_are_current() {
 
     let scrape = |port: u16, awaited: &[&str]| {
         wait::until(&format!("samples of {awaited:?}"), || {
+            // Some gauges are refreshed only every 30 s, and scraping continuously until then wastes CPU time.
+            wait::pause_for(Duration::from_millis(500));
             let has = |body: &str, name: &str| body.contains(&format!("\nholdfast_{name}{{"));
             get(port, "/metrics").filter(|body| awaited.iter().all(|name| has(body, name)))
         })
@@ -141,25 +160,47 @@ fn metrics_are_current() {
             "agent_wal_ready_bytes",
         ],
     );
-    let text = format!(
-        "## Controller\n\n{}\n## Agent\n\n{}",
-        metric_table(&controller),
-        metric_table(&agent)
-    );
-    assert_current("metrics.md", &text);
+    Scraped { controller, agent }
+}
+
+/// The description of one metric.
+pub(super) struct Metric<'a> {
+    pub(super) name: &'a str,
+    pub(super) kind: &'a str,
+    pub(super) labels: Vec<&'a str>,
+    help: &'a str,
+}
+
+impl<'a> Metric<'a> {
+    /// Parses Prometheus text output. A metric's labels are those of its first sample.
+    pub(super) fn parse_all(scraped: &'a str) -> Vec<Self> {
+        let rest_of_line = |prefix: String| scraped.lines().find_map(|line| line.strip_prefix(&prefix));
+        let mut metrics = Vec::new();
+        for line in scraped.lines().filter_map(|line| line.strip_prefix("# TYPE ")) {
+            let (name, kind) = line.split_once(' ').unwrap();
+            let pairs = rest_of_line(format!("{name}{{")).unwrap_or_default().split("\",");
+            metrics.push(Self {
+                name,
+                kind,
+                labels: pairs.filter_map(|pair| Some(pair.split_once('=')?.0)).collect(),
+                help: rest_of_line(format!("# HELP {name} ")).unwrap(),
+            });
+        }
+        metrics
+    }
 }
 
 /// Converts Prometheus text output into a Markdown table with one row per metric.
 fn metric_table(scraped: &str) -> String {
-    let rest_of_line = |prefix: String| scraped.lines().find_map(|line| line.strip_prefix(&prefix));
     let mut rows = BTreeSet::new();
-    for line in scraped.lines().filter_map(|line| line.strip_prefix("# TYPE ")) {
-        let (name, kind) = line.split_once(' ').unwrap();
-        let pairs = rest_of_line(format!("{name}{{")).unwrap_or_default().split("\",");
-        let labels: Vec<String> = pairs
-            .filter_map(|pair| Some(format!("`{}`", pair.split_once('=')?.0)))
-            .collect();
-        let help = rest_of_line(format!("# HELP {name} ")).unwrap();
+    for Metric {
+        name,
+        kind,
+        labels,
+        help,
+    } in Metric::parse_all(scraped)
+    {
+        let labels: Vec<String> = labels.iter().map(|label| format!("`{label}`")).collect();
         rows.insert(format!(
             "| `{name}` | {kind} | {} | {help} |\n",
             labels.join(", ")

@@ -1,115 +1,75 @@
-//! Tests backward compatibility for scripts: every released command, argument and JSON field still exists.
+//! Tests backward compatibility for scripts: every released command, argument, JSON key and metric still exists.
 //!
-//! The files in `released/` list them, one per line. For a release, `HOLDFAST_BLESS=1` adds the new entries; it never
-//! removes any.
+//! The files in `released/` list them, one per line. `deploy/record-interface.sh` adds the new entries for a release.
 
-use super::help_topics::topics;
+mod commands;
+mod json_keys;
+
+use super::reference::{Metric, scrape_all_metrics};
 use holdfast_integration::{
-    harness::{Binaries, Options, Output},
+    harness::Options,
     scenario::{AGENT, SOURCE, Scenario},
     seed,
 };
 use serde_json::Value;
-use std::{
-    collections::BTreeSet,
-    fs,
-    path::{Path, PathBuf},
-    process::Command,
-};
+use std::{collections::BTreeSet, fs, path::Path};
 
-fn released_file(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("tests/end_to_end/released")
-        .join(name)
-}
-
-/// Asserts that every line recorded in `released/NAME` is in `current`.
-fn assert_none_removed(name: &str, current: &BTreeSet<String>) {
-    let path = released_file(name);
-    let mut released: BTreeSet<String> = fs::read_to_string(&path)
-        .unwrap_or_default()
-        .lines()
-        .map(str::to_owned)
-        .collect();
-    if std::env::var_os("HOLDFAST_BLESS").is_some() {
-        released.extend(current.iter().cloned());
-        let lines: Vec<&str> = released.iter().map(String::as_str).collect();
-        fs::write(&path, lines.join("\n") + "\n").unwrap();
-    }
+/// The entries of `released/NAME`.
+fn released(name: &str) -> BTreeSet<String> {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/end_to_end/released");
+    let text = fs::read_to_string(dir.join(name)).unwrap();
     assert!(
-        released.len() > 50,
-        "{} is too short to be the released list",
-        path.display()
+        text.lines().count() > 50,
+        "{name} is too short to be the released list"
     );
-    let removed: Vec<&String> = released.difference(current).collect();
-    assert!(removed.is_empty(), "removed since the release: {removed:#?}");
+    text.lines().map(str::to_owned).collect()
 }
 
-/// Collects the subcommands and arguments that `--help` shows for a command and its topics, recursively.
-fn list_command(program: &Path, words: &mut Vec<String>, found: &mut BTreeSet<String>) {
-    let help_of = |topic: Option<String>| {
-        let mut command = Command::new(program);
-        command.args(&*words).args(topic).arg("--help");
-        Output::of(command).ok().text()
-    };
-    let mut help = help_of(None);
-    for topic in topics(&help) {
-        help += &help_of(Some(topic));
-    }
-    let name = format!(
-        "{} {}",
-        program.file_name().unwrap().to_string_lossy(),
-        words.join(" ")
+/// Asserts that every entry of `released/NAME` is in `current`. Also writes `current` to the directory in
+/// `HOLDFAST_INTERFACE_DIR`, which `deploy/record-interface.sh` sets.
+fn assert_none_removed(name: &str, current: &BTreeSet<String>) {
+    let removed = &released(name) - current;
+    assert!(
+        removed.is_empty(),
+        "these entries of released/{name} were removed or changed; see released/README.md: {removed:#?}"
     );
-    let name = name.trim_end();
-    let mut section = "";
-    let mut subcommands = Vec::new();
-    for line in help.lines() {
-        if let Some(usage) = line.strip_prefix("Usage: ") {
-            let positionals = usage.split_whitespace().rev();
-            for positional in
-                positionals.take_while(|word| word.starts_with(['<', '[']) && !word.contains("OPTIONS"))
-            {
-                if !positional.contains("COMMAND") && !usage.contains(&format!("-- {positional}")) {
-                    found.insert(format!("{name}: {positional}"));
-                }
-            }
-        }
-        if !line.starts_with(' ') && line.ends_with(':') {
-            section = line;
-            continue;
-        }
-        let entry = line.trim_start();
-        let indent = line.len() - entry.len();
-        match section {
-            _ if section.to_lowercase().ends_with("commands:") && indent == 2 => {
-                subcommands.extend(entry.split_whitespace().next().map(str::to_owned));
-            }
-            "Options:" if entry.starts_with('-') && indent <= 6 => {
-                let flags = entry.split("  ").next().unwrap_or(entry);
-                for flag in flags.split([' ', ',']).filter(|word| word.starts_with('-')) {
-                    found.insert(format!("{name}: {}", flag.trim_end_matches("...")));
-                }
-            }
-            _ => {}
-        }
-    }
-    for command in subcommands.into_iter().filter(|command| command != "help") {
-        found.insert(format!("{name} {command}"));
-        words.push(command);
-        list_command(program, words, found);
-        words.pop();
+    if let Some(dir) = std::env::var_os("HOLDFAST_INTERFACE_DIR") {
+        let text: String = current.iter().flat_map(|entry| [entry, "\n"]).collect();
+        fs::write(Path::new(&dir).join(name), text).unwrap();
     }
 }
 
 #[test]
 fn every_released_command_and_argument_still_exists() {
-    let programs = Binaries::find();
-    let mut current = BTreeSet::new();
-    for program in [programs.ctl(), programs.agent(), programs.controller()] {
-        list_command(&program, &mut Vec::new(), &mut current);
-    }
+    let mut current = commands::from_help();
+    let not_shown = &released("commands.txt") - &current;
+    current.extend(not_shown.into_iter().filter(|entry| commands::is_accepted(entry)));
     assert_none_removed("commands.txt", &current);
+}
+
+#[test]
+fn every_released_metric_still_has_its_type_and_labels() {
+    let scraped = scrape_all_metrics();
+    let mut current = BTreeSet::new();
+    for (program, text) in [("controller", scraped.controller), ("agent", scraped.agent)] {
+        for Metric {
+            name, kind, labels, ..
+        } in Metric::parse_all(&text)
+        {
+            current.insert(format!("{program} {name}: {kind}"));
+            current.extend(
+                labels
+                    .iter()
+                    .map(|label| format!("{program} {name}: label {label}")),
+            );
+        }
+    }
+    assert_none_removed("metrics.txt", &current);
+}
+
+#[test]
+fn every_released_json_key_is_still_in_the_sources() {
+    assert_none_removed("json-keys.txt", &json_keys::from_sources());
 }
 
 /// Collects the paths of all fields below `value`. All items of an array share one path.

@@ -104,7 +104,7 @@ fn append_command_section(program: &Path, words: &[&str], text: &mut String) {
 }
 
 /// Splits a help text into headings, each with its indented lines.
-fn sections(help: &str) -> Vec<(&str, Vec<&str>)> {
+pub(crate) fn sections(help: &str) -> Vec<(&str, Vec<&str>)> {
     let mut sections: Vec<(&str, Vec<&str>)> = Vec::new();
     for line in help.lines() {
         match line.strip_suffix(':').filter(|_| !line.starts_with(' ')) {
@@ -116,7 +116,7 @@ fn sections(help: &str) -> Vec<(&str, Vec<&str>)> {
 }
 
 /// Parses a section into names and descriptions. A description starts on the same line or on the next one.
-fn entries<'a>(lines: &[&'a str]) -> Vec<(&'a str, String)> {
+pub(crate) fn entries<'a>(lines: &[&'a str]) -> Vec<(&'a str, String)> {
     let mut entries: Vec<(&str, String)> = Vec::new();
     for line in lines.iter().filter(|line| !line.trim().is_empty()) {
         let entry = line.trim_start();
