@@ -22,6 +22,7 @@ mod jobs;
 mod monitoring;
 mod postgres;
 mod recovery;
+mod released_data;
 mod security;
 mod sources;
 mod stores;
