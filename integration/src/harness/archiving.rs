@@ -169,14 +169,18 @@ impl Archiving {
 
     /// Switches to a new WAL segment and waits until all earlier ones are archived.
     pub fn archive_all(&self) {
-        // Write a record first: the server does not switch away from an empty segment.
-        self.server
-            .execute("SELECT pg_create_restore_point('archive_all')");
+        // Write a record first: the server does not switch away from an empty segment. A concurrent backup can switch
+        // at any time, so the name is derived from the position of that record.
         let name = self
             .server
-            .query("SELECT pg_walfile_name(pg_current_wal_insert_lsn())");
+            .query("SELECT pg_walfile_name(pg_create_restore_point('archive_all'))");
         self.server.execute("SELECT pg_switch_wal()");
-        self.wait_archived(&name);
+        let wal = self.server.data().join("pg_wal");
+        // A checkpoint can remove an archived segment together with its status file.
+        wait::until("the segment to be archived", || {
+            (wal.join(format!("archive_status/{name}.done")).exists() || !wal.join(&name).exists())
+                .then_some(())
+        });
     }
 
     /// Waits until the server has marked a segment as archived.
