@@ -36,11 +36,15 @@ fn context_via_proxy(cluster: &Cluster, proxy: &TcpProxy) -> PathBuf {
     dir
 }
 
-/// After a random pause, injects one random network fault or restarts the controller.
-fn inject_fault(cluster: &mut Cluster, proxy: &TcpProxy, rng: &mut Rng) {
+/// After a random pause, injects one random network fault or restarts the controller. Every fault is used before any
+/// is repeated.
+fn inject_fault(cluster: &mut Cluster, proxy: &TcpProxy, unused_faults: &mut Vec<u8>, rng: &mut Rng) {
     wait::pause_for(Duration::from_millis(200 + rng.below(2500)));
     let duration = Duration::from_millis(300 + rng.below(5000));
-    let fault = rng.below(6);
+    if unused_faults.is_empty() {
+        unused_faults.extend(0..6);
+    }
+    let fault = unused_faults.remove(rng.index(unused_faults.len()));
     println!("{fault} for {duration:?}");
     match fault {
         0 | 1 => proxy.cut(),
@@ -72,7 +76,8 @@ fn backup_archiving_and_restore_survive_network_faults() {
     let seed = seed::of_run("lines_break");
     let mut rng = Rng::new(seed);
     // Number of faults during the backup, and again during the restore.
-    let faults = seed::count(2, 25) as u64;
+    let faults = seed::kill_rounds(2, 3, 25) as u64;
+    let mut unused_faults = Vec::new();
     let mut archiving = Archiving::start("");
     let proxy = TcpProxy::to(archiving.cluster.address(), RATE);
     let cluster = &mut archiving.cluster;
@@ -90,7 +95,7 @@ fn backup_archiving_and_restore_survive_network_faults() {
     let before = proxy.upstream_bytes();
     let job = archiving.cluster.start_backup(SOURCE);
     for _ in 0..faults {
-        inject_fault(&mut archiving.cluster, &proxy, &mut rng);
+        inject_fault(&mut archiving.cluster, &proxy, &mut unused_faults, &mut rng);
         archiving
             .server
             .execute("INSERT INTO t SELECT n, md5(n::text) FROM generate_series(1, 20000) n");
@@ -124,7 +129,7 @@ fn backup_archiving_and_restore_survive_network_faults() {
         })
         .expect("the restore to start");
     for _ in 0..faults {
-        inject_fault(cluster, &proxy, &mut rng);
+        inject_fault(cluster, &proxy, &mut unused_faults, &mut rng);
     }
     let _ = restoring.join().unwrap().ok();
     let restored = holdfast_integration::harness::restored_root(&to, &root);

@@ -43,7 +43,7 @@ fn acknowledged_frames_survive_a_power_cut() {
     });
     let client = Client::with_source(&mut cluster);
     let mut next_frame = 0;
-    for round in 0..if seed::long() { 30 } else { 3 } {
+    for round in 0..seed::kill_rounds(3, 4, 30) as u64 {
         let mut writer = client.open(cluster.address(), true).unwrap();
         writer.send(next_frame..next_frame + 600);
         let mut acknowledged = 0;

@@ -2,7 +2,7 @@
 //! Without schema changes and faults, every point is recoverable.
 //!
 //! The oracle does not use Holdfast. While no transaction can commit, the source computes a digest of each table and
-//! reads its clock. Each test checks 5 points, or 50 with `HOLDFAST_LONG`.
+//! reads its clock. Each test checks 5 points, 8 with `HOLDFAST_EVERY_PHASE`, or 50 with `HOLDFAST_LONG`.
 
 mod disturbances;
 mod workload;
@@ -75,7 +75,7 @@ impl Trial {
         let load = workload::start_load(&db);
         let mut cluster = Cluster::start_with(options(&db));
         let mut members = Members::of(&mut cluster);
-        if seed::long() {
+        if seed::every_phase() {
             members.grow(&cluster, 2);
         }
         Self {
@@ -222,7 +222,7 @@ impl Trial {
 }
 
 fn check_recovery_points(flavor: Flavor, major: u32) {
-    let (undisturbed, disturbed) = (seed::count(2, 20), seed::count(3, 30));
+    let (undisturbed, disturbed) = (seed::count(2, 20), seed::kill_rounds(3, 6, 30));
     let mut trial = Trial::start(flavor, major);
     trial.run_undisturbed(undisturbed);
     let skipped = if flavor == Flavor::Azure { 3 } else { 0 };

@@ -60,7 +60,8 @@ fn a_killed_undo_changes_everything_or_nothing() {
             .collect();
     } else if seed::every_phase() {
         let other_points = points.filter(|point| !matches!(point, Sessions(3) | Commit | ForeignKey));
-        rounds.extend(victims.into_iter().cycle().zip(other_points));
+        let first = seed::Rng::new(seed::of_run("undo_kills")).index(victims.len());
+        rounds.extend(victims.into_iter().cycle().skip(first).zip(other_points));
     }
     let shop = Shop::start(SETUP);
     // Each round needs a database, and every database makes each undo slower.
