@@ -5,16 +5,18 @@ set -euo pipefail
 
 usage() {
     cat <<'TEXT'
-usage: integration/run.sh [MODE] [--strict] [--cpu-time] [--no-install]
+usage: integration/run.sh [MODE] [OPTION…]
 
 Modes, of which one can be given:
   (nothing)     the quick tier: the tests of the pure crates, and the main scenarios with PostgreSQL and Redis
-  --all         run the tests with short counts, and the commands of the manual's guide
+  --landing     run what CI adds to the quick tier: the other unit tests, every changed scenario, and about ten CPU
+                minutes of other scenarios
+  --all         run the lints, cargo doc, the tests with short counts and every kill phase, and the manual's guide
   --rest        run the tests of --all that are not in the quick tier
   --edit CRATE [FILTER]
                 build one crate incrementally, and run its tests, or those whose names contain FILTER
-  --lint        check format, lints, documentation, the manual and lock files, and run cargo-deny if it is installed
-  --long        run the lints, cargo-deny and the tests with long counts (HOLDFAST_LONG=1), then test PostgreSQL 13 to 19,
+  --lint        check format, lints, the manual and lock files, and run cargo-deny if it is installed
+  --long        run --all with cargo-deny and with long counts (HOLDFAST_LONG=1), then test PostgreSQL 13 to 19,
                 MariaDB, Redis 8, Valkey 9, Gitea, Fossil, Kubernetes, Rotel, SeaweedFS, rclone, Garage, Ceph, ProFTPD,
                 Podman volumes, the container image, the Helm chart, and the console in Chromium and behind oauth2-proxy;
                 needs root, micromamba and npm
@@ -23,10 +25,18 @@ Modes, of which one can be given:
 
 Options:
   --strict      fail if a test or check of the mode could not run on this machine; the lints install cargo-deny
-  --cpu-time    record the CPU time of each test that nextest runs
+  --test NAME   run only the tests whose names contain NAME; without a mode, run them as a landing does
+  --list        print the scenarios that --landing selects, or the parts of --all, --rest or --long, and run no test
+  --cpu-time    write a table of the CPU time of each test
   --no-install  fail instead of installing what is missing
 
-Environment: CARGO_TARGET_DIR is honoured. HOLDFAST_SEED repeats a seeded test run; it is 1 in the quick tier, --rest and --all.
+--all, --rest and --long resume: they omit what has already passed with the same sources and seed. Their options:
+  --part NAMES  run only these parts, separated by commas
+  --shard K/N   run only every Nth part, starting with the Kth
+  --restart     discard the recorded passes
+
+Environment: CARGO_TARGET_DIR is honoured. HOLDFAST_SEED replaces the seed, which is a hash of the Rust sources.
+             HOLDFAST_BASE replaces the commit in integration/run/baseline.tsv, with which --landing compares the sources.
              HOLDFAST_BENCH_ROUNDS (3), HOLDFAST_BENCH_SCALE (1.0), HOLDFAST_BENCH_DIR, HOLDFAST_BENCH_JSON,
              HOLDFAST_BENCH_MINUTES (60: no round starts that would end later), HOLDFAST_BENCH_TOOLS,
              HOLDFAST_BENCH_PIPELINE (as in level=1,workers=3: the agent's settings) and HOLDFAST_BENCH_DATA
@@ -65,14 +75,32 @@ filter=''
 install=yes
 is_strict=no
 records_cpu_time=no
+is_listing=no
+is_restart=no
+test_name=''
+parts=()
+shard=1/1
+# The command that repeats a failure. .ci/run specifies itself, because it has its own build directory.
+program=${HOLDFAST_TEST_COMMAND:-./integration/run.sh}
+unset HOLDFAST_TEST_COMMAND
+
+usage_error() {
+    printf 'integration/run.sh: %s; --help lists the options\n' "$*" >&2
+    exit 2
+}
+
+has_parts() {
+    [[ $mode =~ ^(all|rest|long)$ ]]
+}
+
 while [ $# -gt 0 ]; do
     case $1 in
-        --all | --rest | --lint | --long | --bench | --fuzz)
-            [ "$mode" = quick ] || { usage >&2; exit 2; }
+        --landing | --all | --rest | --lint | --long | --bench | --fuzz)
+            [ "$mode" = quick ] || usage_error "only one mode can be given"
             mode=${1#--}
             ;;
         --edit)
-            [[ $mode == quick && ${2:-} == [a-z]* ]] || { usage >&2; exit 2; }
+            [[ $mode == quick && ${2:-} == [a-z]* ]] || usage_error "--edit needs a crate, and no other mode"
             mode=edit crate=$2
             shift
             if [[ ${2:--} != -* ]]; then
@@ -80,14 +108,41 @@ while [ $# -gt 0 ]; do
                 shift
             fi
             ;;
+        --test)
+            [[ ${2:--} != -* && -z $test_name ]] || usage_error "--test needs one name"
+            test_name=$2
+            shift
+            ;;
+        --part)
+            [[ ${2:--} != -* ]] || usage_error "--part needs names"
+            mapfile -t -O ${#parts[@]} parts <<<"${2//,/$'\n'}"
+            shift
+            ;;
+        --shard)
+            [[ ${2:-} =~ ^([1-9][0-9]?)/([1-9][0-9]?)$ && ${BASH_REMATCH[1]} -le ${BASH_REMATCH[2]} ]] ||
+                usage_error "--shard needs a fraction such as 2/4"
+            shard=$2
+            shift
+            ;;
+        --list) is_listing=yes ;;
+        --restart) is_restart=yes ;;
         --strict) is_strict=yes ;;
         --cpu-time) records_cpu_time=yes ;;
         --no-install) install=no ;;
         -h | --help) usage; exit 0 ;;
-        *) usage >&2; exit 2 ;;
+        *) usage_error "unknown argument '$1'" ;;
     esac
     shift
 done
+if has_parts; then
+    [[ $shard = 1/1 || -z ${parts[*]}$test_name ]] || usage_error "--shard cannot be combined with --part or --test"
+else
+    [[ $shard = 1/1 && ${#parts[@]} = 0 && $is_restart = no ]] ||
+        usage_error "--part, --shard and --restart need --all, --rest or --long"
+    [[ $is_listing = no || $mode = landing ]] || usage_error "--list needs --landing, --all, --rest or --long"
+    [[ -z $test_name || $mode = quick ]] || usage_error "--test cannot be combined with --$mode"
+    if [ -n "$test_name" ]; then mode=named; fi
+fi
 
 cd "$(dirname "$0")/.."
 root=$PWD
@@ -100,11 +155,12 @@ export CARGO_TARGET_DIR
 export CARGO_PROFILE_DEV_INCREMENTAL=false
 if [ "$mode" != edit ]; then export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}; fi
 export CARGO_PROFILE_DEV_DEBUG=${CARGO_PROFILE_DEV_DEBUG:-false}
-# A fixed seed makes one run predict the next. --long and --edit draw new seeds.
+profile=default
 case $mode in
-    quick | rest | all)
-        export HOLDFAST_SEED=${HOLDFAST_SEED:-1}
-        export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-$HOLDFAST_SEED}
+    all | rest) export HOLDFAST_EVERY_PHASE=1 ;;
+    long)
+        export HOLDFAST_LONG=1
+        profile=long
         ;;
 esac
 # Debian omits these directories from the PATH of ordinary users.
@@ -127,33 +183,44 @@ step() {
 }
 
 source integration/run/tools.sh
+source integration/run/lock.sh
+source integration/run/sources.sh
 source integration/run/summary.sh
 source integration/run/lints.sh
 source integration/run/selection.sh
 source integration/run/tests.sh
+source integration/run/landing.sh
+source integration/run/parts.sh
 source integration/run/long.sh
 source integration/run/bench.sh
 source integration/run/fuzz.sh
 
+if has_parts; then
+    choose_parts
+    if [ "$is_listing" = yes ]; then
+        printf '%s\n' "${parts[@]}"
+        exit
+    fi
+fi
+[ "$mode" != long ] || [ "$(id -u)" = 0 ] || fail "--long needs root"
 printf 'integration/run.sh: mode %s, %s, %s cores, target directory %s\n' \
     "$mode" "$(id -un)" "$(nproc)" "$CARGO_TARGET_DIR"
 need_rust
 need cc gcc
 [ -f /usr/include/stdlib.h ] || ! command -v apt-get >/dev/null || need /usr/include/stdlib.h libc6-dev
+if [[ $mode != bench && $mode != fuzz ]]; then
+    choose_seed
+    compile_with_clippy
+fi
 start_records
 case $mode in
     quick) run_quick_tests ;;
-    all | rest) run_tests ;;
+    landing) run_landing ;;
+    named) run_named_tests ;;
+    all | rest | long) run_parts ;;
     edit) run_edited_crate ;;
     bench) run_bench ;;
     fuzz) run_fuzz ;;
     lint) run_lints ;;
-    long)
-        [ "$(id -u)" = 0 ] || fail "--long needs root"
-        run_lints
-        run_tests
-        step "documentation tests" cargo test --workspace --locked --doc
-        test_other_implementations
-        ;;
 esac
 finish

@@ -1,5 +1,5 @@
-# The checks of every change, which fail if a test is skipped. The tests mount file systems and create namespaces,
-# so the container is privileged.
+# All checks and tests of every change. They fail if a test is skipped. The tests mount file systems and create
+# namespaces, so the container is privileged.
 name: CI
 
 on:
@@ -15,6 +15,10 @@ jobs:
   test:
     runs-on: ubuntu-24.04
     timeout-minutes: 180
+    strategy:
+      fail-fast: false
+      matrix:
+        shard: [1, 2, 3, 4]
     container:
       image: rust:1.95-bookworm
       options: --privileged --init --shm-size 1g
@@ -32,4 +36,6 @@ jobs:
       - uses: actions/setup-node@v4
         with:
           node-version: 22
-      - run: ./.ci/run --strict
+      - run: ./integration/run.sh --all --strict --shard ${{ matrix.shard }}/${{ strategy.job-total }}
+      - if: matrix.shard == 1
+        run: ./integration/run.sh --strict

@@ -13,6 +13,10 @@ jobs:
   test:
     runs-on: ubuntu-24.04
     timeout-minutes: 360
+    strategy:
+      fail-fast: false
+      matrix:
+        shard: [1, 2, 3, 4, 5, 6]
     container:
       image: rust:1.95-bookworm
       # Podman cannot enable cgroup controllers in a private cgroup namespace whose root has processes.
@@ -33,4 +37,23 @@ jobs:
       - uses: actions/setup-node@v4
         with:
           node-version: 22
-      - run: ./integration/run.sh --long --strict
+      - run: ./integration/run.sh --long --strict --shard ${{ matrix.shard }}/${{ strategy.job-total }}
+        env:
+          HOLDFAST_SEED: ${{ github.run_id }}
+      - uses: actions/upload-artifact@v4
+        with:
+          name: shard-${{ matrix.shard }}
+          path: target/results/long/*executed
+          if-no-files-found: error
+
+  # One shard cannot tell whether another one runs an ignored test.
+  completeness:
+    needs: test
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    steps:
+      - uses: actions/download-artifact@v4
+      - name: Check that every test ran in some shard
+        run: >-
+          awk -F '\t' 'NF == 1 { ran[$0]; next } !($3 in ran) && $2 !~ /^a benchmark/ { print; missing = 1 } END { exit missing }'
+          shard-*/executed shard-*/unexecuted

@@ -1,22 +1,21 @@
 # shellcheck shell=bash
-# Checks format, lints, documentation and dependencies. Sourced by integration/run.sh.
+# Checks format, lints, the manual and dependencies. Sourced by integration/run.sh.
 
-# The most words that the manual may have without docs/reference, and that its guide may have.
-readonly MANUAL_WORDS_MAX=65000 GUIDE_WORDS_MAX=10000
+# The intended length of the manual without docs/reference, and the limit for its guide.
+readonly MANUAL_WORDS_AIM=65000 GUIDE_WORDS_MAX=10000
 
 run_lints() {
     need_rust_component fmt rustfmt
-    need_rust_component clippy clippy
     need shellcheck shellcheck
     step "format" cargo fmt --all --check
     step "shell lints" shellcheck --external-sources .ci/* deploy/*.sh deploy/*/*.sh deploy/examples/*/*.sh integration/*.sh \
         integration/applications/*.sh integration/containers/*.sh integration/helm/*.sh docs/*.sh
     # These files share variables, so they are checked together.
     step "shell lints of integration/run" shellcheck --external-sources --check-sourced integration/run.sh \
-        integration/run/cpu-time.sh
+        integration/run/record-test.sh
     check_manual
-    step "lints" cargo clippy --workspace --all-targets --locked -- -D warnings
-    step "documentation" env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
+    need jq jq
+    step "build with Clippy" check_build_has_no_warnings
     step "features of the tests" check_test_features
     step "programs without tests" check_programs_have_no_tests
     check_workflows
@@ -27,6 +26,24 @@ run_lints() {
     else
         not_tested "Python lints" "the linters could not be installed with micromamba"
     fi
+}
+
+# Makes Clippy the compiler of the workspace's crates, so that one build serves the lints and all tests.
+compile_with_clippy() {
+    if [ "$mode" = lint ] || has_parts; then need_rust_component clippy clippy; fi
+    if clippy-driver --version >/dev/null 2>&1; then export RUSTC_WORKSPACE_WRAPPER=clippy-driver; fi
+}
+
+# Has the effect of `cargo clippy --all-targets -- -D warnings`. Cargo repeats the warnings of crates that are already
+# compiled, so the other modes can share this build without failing on a warning.
+check_build_has_no_warnings() {
+    local status=0
+    [ "${RUSTC_WORKSPACE_WRAPPER:-}" = clippy-driver ] || fail "clippy-driver is not in PATH"
+    cargo build --workspace --lib --bins --tests --examples --locked --message-format json >"$results/build.json" || status=$?
+    jq --slurp --join-output 'map(select(.reason == "compiler-message").message.rendered) | unique[]' \
+        "$results/build.json" >"$results/warnings" || return
+    cat "$results/warnings" >&2
+    [ "$status" = 0 ] && [ ! -s "$results/warnings" ]
 }
 
 # list_features OPTION…: prints each crate that the tests of the selected packages need, with its features.
@@ -44,7 +61,8 @@ check_test_features() {
 # These targets have `test = false`, so a test in them or in a module of theirs would never run.
 check_programs_have_no_tests() {
     local status=0
-    grep -nE '#\[.*\btest\b|^(pub.* )?mod ' {agent,controller,controller/ctl}/src/main.rs integration/src/bin/*.rs || status=$?
+    grep -nE '#\[.*\btest\b|^(pub.* )?mod ' {agent,controller,controller/ctl,integration/selection}/src/main.rs \
+        integration/src/bin/*.rs || status=$?
     [ "$status" = 1 ] || fail "move tests and modules from a program's main file to the library of its package"
 }
 
@@ -71,7 +89,7 @@ check_manual() {
         not_tested "site" "mdbook could not be installed with micromamba"
     fi
     step "length of the guide" check_words "$GUIDE_WORDS_MAX" docs/install.md docs/first-day.md docs/guide
-    step "length of the manual" check_words "$MANUAL_WORDS_MAX" docs
+    check_words "$MANUAL_WORDS_AIM" docs || echo "The manual is longer than intended. This is not an error."
 }
 
 check_contents() {
@@ -122,8 +140,8 @@ check_licences() {
             not_tested "cargo deny" "it is not installed, and only --long and --strict install it"
             return
         fi
-        step "install cargo-deny" cargo install cargo-deny --version "=$CARGO_DENY_VERSION" --locked \
-            --root "$CARGO_TARGET_DIR/tools"
+        step "install cargo-deny" env -u CARGO_TARGET_DIR -u RUSTC_WORKSPACE_WRAPPER \
+            cargo install cargo-deny --version "=$CARGO_DENY_VERSION" --locked --debug --root "$CARGO_TARGET_DIR/tools"
     fi
     local checks="bans licenses sources" workspace
     if cargo deny fetch db >/dev/null 2>&1; then

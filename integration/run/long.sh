@@ -1,37 +1,21 @@
 # shellcheck shell=bash
 # Tests with other servers and real third-party software, for --long. Sourced by integration/run.sh.
 
-has_container_images=no
+# Each of these parts is run by the function `test_PART`, or by `test_postgres_version`.
+readonly LONG_PARTS=(
+    doc-examples slow-commands slow-postgres postgres-{13,14,16,17,18,19} replay redis-versions gitea containers kubernetes helm
+    collector s3-gateways packaged-servers volumes applications browser
+)
 
-test_other_implementations() {
-    test_slow_commands
-    test_postgres_versions
-    test_redis_versions
-    test_gitea
-    test_containers
-    test_kubernetes
-    test_real_collector
-    test_s3_gateways
-    test_packaged_servers
-    test_volumes
-    test_applications
-    test_console_in_browser
-}
-
-# end_to_end NAME ARGUMENT…: runs the end-to-end tests that the arguments select, and records them as executed.
-end_to_end() {
-    local command=(cargo test --workspace --locked --test end_to_end -- "${@:2}") tests
-    tests=$("${command[@]}" --list | sed -n 's/^\(.*\): test$/holdfast-integration::end_to_end \1/p')
-    [ -n "$tests" ] || fail "$1: no test matches ${*:2}"
-    step "$1" "${command[@]}"
-    printf '%s\n' "$tests" >>"$results/executed"
+test_doc_examples() {
+    resumable_step "documentation tests" cargo test --workspace --locked --doc
 }
 
 test_slow_commands() {
     # Unlike mariadb-server, these packages install no system service.
     need /usr/sbin/mariadbd mariadb-server-core
     need mariadb-dump mariadb-client
-    end_to_end "MariaDB and a large stream" --ignored --test-threads 1 sources::commands::
+    NEXTEST_TEST_THREADS=1 end_to_end "MariaDB and a large stream" --ignored sources::commands::
 }
 
 # fetch_postgres VERSION DIR: installs that version in DIR/bin. Fails if it is not available.
@@ -48,53 +32,45 @@ fetch_postgres() {
     )
 }
 
-# Runs one short test on each other version, installed in a directory that the servers' user can read.
-test_postgres_versions() {
-    local version available='' without_twin
+test_slow_postgres() {
+    end_to_end "dropped objects, a frozen agent and 500 increments" \
+        --ignored recovery::undo::schema:: postgres::continuous::wal_bound:: postgres::increments::restore_time_
+}
+
+# use_postgres_versions VERSION…: installs them for this part, in a directory that the servers' user can read.
+use_postgres_versions() {
+    local version
     HOLDFAST_POSTGRES_DIR=$(mktemp -d)
     export HOLDFAST_POSTGRES_DIR
     trap 'rm -rf "$HOLDFAST_POSTGRES_DIR"' EXIT
     chmod 755 "$HOLDFAST_POSTGRES_DIR"
-    end_to_end "dropped objects" --ignored recovery::undo::schema::
-    end_to_end "frozen agent" --ignored postgres::continuous::wal_bound::
-    end_to_end "500 increments" --ignored --show-output postgres::increments::restore_time_
-    for version in 13 14 16 17 18 19; do
-        if fetch_postgres "$version" "$HOLDFAST_POSTGRES_DIR/$version"; then
-            available+=" $version"
-            # The comparison with a twin covers only the oldest and the newest released version.
-            without_twin=(--skip recovery::undo::twin::)
-            case $version in 13 | 18) without_twin=() ;; esac
-            end_to_end "PostgreSQL $version" --ignored --exact "postgres::versions::version_$version"
-            HOLDFAST_POSTGRES_VERSION=$version end_to_end "events and undo in PostgreSQL $version" \
-                --ignored "${without_twin[@]}" _in_other_versions
-            HOLDFAST_POSTGRES_VERSION=$version end_to_end "dropped objects in PostgreSQL $version" \
-                --include-ignored recovery::undo::schema::
-            if [[ $available == *13*16*18 ]]; then
-                end_to_end "replay in PostgreSQL 13, 16 and 18" --ignored the_oldest_and_newest_versions_are_replayed
-            fi
-            if [ "$version" = 18 ]; then
-                end_to_end "increments over replication" --ignored postgres::increments::replication::
-            fi
-            case $version in
-                13 | 18)
-                    end_to_end "recovery points in PostgreSQL $version" \
-                        --ignored --show-output "postgres::continuous::property::version_${version}_"
-                    ;;
-            esac
-            case $version in
-                13 | 17 | 18 | 19)
-                    end_to_end "increments in PostgreSQL $version" \
-                        --ignored --show-output "postgres::increments::property::version_$version"
-                    ;;
-            esac
-        else
-            not_tested "PostgreSQL $version" "it could not be installed (that takes micromamba, for 19 npm)"
-        fi
+    for version; do
+        fetch_postgres "$version" "$HOLDFAST_POSTGRES_DIR/$version" && continue
+        not_tested "PostgreSQL $version" "it could not be installed (that takes micromamba, for 19 npm)"
+        return 1
     done
 }
 
+test_postgres_version() {
+    local version=$1 tests=("postgres::versions::version_$1" _in_other_versions recovery::undo::schema::)
+    use_postgres_versions "$version" || return 0
+    # The slowest comparisons cover only the oldest and the newest released version.
+    case $version in
+        13 | 18) tests+=("postgres::continuous::property::version_${version}_") ;;
+        *) tests+=(--skip recovery::undo::twin::) ;;
+    esac
+    case $version in 13 | 17 | 18 | 19) tests+=("postgres::increments::property::version_$version") ;; esac
+    if [ "$version" = 18 ]; then tests+=(postgres::increments::replication::); fi
+    HOLDFAST_POSTGRES_VERSION=$version end_to_end "PostgreSQL $version" --include-ignored "${tests[@]}"
+}
+
+test_replay() {
+    use_postgres_versions 13 16 18 || return 0
+    end_to_end "replay in PostgreSQL 13, 16 and 18" --ignored the_oldest_and_newest_versions_are_replayed
+}
+
 # Repeats the Redis tests with newer servers. Valkey also installs itself as redis-server.
-test_redis_versions() (
+test_redis_versions() {
     servers=$(mktemp -d)
     trap 'rm -rf "$servers"' EXIT
     chmod 755 "$servers"
@@ -107,10 +83,10 @@ test_redis_versions() (
             not_tested "$package" "it could not be installed with micromamba"
         fi
     done
-)
+}
 
 # Repeats the Git tests with a current Git, and adds the one that needs Gitea and git-lfs.
-test_gitea() (
+test_gitea() {
     prefix=$(mktemp -d)
     trap 'rm -rf "$prefix"' EXIT
     chmod 755 "$prefix"
@@ -121,25 +97,30 @@ test_gitea() (
     else
         not_tested "Gitea" "it could not be installed with micromamba"
     fi
-)
+}
+
+# Installs a control plane and Helm for this part.
+use_kubernetes() {
+    local prefix=$CARGO_TARGET_DIR/tools/kubernetes-1.34
+    if ! { [ -d "$prefix/bin" ] || { [ "$install" = yes ] && command -v micromamba >/dev/null &&
+        micromamba create -q -y -p "$prefix" --override-channels -c conda-forge \
+            kubernetes-server=1.34 kubernetes-client=1.34 etcd kubernetes-helm=4; }; }; then
+        not_tested "$current_part" "Kubernetes could not be installed with micromamba"
+        return 1
+    fi
+    need openssl openssl
+    PATH=$prefix/bin:$PATH
+}
 
 # Runs the tests that need a control plane, one at a time, and checks the build without the Kubernetes client.
-test_kubernetes() (
-    step "build without Kubernetes" cargo clippy --locked --no-default-features -p holdfast-agent -p holdfastctl -- -D warnings
-    prefix=$(mktemp -d)
-    trap 'rm -rf "$prefix"' EXIT
-    if [ "$install" = yes ] && command -v micromamba >/dev/null &&
-        micromamba create -q -y -p "$prefix/env" --override-channels -c conda-forge \
-            kubernetes-server=1.34 kubernetes-client=1.34 etcd kubernetes-helm=4; then
-        need openssl openssl
-        PATH=$prefix/env/bin:$PATH end_to_end "Kubernetes" --ignored --test-threads 1 kubernetes:: anomalies::kubernetes_
-        PATH=$prefix/env/bin:$PATH test_helm_chart
-    else
-        not_tested "Kubernetes" "it could not be installed with micromamba"
-    fi
-)
+test_kubernetes() {
+    resumable_step "build without Kubernetes" \
+        cargo clippy --locked --no-default-features -p holdfast-agent -p holdfastctl -- -D warnings
+    use_kubernetes || return 0
+    NEXTEST_TEST_THREADS=1 end_to_end "Kubernetes" --ignored kubernetes:: anomalies::kubernetes_
+}
 
-test_console_in_browser() {
+test_browser() {
     local axe=$CARGO_TARGET_DIR/tools/axe-core-$AXE_CORE_VERSION
     local -x HOLDFAST_AXE=$axe/node_modules/axe-core/axe.min.js
     need chromium chromium
@@ -149,7 +130,7 @@ test_console_in_browser() {
         not_tested "console in Chromium" "axe-core could not be installed with npm"
         return
     fi
-    end_to_end "console in Chromium" --ignored --test-threads 1 console::browser:: --skip single_sign_on::
+    NEXTEST_TEST_THREADS=1 end_to_end "console in Chromium" --ignored console::browser:: --skip single_sign_on::
     test_single_sign_on
 }
 
@@ -168,7 +149,7 @@ test_single_sign_on() {
 }
 
 # Sends the trace of a failed backup through Rotel, an OpenTelemetry collector that its makers publish on PyPI.
-test_real_collector() {
+test_collector() {
     local tools=$CARGO_TARGET_DIR/tools/rotel-$ROTEL_VERSION
     if [ ! -x "$tools/packages/rotel/rotel-agent" ]; then
         [ "$install" = yes ] || fail "Rotel is missing, and --no-install was given"
@@ -232,7 +213,7 @@ test_containers() {
         micromamba create -q -y -p "$prefix" --override-channels -c conda-forge "docker-compose=$COMPOSE_VERSION"; }; }; then
         for tool in podman runc iptables debootstrap; do need "$tool" "$tool"; done
         for tool in netavark aardvark-dns; do need "/usr/lib/podman/$tool" "$tool"; done
-        PATH=$prefix/bin:$PATH HOLDFAST_BIN_DIR=$CARGO_TARGET_DIR/debug step "containers" integration/containers.sh
+        PATH=$prefix/bin:$PATH HOLDFAST_BIN_DIR=$CARGO_TARGET_DIR/debug resumable_step "containers" integration/containers.sh
         has_container_images=yes
     else
         not_tested "containers" "that needs root, and micromamba to install Compose"
@@ -252,7 +233,7 @@ test_volumes() {
 }
 
 # Destroys and recovers Gitea and Fossil three times each.
-test_applications() (
+test_applications() {
     prefix=$(mktemp -d)
     trap 'rm -rf "$prefix"' EXIT
     chmod 755 "$prefix"
@@ -261,23 +242,25 @@ test_applications() (
         for tool in podman runc fossil jq; do need "$tool" "$tool"; done
         for application in gitea fossil; do
             PATH=$PATH:$prefix/env/bin HOLDFAST_BIN_DIR=$CARGO_TARGET_DIR/debug \
-                step "recovery of $application" integration/applications.sh "$application"
+                resumable_step "recovery of $application" integration/applications.sh "$application"
         done
     else
         not_tested "applications" "that needs root, and micromamba to install Gitea"
     fi
-)
+}
 
-# Runs the chart's Pods too, if test_containers has built the base image.
-test_helm_chart() {
-    local programs=''
+# The chart's Pods need the base image that test_containers builds.
+test_helm() {
+    local programs='' has_container_images=no name="Helm chart"
+    test_containers
+    use_kubernetes || return 0
     need python3 python3
     if [ "$has_container_images" = yes ]; then
         need dnsmasq dnsmasq-base
         need socat socat
-        programs=$CARGO_TARGET_DIR/debug
+        programs=$CARGO_TARGET_DIR/debug name+=" and its Pods"
     else
         not_tested "Pods of the Helm chart" "they need the container image"
     fi
-    HOLDFAST_BIN_DIR=$programs step "Helm chart" integration/helm.sh
+    HOLDFAST_BIN_DIR=$programs resumable_step "$name" integration/helm.sh
 }

@@ -37,11 +37,18 @@ readonly QUICK_SCENARIOS=(
     stores::offline_restore::store_and_kit_alone_restore_every_snapshot
 )
 
+# The test programs that consist of scenarios. All other tests are called unit tests, and run in every landing.
+readonly END_TO_END=holdfast-integration::end_to_end MOUNTS=holdfast-integration::mounts
+readonly SCENARIO_PATTERN="^($END_TO_END|$MOUNTS) "
+
+# These scenarios run in every landing. They guard the released interface and its reference pages.
+readonly GUARD_SCENARIOS=(interfaces::help_topics:: interfaces::reference:: interfaces::released_surface::)
+
 # Each entry of the following lists is a part of test names.
 
 # These tests mount file systems, create namespaces, change owners or switch users.
 readonly ROOT_TESTS=(
-    location_test::init_for_the_service_
+    location_test::init_for_the_service_ released_data::
     agent_socket:: bucket::late_deletions_ commands::commands_run_as_ controllers::partitions:: controllers::tolerance::
     data_dir::tests::directory_that_other_users_ discovery::directories_are_covered_only_ files::mount:: full_disk::
     git::repositories_refs_ isolated::a_mapped_ isolated::replication_over_tls_ left_out::disks_ odd_targets::
@@ -53,7 +60,7 @@ readonly ROOT_TESTS=(
 # requests that moto does not support.
 readonly MINIO_TESTS=(
     primary_bucket::ranges::
-    location_test::minio_
+    location_test::minio_ released_data::release_76dcaf09_
     controllers::shop:: primary_bucket::direct:: primary_bucket::minio_ replicas::accounts::s3_accepts_
     replicas::encryption::minio_ replicas::locks::lock_for_ replicas::locks::locks_that_ sources::bucket::
     sources::contract::bucket:: units::first_day_

@@ -1,8 +1,9 @@
 # shellcheck shell=bash
 # Builds and runs the tests of a tier, and checks that each one was executed. Sourced by integration/run.sh.
 
-# The arguments of nextest that select the packages and the tier, and the name filters that follow `--`.
+# The arguments of nextest that select the packages and targets, the filter expression, and the name filters.
 selection=()
+expression='all()'
 names=()
 
 # Cargo enables the features that the selected packages need. To share their compiled dependencies, all tiers select
@@ -18,11 +19,12 @@ run_quick_tests() {
     local targets=(--test end_to_end --test tidy)
     build_programs "${targets[@]}"
 
-    selection=("${PURE_CRATES[@]/#/--package=}" --package "$FEATURES_PACKAGE" --tests --profile default)
+    selection=("${PURE_CRATES[@]/#/--package=}" --package "$FEATURES_PACKAGE" --tests)
     list_tests
     run_listed_tests "tests of the pure crates"
 
-    selection=(--workspace "${targets[@]}" --profile default -E "$(quick_integration_filter)")
+    selection=(--workspace "${targets[@]}")
+    expression=$(quick_integration_filter)
     list_tests
     local name
     for name in "${QUICK_SCENARIOS[@]}"; do
@@ -33,27 +35,18 @@ run_quick_tests() {
     record_checks_that_need_root
 }
 
-# Runs the tests of --all, --rest or --long.
-run_tests() {
+# Installs and builds what any test needs, and selects the whole workspace.
+prepare_tests() {
     need_for_all_tests
-    local output=()
-    case $mode in
-        all) selection=(--workspace --tests --profile default) ;;
-        rest) selection=(--workspace --tests --profile default -E "not ($(quick_filter))") ;;
-        long)
-            export HOLDFAST_LONG=1
-            selection=(--workspace --tests --profile long)
-            # The log of a long run records its counts, such as seeds and kills per phase.
-            output=(--success-output final)
-            ;;
-    esac
     build_programs --tests
+    selection=(--workspace --tests)
+}
+
+run_named_tests() {
+    prepare_tests
     list_tests
     skip_unsupported_tests
-    run_listed_tests "tests" "${output[@]}"
-    test_btrfs
-    test_guide
-    record_checks_that_need_root
+    run_listed_tests tests
 }
 
 run_edited_crate() {
@@ -61,7 +54,7 @@ run_edited_crate() {
     [[ $(cargo pkgid --locked "$crate") == path+* ]] || fail "the workspace has no crate named $crate"
     # Only this crate is incremental and, because optimisation makes each edit slow, unoptimised.
     local overrides=(--config "profile.dev.package.$crate.opt-level=0" --config "profile.dev.package.$crate.incremental=true")
-    selection=(--package "$crate" --package "$FEATURES_PACKAGE" --tests --profile default "${overrides[@]}")
+    selection=(--package "$crate" --package "$FEATURES_PACKAGE" --tests "${overrides[@]}")
     if [ -n "$filter" ]; then names=("$filter"); fi
     if [[ " ${PURE_CRATES[*]} " == *" $crate "* ]]; then need_nextest; else need_for_all_tests; fi
     if [ "$crate" = holdfast-integration ]; then build_programs --test end_to_end "${overrides[@]}"; fi
@@ -70,6 +63,7 @@ run_edited_crate() {
         not_tested "$crate" "it compiles, but has no tests of its own"
         return
     fi
+    [ -s "$results/expected" ] || fail "no test of $crate matches '$filter', or it is ignored"
     skip_unsupported_tests
     run_listed_tests "tests of $crate"
     [[ " ${PURE_CRATES[*]} " == *" $crate "* ]] || record_checks_that_need_root
@@ -85,12 +79,22 @@ build_programs() {
     step "programs and tests" cargo build --workspace --bins "$@" --locked
 }
 
-# Writes the tests of the selection to $results/known, and those that are due to run to $results/expected.
+# Adds the tests of the selection to $results/known, and writes those that are due to run to $results/expected.
 list_tests() {
-    local list=(cargo nextest list --locked --color never --message-format oneline "${selection[@]}")
-    "${list[@]}" -- "${names[@]}" >"$results/expected" || fail "the tests could not be built or listed"
-    "${list[@]}" --run-ignored all --ignore-default-filter -- "${names[@]}" >>"$results/known" ||
-        fail "the ignored tests could not be listed"
+    if [ -n "$test_name" ]; then names=("$test_name"); fi
+    nextest_list -- "${names[@]}" >"$results/expected"
+    nextest_list --run-ignored all --ignore-default-filter -- "${names[@]}" >>"$results/known"
+}
+
+nextest_list() {
+    cargo nextest list --locked --color never --message-format oneline --profile "$profile" "${selection[@]}" \
+        -E "$expression" "$@" || fail "the tests could not be built or listed"
+}
+
+# remove_lines FILE LIST: removes the lines of LIST from FILE.
+remove_lines() {
+    grep -vxFf "$2" "$1" >"$1.new" || [ $? = 1 ]
+    mv "$1.new" "$1"
 }
 
 # skip REASON PART…: excludes the tests whose names contain one of the parts, and records the reason.
@@ -98,40 +102,74 @@ skip() {
     local reason=$1 part
     shift
     for part; do
-        names+=(--skip "$part")
         awk -v part="$part" -v reason="$reason" -v skipped="$results/skipped" \
             '{ if (index($2, part)) print $0 "\t" reason >>skipped; else print }' "$results/expected" >"$results/expected.new"
         mv "$results/expected.new" "$results/expected"
     done
 }
 
-# run_listed_tests NAME OPTION…: runs the selection, and fails unless it executed exactly the tests in $results/expected.
+# run_listed_tests STEP: runs the tests in $results/expected, except those that the journal records as passed in that
+# step. Failures are recorded for the summary.
 run_listed_tests() {
-    local name=$1 profile=default options=("${@:2}")
-    if [ "$mode" = long ]; then profile=long; fi
-    local report=$root/target/nextest/$profile/junit.xml
-    if [ "$records_cpu_time" = yes ]; then
-        options+=(--config "target.'cfg(unix)'.runner=['$root/integration/run/cpu-time.sh', '$results/cpu-time']")
+    cp "$results/expected" "$results/pending"
+    if [ -z "$test_name" ]; then remove_lines "$results/pending" <(list_passes "$1"); fi
+    remove_lines "$results/expected" "$results/pending"
+    if [ -s "$results/expected" ]; then
+        printf '\n=== %s: %d passed earlier with the same sources\n' "$1" "$(wc -l <"$results/expected")"
+        tee -a "$results/resumed" <"$results/expected" >>"$results/executed"
     fi
+    # In a common run, unit tests can take the threads that a scenario waits for. nextest then exits without running it.
+    local tests
+    mapfile -t tests < <(grep -vE "$SCENARIO_PATTERN" "$results/pending")
+    run_batch "$1" "${tests[@]}"
+    mapfile -t tests < <(grep -E "$SCENARIO_PATTERN" "$results/pending")
+    run_batch "$1" "${tests[@]}"
+}
+
+# run_batch STEP TEST…: fails unless nextest executes exactly those tests.
+run_batch() {
+    local name=$1 report=$root/target/nextest/$profile/junit.xml test status=0
+    shift
+    if [ $# = 0 ]; then return; fi
+    # The next run deletes this link, so that a test that survives this run cannot add a result.
+    ln -sf "$journal" "$results/journal.$$"
+    local options=(--profile "$profile" --retries 0 --run-ignored all --ignore-default-filter
+        --config "target.'cfg(unix)'.runner=['$root/integration/run/record-test.sh', '$results/journal.$$', '$name', '$initial_timestamps']")
+    for test; do
+        options+=(-E "binary_id(=${test% *}) & test(=${test#* })")
+        # A test that times out records no result, and an earlier pass must not take its place.
+        printf '%s\t%s\tunfinished\n' "$name" "$test"
+    done >>"$journal"
+    printf '\n=== %s: cargo nextest run, %d tests\n' "$name" $#
     rm -f "$report"
-    step "$name" cargo nextest run --locked --no-fail-fast "${selection[@]}" "${options[@]}" -- "${names[@]}"
+    cargo nextest run --locked --no-fail-fast "${selection[@]}" "${options[@]}" || status=$?
+    check_sources
     [ -f "$report" ] || fail "nextest did not write $report"
     sed -nE 's/^ *<testcase name="([^"]*)" classname="([^"]*)".*/\2 \1/p' "$report" >"$results/reported"
-    diff <(sort "$results/expected") <(sort "$results/reported") >&2 ||
-        fail "the executed tests differ from the list: '<' marks a test that did not run, '>' one that was not listed"
     cat "$results/reported" >>"$results/executed"
+    diff <(printf '%s\n' "$@" | sort) <(sort "$results/reported") >&2 ||
+        fail "the executed tests differ from the list: '<' marks a test that did not run, '>' one that was not listed"
+    remove_lines "$results/reported" <(list_passes "$name")
+    [ "$status" = 0 ] || [ -s "$results/reported" ] || fail "$name: nextest exited with code $status"
+    while read -r test; do record_failed_test "$test"; done <"$results/reported"
+}
+
+# end_to_end STEP ARGUMENT…: runs the end-to-end tests that the arguments select, which are those of `cargo test --`.
+end_to_end() {
+    selection=(--workspace --test end_to_end)
+    nextest_list -- "${@:2}" >"$results/matching"
+    [ -s "$results/matching" ] || fail "$1: no test matches ${*:2}"
+    awk -v name="$test_name" 'name == "" || index($2, name)' "$results/matching" | tee -a "$results/known" >"$results/expected"
+    run_listed_tests "$1"
 }
 
 test_btrfs() {
     if [ "$(id -u)" = 0 ] && grep -qw btrfs /proc/filesystems && [ -e /dev/loop-control ]; then
         need mkfs.btrfs btrfs-progs
-        selection+=(--run-ignored all)
-        names=(files::live_data::btrfs::)
-        grep -F " ${names[0]}" "$results/known" >"$results/expected" || fail "no test is named ${names[0]}"
-        run_listed_tests "Btrfs"
+        end_to_end "Btrfs" --ignored files::live_data::btrfs::
     else
-        awk '$2 ~ /^files::live_data::btrfs::/ { print $0 "\tneeds root, loop devices and a kernel with Btrfs" }' \
-            "$results/known" >>"$results/skipped"
+        nextest_list -- --ignored files::live_data::btrfs:: | tee -a "$results/known" >"$results/expected"
+        skip "needs root, loop devices and a kernel with Btrfs" files::live_data::btrfs::
     fi
 }
 
@@ -141,6 +179,11 @@ test_guide() {
     elif ! command -v minio >/dev/null; then
         not_tested "guide" "it needs MinIO, which is installed with micromamba"
     else
-        step "guide" integration/guide.sh "${HOLDFAST_BIN_DIR:-$CARGO_TARGET_DIR/debug}"
+        resumable_step "guide" integration/guide.sh "${HOLDFAST_BIN_DIR:-$CARGO_TARGET_DIR/debug}"
     fi
+}
+
+test_runner() {
+    need jq jq
+    resumable_step "test runner" integration/runner-test.sh "$CARGO_TARGET_DIR/debug/holdfast-select-tests"
 }

@@ -55,7 +55,7 @@ need_nextest() {
         return
     fi
     # An unoptimised build is much quicker, and the runner mostly waits.
-    step "install cargo-nextest" env -u CARGO_TARGET_DIR CARGO_PROFILE_DEV_DEBUG=false \
+    step "install cargo-nextest" env -u CARGO_TARGET_DIR -u RUSTC_WORKSPACE_WRAPPER CARGO_PROFILE_DEV_DEBUG=false \
         cargo install cargo-nextest --version "=$NEXTEST_VERSION" --locked --debug --root "$tools"
 }
 

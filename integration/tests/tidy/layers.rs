@@ -12,6 +12,7 @@ proto:
 core:
 version:
 test-features:
+test-selection:
 fs:
 repo: core
 notify: core
