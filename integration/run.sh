@@ -20,6 +20,7 @@ Modes, of which one can be given:
                 MariaDB, Redis 8, Valkey 9, Gitea, Fossil, Kubernetes, Rotel, SeaweedFS, rclone, Garage, Ceph, ProFTPD,
                 Podman volumes, the container image, the Helm chart, and the console in Chromium and behind oauth2-proxy;
                 needs root, micromamba and npm
+  --prepare     install the tools of the tests while building them, and run nothing
   --bench       benchmark against restic, borg, rustic, rsync, cp and tar|zstd
   --fuzz        run each fuzz target from its committed corpus; needs nightly Rust
 
@@ -95,7 +96,7 @@ has_parts() {
 
 while [ $# -gt 0 ]; do
     case $1 in
-        --landing | --all | --rest | --lint | --long | --bench | --fuzz)
+        --prepare | --landing | --all | --rest | --lint | --long | --bench | --fuzz)
             [ "$mode" = quick ] || usage_error "only one mode can be given"
             mode=${1#--}
             ;;
@@ -215,6 +216,7 @@ fi
 start_records
 case $mode in
     quick) run_quick_tests ;;
+    prepare) install_while_building ;;
     landing) run_landing ;;
     named) run_named_tests ;;
     all | rest | long) run_parts ;;

@@ -30,7 +30,7 @@ run_lints() {
 
 # Makes Clippy the compiler of the workspace's crates, so that one build serves the lints and all tests.
 compile_with_clippy() {
-    if [ "$mode" = lint ] || has_parts; then need_rust_component clippy clippy; fi
+    if [[ $mode = lint || $mode = prepare ]] || has_parts; then need_rust_component clippy clippy; fi
     if clippy-driver --version >/dev/null 2>&1; then export RUSTC_WORKSPACE_WRAPPER=clippy-driver; fi
 }
 

@@ -42,6 +42,15 @@ prepare_tests() {
     selection=(--workspace --tests)
 }
 
+# The installation mostly waits for downloads.
+install_while_building() {
+    local status=0
+    need_for_all_tests &
+    (build_programs --tests) || status=$?
+    wait $! || fail "the tools could not be installed"
+    return "$status"
+}
+
 run_named_tests() {
     prepare_tests
     list_tests
