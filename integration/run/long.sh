@@ -61,6 +61,12 @@ test_postgres_version() {
     esac
     case $version in 13 | 17 | 18 | 19) tests+=("postgres::increments::property::version_$version") ;; esac
     if [ "$version" = 18 ]; then tests+=(postgres::increments::replication::); fi
+    # The npm package has only the server's programs.
+    if [[ ! -x $HOLDFAST_POSTGRES_DIR/$version/bin/pg_dump && ! -x /usr/lib/postgresql/$version/bin/pg_dump ]]; then
+        not_tested "dumps, dropped objects and a day of events in PostgreSQL $version" \
+            "they need its pg_dump; install postgresql-$version from the PostgreSQL project's Apt repository"
+        tests+=(--skip postgres::dump:: --skip recovery::events::day:: --skip recovery::undo::schema::)
+    fi
     HOLDFAST_POSTGRES_VERSION=$version end_to_end "PostgreSQL $version" --include-ignored "${tests[@]}"
 }
 
