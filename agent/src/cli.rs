@@ -127,10 +127,11 @@ enum WalCommand {
         /// Socket of the running agent.
         #[arg(long, default_value = DEFAULT_SOCKET)]
         socket: PathBuf,
-        /// How long to retry while no controller is reachable.
+        /// How long a recovery retries while no controller is reachable. Standbys and pg_rewind do not wait.
         #[arg(long, value_name = "SECONDS", default_value_t = 600, value_parser = clap::value_parser!(u64).range(..=FETCH_TIMEOUT_MAX_SECS))]
         fetch_timeout: u64,
-        /// The server is a standby and retries automatically: exit with 1 instead of 126 if the file is unavailable.
+        /// The server is a standby and retries automatically: exit promptly with 1 if the file is unavailable. The
+        /// server's signal files take precedence.
         #[arg(long)]
         standby: bool,
         /// Report a file as missing even if it may still be in the spool of an offline agent. Recovery then ends

@@ -2,6 +2,7 @@
 
 mod archive;
 mod durability;
+mod outages;
 mod recoverable;
 mod reload;
 mod reset;

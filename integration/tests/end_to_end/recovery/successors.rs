@@ -186,7 +186,7 @@ fn an_application_survives_one_disaster_after_another() {
         postgres.execute("INSERT INTO t VALUES (1)");
         cache.0.run("INCR orders");
         let end = postgres.query("SELECT pg_current_wal_flush_lsn()");
-        let confirmed = format!("SELECT count(*) FROM pg_replication_slots WHERE restart_lsn >= '{end}'");
+        let confirmed = format!("SELECT count(*) FROM pg_stat_replication WHERE replay_lsn >= '{end}'");
         wait::until("the stream of WAL", || {
             (postgres.number(&confirmed) > 0).then_some(())
         });

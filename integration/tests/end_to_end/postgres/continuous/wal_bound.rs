@@ -110,7 +110,7 @@ fn a_temporary_slot_is_bounded_without_the_agent_or_the_controller() {
 }
 
 #[test]
-#[ignore = "waits two minutes for the server's timeout: integration/run.sh --long"]
+#[ignore = "waits for the server's timeout: integration/run.sh --long"]
 fn the_server_drops_the_temporary_slot_of_a_frozen_agent() {
     let world = start(Flavor::Azure);
     world.cluster.agent_process(AGENT).suspend();

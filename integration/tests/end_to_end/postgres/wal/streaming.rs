@@ -108,10 +108,11 @@ fn stop_streaming(fixture: &Archiving) {
     ));
 }
 
-/// Asserts that the agent reports no flushed WAL position to the server.
+/// Asserts that the agent reports no stored WAL position to the server.
 fn assert_nothing_confirmed(server: &Server) {
     let confirming = format!(
-        "SELECT count(*) FROM pg_stat_replication WHERE application_name = '{SLOT}' AND flush_lsn IS NOT NULL"
+        "SELECT count(*) FROM pg_stat_replication WHERE application_name = '{SLOT}' \
+         AND coalesce(flush_lsn, replay_lsn) IS NOT NULL"
     );
     assert_eq!(server.number(&confirming), 0);
 }
@@ -149,6 +150,8 @@ fn a_server_without_archive_command_is_streamed_until_that_is_turned_off() {
         &format!("{hba}local replication holdfast scram-sha-256\n"),
     );
     server.set(SYNC_NAMES_SETTING, "*");
+    assert_eq!(findings(&fixture), []);
+    server.set(SYNC_NAMES_SETTING, SLOT);
     assert_eq!(finding_subjects(&fixture), [SYNC_NAMES_SETTING]);
     server.set(SYNC_NAMES_SETTING, "");
     assert_eq!(findings(&fixture), []);
@@ -434,6 +437,7 @@ fn wal_is_not_confirmed_inside_a_segment_that_a_copy_has_archived() {
     wait_for_status(&fixture, &format!("the server is still writing {segment}"));
     let confirmed = format!("SELECT count(*) FROM pg_replication_slots WHERE restart_lsn >= '{commit}'");
     assert_eq!(fixture.server.number(&confirmed), 0);
+    assert_nothing_confirmed(&fixture.server);
 }
 
 #[test]

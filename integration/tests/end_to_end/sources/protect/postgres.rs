@@ -62,7 +62,7 @@ fn debian_layout_is_restored_to_a_time_beside_the_original() {
     let time = server.query("SELECT to_json(clock_timestamp()) #>> '{}'");
     server.execute("DROP TABLE t");
     let confirmed = format!(
-        "SELECT count(*) FROM pg_stat_replication WHERE flush_lsn >= '{}'",
+        "SELECT count(*) FROM pg_stat_replication WHERE replay_lsn >= '{}'",
         server.query("SELECT pg_current_wal_flush_lsn()")
     );
     wait::until("the WAL to be stored", || {

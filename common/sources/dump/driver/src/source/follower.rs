@@ -267,6 +267,7 @@ impl Run<'_> {
         });
         let nonce = JobId::generate().to_string();
         let (results, probes) = watch::channel(Probes::default());
+        let shutdown = sql.shutdown(self.database);
         let prober = Prober {
             context,
             connection: sql,
@@ -290,6 +291,7 @@ impl Run<'_> {
         let result = tokio::select! {
             result = prober.run(&results) => result,
             result = receiver.run() => result,
+            error = shutdown => Err(error),
         };
         if cursor.vouched_at > vouched_at {
             self.pause = RETRY_PAUSE.0;

@@ -27,6 +27,10 @@ const PAUSE_PER_PROBE: u32 = 20;
 const SETTLE_TIME: Duration = Duration::from_millis(200);
 /// A probe gives up long before `deadlock_timeout`, so it never makes a statement of the application fail.
 const LOCK_TIMEOUT: &str = "SET lock_timeout = '100ms'";
+/// Returns the oldest running transaction ID, and the next ID to be assigned. `age` does not consume an ID.
+const TRANSACTIONS_QUERY: &str = "SET LOCAL lock_timeout = 0; \
+    SELECT json_build_array(oldest, oldest + age((oldest % 4294967296)::text::xid)) \
+    FROM txid_snapshot_xmin(txid_current_snapshot()) oldest";
 /// A larger difference between the clocks of the server and the controllers is reported.
 const CLOCK_DIFFERENCE_MAX_MS: u64 = 5000;
 /// The failure of probes is reported after this time.
@@ -66,6 +70,21 @@ pub(super) struct Probes {
     pub has_changed: bool,
     /// The end of the server's WAL at the last marker.
     pub flushed: u64,
+    /// No commit before this position still waits for a standby. Confirming a later position could release one, if
+    /// `synchronous_standby_names` changed to match the stream.
+    pub settled: u64,
+    /// The next value of `settled`, and the ID below which all transactions must finish first.
+    unsettled: Option<(u64, u64)>,
+}
+
+impl Probes {
+    /// Advances `settled`, given the oldest running and the next transaction ID at a time after `flushed` was read.
+    fn settle(&mut self, oldest: u64, next: u64) {
+        if let Some((position, _)) = self.unsettled.take_if(|(_, limit)| *limit <= oldest) {
+            self.settled = position;
+        }
+        self.unsettled.get_or_insert((self.flushed, next));
+    }
 }
 
 pub(super) struct Prober<'p> {
@@ -95,6 +114,8 @@ impl Prober<'_> {
             }
             check_obstacles(&state)?;
             (probes.finished, probes.flushed) = (probes.finished + 1, state.flushed);
+            let (oldest, next) = query(self.connection, TRANSACTIONS_QUERY).await?;
+            probes.settle(oldest, next);
             let (started, settle_time) = (Instant::now(), SETTLE_TIME.min(interval / 4));
             let mut failure = None;
             match self.probe(probes.finished, settle_time, &mut failure).await {

@@ -42,7 +42,7 @@ pub(super) struct Receiver<'r> {
     pub probes: watch::Receiver<Probes>,
     /// An earlier end of the journal and its cursor, to be confirmed when they are durable.
     pub unconfirmed: Option<(StreamPosition, Cursor)>,
-    /// The last position that was confirmed on this connection.
+    /// The last position that became durable on this connection.
     pub confirmed: Lsn,
 }
 
@@ -153,6 +153,7 @@ impl Receiver<'_> {
         }
         let lag_bytes = self.probes.borrow().flushed.saturating_sub(self.cursor.lsn);
         self.context.report(|report| report.lag_bytes = lag_bytes);
-        self.connection.confirm(self.confirmed).await
+        let settled = Lsn(self.probes.borrow().settled);
+        self.connection.confirm(self.confirmed.min(settled)).await
     }
 }

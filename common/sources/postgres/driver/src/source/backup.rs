@@ -18,6 +18,7 @@ mod wal_changes;
 
 use super::{
     Staging,
+    connection::wait_for_shutdown,
     server::{CONTAINER_ADVICE, Server, Tablespace},
     session::Session,
 };
@@ -342,6 +343,7 @@ async fn run_pass(
     let aborted = async {
         tokio::select! {
             () = session.closed() => Session::lost(),
+            error = wait_for_shutdown(&request.settings, request.settings.get_dbname()) => error,
             // Once the backup has stopped, a promotion no longer changes its WAL.
             error = standby::wait_for_promotion(session), if backup.server.is_standby && part == Part::Data => error,
         }

@@ -1,8 +1,12 @@
 //! A replication connection: login, commands, and the messages of a running stream.
 
 mod logical;
+mod observer;
+mod shutdown;
 
 pub use logical::LogicalConnection;
+pub(super) use observer::observer_settings;
+pub(super) use shutdown::wait_for_shutdown;
 
 use crate::source::{
     session::{CANCEL_TIMEOUT, kind_of},
@@ -220,9 +224,7 @@ impl ReplicationConnection {
     /// Requests the WAL of `leg`, a range on one timeline. The server's answer, including a refusal, arrives through
     /// [`Self::receive`].
     pub async fn start(&mut self, slot: &str, leg: Leg) -> Result<()> {
-        let Leg { timeline, from, .. } = leg;
-        let command = format!("START_REPLICATION SLOT {slot} PHYSICAL {from} TIMELINE {timeline}");
-        self.query(&command).await
+        self.query(&start_command(slot, leg)).await
     }
 
     /// Runs `UPLOAD_MANIFEST`, which needs PostgreSQL 17, and waits until the server expects the manifest.
@@ -367,6 +369,10 @@ impl ReplicationConnection {
     }
 }
 
+fn start_command(slot: &str, Leg { timeline, from, .. }: Leg) -> String {
+    format!("START_REPLICATION SLOT {slot} PHYSICAL {from} TIMELINE {timeline}")
+}
+
 fn text_column(row: &Row, index: usize) -> Option<String> {
     Some(String::from_utf8_lossy(row.get(index)?.as_ref()?).into_owned())
 }
@@ -378,6 +384,9 @@ async fn with_timeout<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
 
 /// Converts an error that the server reported. A missing WAL file is `NotFound`.
 pub(super) fn server_error(code: &str, text: String) -> AgentError {
+    if code == SqlState::CANNOT_CONNECT_NOW.code() {
+        return unavailable(format!("{}: {text}", shutdown::NOT_ACCEPTING));
+    }
     let (code, text) = (SqlState::from_code(code), format!("replication failed: {text}"));
     let is_missing = code == SqlState::UNDEFINED_FILE;
     failure(

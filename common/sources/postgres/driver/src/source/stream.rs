@@ -9,6 +9,7 @@ mod fork;
 mod receiver;
 mod segment_file;
 mod slot;
+mod slot_guard;
 mod transfer;
 
 pub use slot::{slot_name, test_login};
@@ -16,14 +17,11 @@ pub use slot::{slot_name, test_login};
 use super::{
     Finding,
     backup::mapping,
-    connection::{ReplicationConnection, unavailable},
+    connection::{ReplicationConnection, observer_settings, unavailable},
     server::resolve_data_dir,
     session::Session,
 };
-use concerns::{
-    Findings, finding, format_finding, is_filling_disk, leftover_findings, settings_findings,
-    streaming_findings,
-};
+use concerns::{Findings, finding, format_finding, leftover_findings, settings_findings, streaming_findings};
 use fork::Fork;
 use holdfast_core::{ErrorKind, HasKind as _, SourceRef};
 use holdfast_engine::{
@@ -39,8 +37,8 @@ use holdfast_postgres::{Lsn, ServerIdentity, StandbyNames};
 use holdfast_proto::v1::PostgresSpec;
 use parking_lot::Mutex;
 use slot::{AUXILIARY_NAME, ServerView, SlotState, drop_slot};
+use slot_guard::{is_excessive, track_limit};
 use std::{
-    convert::Infallible,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -116,11 +114,19 @@ impl WalFollower {
         let work = async {
             let view = run.wait_for_primary().await?;
             let result = tokio::select! {
-                never = run.monitor() => match never {},
-                result = run.stream(&view) => result,
+                () = run.monitor() => None,
+                result = run.stream(&view) => Some(result),
+            };
+            let Some(result) = result else {
+                // The WAL sender must exit before its slot can be dropped.
+                sleep(DOWN_POLL).await;
+                run.drop_slot().await?;
+                return Err(unavailable(
+                    "WAL is written faster than it is stored, so the slot was dropped before it fills the server's disk",
+                ));
             };
             if result.is_err()
-                && is_filling_disk(&view)
+                && is_excessive(&context.dir, &view)
                 && let Err(error) = run.release_stuck_slot(view.slot_state).await
             {
                 tracing::warn!(source = %context.source, %error, "cannot release the replication slot");
@@ -214,7 +220,7 @@ impl FollowerRun<'_> {
     /// started. The next run creates a new slot.
     async fn release_stuck_slot(&self, before: SlotState) -> Result<()> {
         let view = ServerView::query_with_fallback(&self.settings, &self.slot_name).await?;
-        if view.slot_state != before || !is_filling_disk(&view) {
+        if view.slot_state != before || !is_excessive(&self.context.dir, &view) {
             return Ok(());
         }
         tracing::error!(
@@ -224,8 +230,10 @@ impl FollowerRun<'_> {
         self.drop_slot().await
     }
 
-    /// Periodically reports on the slot and the server's settings. It does not depend on the controllers.
-    async fn monitor(&self) -> Infallible {
+    /// Periodically reports on the slot and the server's settings. It does not depend on the controllers. Returns if
+    /// the slot of an asynchronous stream endangers the server and is still growing.
+    async fn monitor(&self) {
+        let mut last_excess = None;
         let is_synchronous = self.follower.is_synchronous;
         loop {
             sleep(if is_synchronous {
@@ -235,7 +243,14 @@ impl FollowerRun<'_> {
             })
             .await;
             match ServerView::query(&self.settings, &self.slot_name).await {
-                Ok(view) => self.report_server_state(&view),
+                Ok(view) => {
+                    self.report_server_state(&view);
+                    let excess = is_excessive(&self.context.dir, &view).then_some(view.retained_bytes);
+                    if !is_synchronous && last_excess.is_some() && excess > last_excess {
+                        return;
+                    }
+                    last_excess = excess;
+                }
                 Err(error) => {
                     self.update_report();
                     self.context.report(|report| {
@@ -256,10 +271,9 @@ impl FollowerRun<'_> {
 
     /// Derives the current warnings and problems from the server's state, and reports them.
     fn report_server_state(&self, view: &ServerView) {
-        self.record_findings(
-            streaming_findings(view, &self.slot_name, self.follower.is_synchronous),
-            view.retained_bytes,
-        );
+        let mut found = streaming_findings(view, &self.slot_name, self.follower.is_synchronous);
+        track_limit(&self.context.dir, view, &mut found.warnings);
+        self.record_findings(found, view.retained_bytes);
     }
 
     /// Logs new findings, saves them for later runs and updates the report.
@@ -296,7 +310,13 @@ impl FollowerRun<'_> {
         if let Some(data_dir) = &data_dir {
             check_allowed(data_dir, &self.context.config.allow)?;
         }
-        let mut connection = ReplicationConnection::connect(&self.settings, &self.slot_name).await?;
+        let is_synchronous = self.follower.is_synchronous;
+        let settings = if is_synchronous {
+            self.settings.clone()
+        } else {
+            observer_settings(&self.settings)
+        };
+        let mut connection = ReplicationConnection::connect(&settings, &self.slot_name).await?;
         let identity = connection.identify().await?;
         let history = connection.history(identity.timeline).await?;
         // Create the slot before opening the journal, so that it retains WAL while the controllers are unreachable. If
@@ -326,7 +346,8 @@ impl FollowerRun<'_> {
         let wal_dir = data_dir.filter(is_own).map(|dir| dir.join("pg_wal"));
         let transfer = Transfer {
             context: self.context,
-            settings: &self.settings,
+            settings: &settings,
+            is_synchronous,
             slot: &self.slot_name,
             slot_start,
             writer,

@@ -18,6 +18,7 @@ mod client;
 mod cluster_files;
 mod direct_io;
 mod fetcher;
+mod local_server;
 mod protocol;
 mod request_slots;
 mod server;
@@ -28,6 +29,7 @@ mod spooled_file;
 mod streamed;
 mod timeline_end;
 mod tmpfiles;
+mod watchdog;
 
 pub use archives::Archives;
 pub(crate) use archives::is_spooled;

@@ -1,6 +1,9 @@
 //! Connections to the server of a `[postgres_dump.NAME]` section, for logical decoding and the queries that go with it.
 
-use super::{READ_LEN, ReplicationConnection, connection_error, failure, server_error, unavailable};
+use super::{
+    READ_LEN, ReplicationConnection, connection_error, failure, observer::advance_messages, server_error,
+    unavailable, wait_for_shutdown, with_timeout,
+};
 use bytes::{Buf as _, Bytes, BytesMut};
 use holdfast_core::ErrorKind;
 use holdfast_dump::{Server, Tls, changes::CHANGE_LEN_MAX};
@@ -21,12 +24,12 @@ use std::{sync::Arc, time::Duration};
 use tokio::io::AsyncReadExt as _;
 
 /// Overrides the settings of the server, the database and the role. The first six determine how values are printed,
-/// and match those of a dump. The last three release a temporary slot or a snapshot if the agent freezes.
+/// and match those of a dump. The last three release a shutdown, a temporary slot or a snapshot if the agent freezes.
 const OPTIONS: &str = "-c DateStyle=ISO -c IntervalStyle=postgres -c extra_float_digits=3 -c bytea_output=hex \
     -c lc_monetary=C -c TimeZone=UTC -c search_path=pg_catalog -c quote_all_identifiers=off -c client_encoding=UTF8 \
     -c standard_conforming_strings=on -c default_transaction_isolation=read\\ committed -c lock_timeout=0 -c jit=off \
     -c max_parallel_workers_per_gather=0 -c synchronous_commit=local \
-    -c statement_timeout=1min -c wal_sender_timeout=2min -c idle_in_transaction_session_timeout=10min";
+    -c statement_timeout=1min -c wal_sender_timeout=10s -c idle_in_transaction_session_timeout=10min";
 /// Sets what older servers do not know, and would refuse at login.
 const NEWER_OPTIONS: &str = "SELECT set_config(name, value, false) FROM pg_settings \
     JOIN (VALUES ('transaction_timeout', '0'), ('idle_session_timeout', '5min')) t (name, value) USING (name)";
@@ -176,12 +179,19 @@ impl LogicalConnection {
         }
     }
 
-    /// Tells the server that the transactions up to `durable` are stored; zero only keeps the connection alive.
+    /// Returns a future that completes when the server has begun a smart shutdown, which waits for this connection.
+    pub fn shutdown(&self, database: &str) -> impl Future<Output = AgentError> + use<> {
+        let (settings, database) = (self.settings.clone(), database.to_owned());
+        async move { wait_for_shutdown(&settings, Some(&database)).await }
+    }
+
+    /// Tells the server that the transactions up to `durable` are stored; zero only keeps the connection alive. The
+    /// flush position is withdrawn at once, so that the connection does not keep the place of a synchronous standby.
     ///
     /// # Errors
     /// If the connection fails.
     pub async fn confirm(&mut self, durable: Lsn) -> Result<()> {
-        self.inner.confirm(durable, false).await
+        with_timeout(self.inner.send(&advance_messages(durable))).await
     }
 
     /// Ends the connection, which drops its temporary slots.

@@ -52,12 +52,9 @@ pub(super) fn streaming_findings(view: &ServerView, slot: &str, is_synchronous: 
     }
     if is_synchronous {
         check_synchronous(view, slot, &mut found);
-    } else if view.standby_names.matches(slot) {
-        let why = "it matches the agent, which streams asynchronously: commits wait for its delayed confirmation, and \
-                   it can take the place of a standby, also for synchronous_commit = remote_apply";
-        let fix = format!(
-            "list only the standbys, by name, without * or {slot}; or set `streaming: sync` in the source"
-        );
+    } else if view.standby_names.lists(slot) {
+        let why = "it lists the agent, which streams asynchronously and confirms no commits, so they can wait indefinitely";
+        let fix = format!("remove {slot} from it, or set `streaming: sync` in the source");
         found.problems.push(finding(STANDBY_NAMES_SETTING, why, fix));
     }
     found
@@ -224,7 +221,7 @@ fn check_synchronous(view: &ServerView, slot: &str, found: &mut Findings) {
 }
 
 /// Returns the SQL that changes a setting and reloads the configuration.
-fn alter_system(name: &str, value: &str) -> String {
+pub(super) fn alter_system(name: &str, value: &str) -> String {
     let value = value.replace('\'', "''");
     format!("ALTER SYSTEM SET {name} = '{value}';\nSELECT pg_reload_conf();")
 }

@@ -4,7 +4,8 @@
 //! journal's *stream* as records. A finished segment is *archived* as a file before any later WAL is read, so the
 //! journal never has a hole. If the server has already finished a segment when it is received, only the file is stored.
 //!
-//! The controllers *acknowledge* WAL to the agent, which then *confirms* it to the server in a status update.
+//! The controllers *acknowledge* WAL to the agent, which then *confirms* it to the server in a status update. An
+//! asynchronous stream is an observer (`connection/observer.rs`), so its confirmations release no commits.
 
 use super::segment_file::SegmentFile;
 use crate::source::connection::{ReplicationConnection, failure, server_error, unavailable};
@@ -28,6 +29,12 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 /// The agent disconnects if storing WAL makes no progress for this long. Otherwise a server that is shutting down would
 /// keep waiting for the agent's confirmation.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// An asynchronous stream disconnects while a segment takes longer than this to archive, because it cannot notice a
+/// shutdown meanwhile.
+const ASYNCHRONOUS_ARCHIVE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How often an asynchronous stream is restarted while it has a backlog. This advances the slot, and ends the stream if
+/// the server is shutting down.
+const BACKLOG_RESTART_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum time without a message from the server, which is asked for a reply every second.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Minimum interval between replies that report no progress. A server that is shutting down requests another reply as
@@ -48,12 +55,23 @@ pub(super) struct Progress {
     pub overlap: Option<Overlap>,
     /// All WAL before this position is durable.
     pub confirmed: Lsn,
-    /// The slot's position when streaming started. Confirming an earlier position would move the slot back.
+    /// The slot's position when the stream last started. Confirming an earlier position would move the slot back.
     pub slot_start: Lsn,
     /// The end of the server's WAL, as last reported.
     pub server_end: Lsn,
     /// Every commit up to this time was received.
     pub complete_at: Option<UnixMillis>,
+}
+
+impl Progress {
+    /// The position to confirm. It is zero until `confirmed` has reached `slot_start`.
+    fn reportable(&self) -> Lsn {
+        if self.confirmed >= self.slot_start {
+            self.confirmed
+        } else {
+            Lsn::ZERO
+        }
+    }
 }
 
 /// Why a connection ended without a failure. In each case the transfer continues on a new connection.
@@ -68,7 +86,7 @@ pub(super) enum EndReason {
     SlotBusy,
 }
 
-/// One running `START_REPLICATION`.
+/// The stream of one connection.
 pub(super) struct Receiver<'a> {
     pub context: &'a FollowerContext,
     pub writer: &'a StreamWriter,
@@ -83,6 +101,10 @@ pub(super) struct Receiver<'a> {
     pub wal_dir: Option<&'a Path>,
     /// When the last status update was sent.
     pub last_reply: Instant,
+    pub slot: &'a str,
+    pub is_synchronous: bool,
+    /// When the stream last started or had no backlog; `None` while it is ending in order to restart.
+    pub current_at: Option<Instant>,
 }
 
 impl Receiver<'_> {
@@ -90,10 +112,46 @@ impl Receiver<'_> {
     pub async fn run(mut self) -> Result<EndReason> {
         let reason = self.receive().await;
         self.connection.close().await;
+        if !self.is_synchronous
+            && reason
+                .as_ref()
+                .is_err_and(|error| error.kind() == ErrorKind::Unavailable)
+        {
+            // A server that has shut down did not wait for its last WAL to be stored.
+            let _ = tokio::time::timeout(STALL_TIMEOUT, self.writer.flush()).await;
+        }
         reason
     }
 
+    /// Requests the WAL that follows the received WAL.
+    async fn start(&mut self) -> Result<()> {
+        let (leg, stored) = (
+            Leg {
+                from: self.file.end(),
+                ..self.leg
+            },
+            self.progress.reportable(),
+        );
+        self.current_at = Some(Instant::now());
+        if self.is_synchronous {
+            return self.connection.start(self.slot, leg).await;
+        }
+        self.progress.slot_start = self.progress.slot_start.max(stored);
+        self.connection.start_observing(self.slot, leg, stored).await
+    }
+
+    /// Begins to restart an asynchronous stream if its slot retains a stored segment.
+    async fn advance_slot(&mut self) -> Result<()> {
+        let boundary = self.file.segment().start();
+        let is_due = self.progress.slot_start < boundary && boundary <= self.progress.confirmed;
+        if is_due && !self.is_synchronous && self.current_at.take().is_some() {
+            self.connection.end_stream().await?;
+        }
+        Ok(())
+    }
+
     async fn receive(&mut self) -> Result<EndReason> {
+        self.start().await?;
         let mut ticks = tokio::time::interval_at(Instant::now() + STATUS_INTERVAL, STATUS_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let writer = self.writer;
@@ -124,6 +182,9 @@ impl Receiver<'_> {
                     if has_started {
                         self.send_status(true).await?;
                         self.report();
+                    }
+                    if self.current_at.is_some_and(|at| at.elapsed() > BACKLOG_RESTART_INTERVAL) {
+                        self.advance_slot().await?;
                     }
                 }
                 message = self.connection.receive() => {
@@ -175,8 +236,10 @@ impl Receiver<'_> {
                     self.align_writer(sent_end).await?;
                     let time = self.update_complete_time(sent_at);
                     self.writer.heartbeat_at(time);
+                    self.current_at = self.current_at.map(|_| Instant::now());
+                    self.advance_slot().await?;
                 }
-                if wants_reply && self.last_reply.elapsed() >= REPLY_INTERVAL {
+                if wants_reply && (!self.is_synchronous || self.last_reply.elapsed() >= REPLY_INTERVAL) {
                     self.send_status(false).await?;
                 }
                 Ok(None)
@@ -186,10 +249,12 @@ impl Receiver<'_> {
                 match error.kind() {
                     ErrorKind::NotFound => Ok(Some(EndReason::Removed(segment_start))),
                     // SQLSTATE `object_in_use`: another connection uses the slot.
-                    _ if code == "55006" => Ok(Some(EndReason::SlotBusy)),
+                    _ if code == "55006" && self.file.end() == self.leg.from => Ok(Some(EndReason::SlotBusy)),
                     _ => Err(error),
                 }
             }
+            ServerMessage::Done if self.current_at.is_none() => Ok(None),
+            ServerMessage::Ready if self.current_at.is_none() => self.start().await.map(|()| None),
             ServerMessage::Done => Err(unavailable(
                 "the server ended the stream, usually because it is shutting down",
             )),
@@ -262,17 +327,23 @@ impl Receiver<'_> {
             }
         }
         let mut archived = pin!(writer.archive(name, &path));
-        // If archiving outlasts `STALL_TIMEOUT` or the connection, disconnect and let it finish afterwards.
+        let limit = if self.is_synchronous {
+            STALL_TIMEOUT
+        } else {
+            ASYNCHRONOUS_ARCHIVE_TIMEOUT
+        };
+        // If archiving outlasts the limit or the connection, disconnect and let it finish afterwards.
         let is_connected = tokio::select! {
             result = &mut archived => {
                 result?;
                 true
             }
-            _ = tokio::time::timeout(STALL_TIMEOUT, self.keep_alive()) => false,
+            _ = tokio::time::timeout(limit, self.keep_alive()) => false,
         };
         if !is_connected {
             self.connection.close().await;
             archived.await?;
+            self.report();
         }
         tracing::debug!(source = %self.context.source, file = %name, "archived streamed WAL");
         self.progress.confirmed = self.progress.confirmed.max(end);
@@ -335,15 +406,19 @@ impl Receiver<'_> {
         }
     }
 
-    /// Sends a status update. It reports position zero until the confirmed position has reached `slot_start`.
+    /// Sends a status update, unless the stream is ending.
     async fn send_status(&mut self, wants_reply: bool) -> Result<()> {
-        let confirmed = if self.progress.confirmed >= self.progress.slot_start {
-            self.progress.confirmed
-        } else {
-            Lsn::ZERO
-        };
+        let (received, confirmed) = (self.file.end(), self.progress.reportable());
         self.last_reply = Instant::now();
-        self.connection.confirm(confirmed, wants_reply).await
+        match self.current_at {
+            None => Ok(()),
+            Some(_) if self.is_synchronous => self.connection.confirm(confirmed, wants_reply).await,
+            Some(_) => {
+                self.connection
+                    .report_progress(received, confirmed, wants_reply)
+                    .await
+            }
+        }
     }
 
     /// Whether all of the server's WAL has been received.

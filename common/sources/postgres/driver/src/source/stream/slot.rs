@@ -138,6 +138,7 @@ impl ServerView {
             query_slot_state(settings, slot).await?
         };
         let free_bytes = free_space(data_directory.clone(), &settings.files, slot).await;
+        let slot_limit = parse_limit(&connection.show("max_slot_wal_keep_size").await?);
         let wal_end = connection.identify().await?.position;
         Ok(Self {
             is_standby: connection.show("transaction_read_only").await? == "on",
@@ -147,10 +148,10 @@ impl ServerView {
                 SlotState::Retains(start) => wal_end.bytes_since(start).unwrap_or(0),
                 _ => 0,
             },
-            slot_limit: None,
+            slot_limit,
             free_bytes,
             is_unbounded: is_space_unknown(&settings.files, slot_state != SlotState::Missing, free_bytes)
-                && connection.show("max_slot_wal_keep_size").await? == "-1",
+                && slot_limit.is_none(),
             standby_names: StandbyNames::parse(&connection.show("synchronous_standby_names").await?),
             synchronous_commit: connection.show("synchronous_commit").await?,
             async_commit_overrides: 0,
@@ -213,6 +214,20 @@ impl ServerView {
             is_restored: column(row, 12)?,
         })
     }
+}
+
+/// Converts `max_slot_wal_keep_size`, as `SHOW` prints it, to bytes; `None` if it is unlimited.
+fn parse_limit(shown: &str) -> Option<u64> {
+    let in_unit = |(unit, shift): (&str, u32)| {
+        shown
+            .strip_suffix(unit)?
+            .parse::<u64>()
+            .ok()?
+            .checked_mul(1 << shift)
+    };
+    [("", 20), ("MB", 20), ("GB", 30), ("TB", 40)]
+        .into_iter()
+        .find_map(in_unit)
 }
 
 /// Whether the agent cannot watch the server's disk. A mapped directory can be judged only once the slot exists.

@@ -44,6 +44,7 @@ pub(super) struct Transfer<'a> {
     pub context: &'a FollowerContext,
     pub settings: &'a ServerSettings,
     pub slot: &'a str,
+    pub is_synchronous: bool,
     /// The slot retains the WAL from here on.
     pub slot_start: Lsn,
     pub writer: StreamWriter,
@@ -76,7 +77,6 @@ impl Transfer<'_> {
                 self.archive_histories(&mut connection, timeline).await?;
             }
             tracing::info!(source = %self.context.source, %timeline, %from, "streaming WAL");
-            connection.start(self.slot, leg).await?;
             let receiver = Receiver {
                 context: self.context,
                 writer: &self.writer,
@@ -87,6 +87,9 @@ impl Transfer<'_> {
                 file: SegmentFile::create(self.context.dir.join("segment"), self.segment_at(from))?,
                 wal_dir: self.wal_dir.as_deref(),
                 last_reply: Instant::now(),
+                slot: self.slot,
+                is_synchronous: self.is_synchronous,
+                current_at: None,
             };
             match receiver.run().await? {
                 EndReason::ResumeAt(next) => (from, busy_attempts) = (next, 0),
@@ -95,6 +98,8 @@ impl Transfer<'_> {
                     progress.overlap = None;
                 }
                 EndReason::SlotBusy if busy_attempts < SLOT_BUSY_ATTEMPTS => {
+                    // The refused command has not advanced the slot.
+                    progress.slot_start = self.slot_start;
                     busy_attempts += 1;
                     tokio::time::sleep(SLOT_BUSY_PAUSE).await;
                 }

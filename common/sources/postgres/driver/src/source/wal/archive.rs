@@ -21,7 +21,7 @@ use holdfast_engine::{
     blocking::blocking,
     config::Config,
     error::{AgentError, Result},
-    journal::{Journal, PageSession, Sealing, Session, is_session_ended, wire},
+    journal::{Journal, PageSession, Sealing, Session, is_session_ended, wire, within},
     remote::data_client,
     state::State,
 };
@@ -62,6 +62,11 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// Timeout for a query that is not retried.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Number of unanswered queries after which a push for a stopped server fails.
+const QUERY_ATTEMPTS: usize = 3;
+/// For this long afterwards, such pushes use a shorter timeout, because a rewind waits for one push per file.
+const SILENCE_LIFETIME: Duration = Duration::from_secs(30);
+const REPEATED_QUERY_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Archives the WAL files of one source, one page at a time.
 pub(super) struct Archive {
@@ -82,6 +87,8 @@ pub(super) struct Archive {
     generation: AtomicU64,
     /// Whether the last push failed because the controllers were unavailable.
     is_unreachable: AtomicBool,
+    /// When a push for a stopped server last found the controllers unresponsive.
+    silent_at: Mutex<Option<Instant>>,
     spooling: Option<Spooling>,
     last_stream_lookup: Mutex<Option<StreamLookup>>,
     /// When a segment was last refused for differing from the streamed WAL, and the message.
@@ -114,6 +121,7 @@ impl Archive {
             monitor: Mutex::default(),
             generation: AtomicU64::new(0),
             is_unreachable: AtomicBool::new(false),
+            silent_at: Mutex::default(),
             spooling,
             last_stream_lookup: Mutex::default(),
             last_refusal: Mutex::default(),
@@ -135,11 +143,10 @@ impl Archive {
     /// # Errors
     /// If the file was not archived.
     pub async fn archive_file(self: &Arc<Self>, files: Arc<ClusterFiles>, name: WalFile) -> Result<()> {
-        let must_fail_fast = self.is_unreachable.load(Ordering::Relaxed) && files.postmaster.is_stopping;
-        if must_fail_fast {
-            // The server is shutting down during an outage, so fail at once unless a controller responds. The server
-            // tries six times, then keeps the file for its next start.
-            find_source(&self.state, &self.tls, &self.source).await?;
+        let needs_controller = self.spooling.is_none() || self.is_unreachable.load(Ordering::Relaxed);
+        if needs_controller && !files.postmaster.is_serving() {
+            // A shutdown or a rewind is waiting, so do not retry during an outage.
+            self.require_controller().await?;
         }
         let archiving = async {
             if self.is_unfinished_and_streamed(&files, name).await? {
@@ -157,6 +164,29 @@ impl Archive {
         );
         self.record_push(error);
         result
+    }
+
+    /// Fails if the controllers are down or do not respond.
+    async fn require_controller(&self) -> Result<()> {
+        let query = || find_source(&self.state, &self.tls, &self.source);
+        let was_silent = self
+            .silent_at
+            .lock()
+            .is_some_and(|at| at.elapsed() < SILENCE_LIFETIME);
+        if was_silent {
+            return within(REPEATED_QUERY_TIMEOUT, query())
+                .await
+                .map(|_| *self.silent_at.lock() = None);
+        }
+        for _ in 0..QUERY_ATTEMPTS {
+            match query().await {
+                Err(error) if error.kind() == ErrorKind::Timeout => {}
+                Err(error) if error.kind().is_transient() => return Err(error),
+                _ => return Ok(()),
+            }
+        }
+        *self.silent_at.lock() = Some(Instant::now());
+        Err(AgentError::timeout("no controller is responding"))
     }
 
     /// Archives a timeline's history file before its first segment.
@@ -239,6 +269,11 @@ impl Archive {
                     retries_left -= 1;
                 }
                 Err(error) if error.kind().is_transient() && Instant::now() + RETRY_PAUSE < deadline => {
+                    let ((data_dir, uid), allow) = (files.data_dir_and_uid.clone(), self.allow());
+                    let current = blocking(move || ClusterFiles::open(&data_dir, uid, &allow)).await;
+                    if current.is_ok_and(|current| current.postmaster.is_stopping) {
+                        return Err(error);
+                    }
                     tracing::info!(%error, source = %self.source, "cannot archive WAL yet; retrying");
                     // Release the session during the pause, because the follower may be waiting to archive this
                     // segment.

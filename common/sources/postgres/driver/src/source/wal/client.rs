@@ -1,11 +1,15 @@
 //! The commands that PostgreSQL runs to push a WAL file to the local agent, or to fetch one from it.
 //!
 //! The exit codes follow PostgreSQL's conventions. For `archive_command`, any code but 0 means *retry*; a code above
-//! 125 would terminate the archiver, so it is never used. For `restore_command`, 1 means *no such file*, which ends WAL
-//! replay, and a code above 125 means *abort*. A failed fetch therefore exits with 126, unless the catalog confirms
-//! that the file does not exist or the server is a standby.
+//! 125 terminates the archiver, so it is used only at the end of a shutdown. For `restore_command`, 1 means *no such
+//! file*, which ends WAL replay, and a code above 125 means *abort*. A failed fetch therefore exits with 126, unless the
+//! catalog confirms that the file does not exist or the server is a standby.
 
-use super::protocol::{HANDLES_MAX, Request, Response, receive, send};
+use super::{
+    local_server::{LocalServer, Purpose},
+    protocol::{HANDLES_MAX, Request, Response, receive, send},
+    watchdog::wait_until_frozen,
+};
 use holdfast_core::{ErrorKind, message};
 use holdfast_engine::error::{AgentError, Result};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags};
@@ -27,6 +31,16 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 const RESPONSE_GRACE: Duration = Duration::from_secs(30);
 /// Timeout for the response to a push.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(180);
+/// How long a standby waits for the agent or the controllers to answer.
+const STANDBY_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same for a rewind, which does not retry.
+const REWIND_TIMEOUT: Duration = Duration::from_secs(6);
+/// How long archiving may delay a shutdown. The server keeps the remaining files for its next start.
+const SHUTDOWN_DELAY_MAX: Duration = Duration::from_secs(5);
+const SHUTDOWN_POLL: Duration = Duration::from_millis(100);
+/// The exit code that aborts a recovery or terminates the archiver.
+const ABORT: u8 = 126;
+const FROZEN: &str = "it is not responding";
 /// The buffer size for comparing two segments.
 const COMPARE_BUFFER_LEN: usize = 256 * 1024;
 
@@ -55,7 +69,7 @@ pub struct Fetch {
     /// How long to keep retrying.
     pub patience: Duration,
     /// Whether the server is a standby. A file that is currently unavailable is then reported as absent, because a
-    /// standby retries automatically.
+    /// standby retries automatically. The signal files in the data directory take precedence.
     pub standby: bool,
     /// Treat a file as absent even if it may be in the spool of an unreachable agent.
     pub accept_loss: bool,
@@ -63,19 +77,41 @@ pub struct Fetch {
 
 /// Pushes a file and returns the exit code.
 pub async fn push(push: Push) -> u8 {
-    match tokio::time::timeout(PUSH_TIMEOUT, try_push(&push)).await {
-        Ok(Ok(())) => 0,
-        Ok(Err(error)) => report_error(&error, 1),
-        Err(_) => report_error(&failure("the request timed out; the server will retry"), 1),
-    }
+    let server = LocalServer::of(&push.path);
+    let server = server.as_ref();
+    let shutdown_delay = || server.and_then(LocalServer::shutdown_delay);
+    let started = Instant::now();
+    let shutdown_overdue = async {
+        // A push that began before the shutdown gets no additional time.
+        while shutdown_delay().is_none_or(|delay| delay.max(started.elapsed()) < SHUTDOWN_DELAY_MAX) {
+            tokio::time::sleep(SHUTDOWN_POLL).await;
+        }
+    };
+    let is_stopped = server.is_some_and(LocalServer::is_stopped);
+    let error = tokio::select! {
+        biased;
+        result = try_push(&push, server) => match result {
+            Ok(()) => return 0,
+            Err(error) => error,
+        },
+        () = tokio::time::sleep(PUSH_TIMEOUT) => failure("the request timed out; the server will retry"),
+        () = shutdown_overdue => failure("archiving is delaying the shutdown; the file remains in pg_wal"),
+        () = wait_until_frozen(&push.socket, server, REWIND_TIMEOUT), if is_stopped => failure(FROZEN),
+    };
+    // With any other code, the archiver would delay the shutdown with up to five retries.
+    report_error(&error, if shutdown_delay().is_some() { ABORT } else { 1 })
 }
 
-async fn try_push(push: &Push) -> Result<()> {
-    let data = std::env::current_dir().map_err(AgentError::io("find", Path::new(".")))?;
+async fn try_push(push: &Push, server: Option<&LocalServer>) -> Result<()> {
+    let current_dir = || std::env::current_dir().map_err(AgentError::io("find", Path::new(".")));
+    let (data, path) = match server.zip(push.path.file_name()) {
+        Some((server, name)) => (server.data_dir.clone(), Path::new("pg_wal").join(name)),
+        None => (current_dir()?, push.path.clone()),
+    };
     let request = Request::Push {
         source: push.source.clone(),
         data,
-        path: push.path.clone(),
+        path,
     };
     // A push receives no file descriptors, so only the response is used.
     match send_request(&push.socket, &request, &[]).await?.0 {
@@ -89,27 +125,48 @@ async fn try_push(push: &Push) -> Result<()> {
 
 /// Fetches a file and returns the exit code.
 pub async fn fetch(fetch: Fetch) -> u8 {
+    let server = LocalServer::of(&fetch.path);
+    let purpose = server.as_ref().and_then(|server| server.purpose(&fetch.path));
+    let (limit, failure_code) = match (purpose, fetch.standby) {
+        (Some(Purpose::Recovery), _) | (None, false) => return fetch_patiently(&fetch).await,
+        (Some(Purpose::Standby), _) | (None, true) => (STANDBY_TIMEOUT, 1),
+        (Some(Purpose::Rewind), true) => (REWIND_TIMEOUT, 1),
+        (Some(Purpose::Rewind), false) => (REWIND_TIMEOUT, ABORT),
+    };
+    let error = tokio::select! {
+        biased;
+        () = wait_until_frozen(&fetch.socket, server.as_ref(), limit) => failure(FROZEN),
+        result = try_fetch(&fetch, fetch.patience, Some(limit)) => match result {
+            Ok(is_found) => return u8::from(!is_found),
+            Err(FetchError { error, .. }) => error,
+        },
+        () = tokio::time::sleep(fetch.patience + RESPONSE_GRACE) => failure("the request timed out"),
+    };
+    report_error(&error, failure_code)
+}
+
+/// Fetches a file for a recovery, which waits for an outage to end and is otherwise aborted.
+async fn fetch_patiently(fetch: &Fetch) -> u8 {
     let deadline = Instant::now() + fetch.patience;
-    let failure_code = if fetch.standby { 1 } else { 126 };
     loop {
         let remaining = deadline.saturating_duration_since(Instant::now());
-        let error = match tokio::time::timeout(remaining + RESPONSE_GRACE, try_fetch(&fetch, remaining)).await
-        {
-            Ok(Ok(true)) => return 0,
-            Ok(Ok(false)) => return 1,
-            Ok(Err(FetchError {
-                error,
-                is_retryable: true,
-            })) if Instant::now() + RETRY_PAUSE < deadline => {
-                // The agent is restarting, or has not started yet.
-                tokio::time::sleep(RETRY_PAUSE).await;
-                tracing::debug!(%error, "retrying");
-                continue;
-            }
-            Ok(Err(FetchError { error, .. })) => error,
-            Err(_) => failure("the request timed out"),
-        };
-        return report_error(&error, failure_code);
+        let error =
+            match tokio::time::timeout(remaining + RESPONSE_GRACE, try_fetch(fetch, remaining, None)).await {
+                Ok(Ok(true)) => return 0,
+                Ok(Ok(false)) => return 1,
+                Ok(Err(FetchError {
+                    error,
+                    is_retryable: true,
+                })) if Instant::now() + RETRY_PAUSE < deadline => {
+                    // The agent is restarting, or has not started yet.
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                    tracing::debug!(%error, "retrying");
+                    continue;
+                }
+                Ok(Err(FetchError { error, .. })) => error,
+                Err(_) => failure("the request timed out"),
+            };
+        return report_error(&error, ABORT);
     }
 }
 
@@ -119,11 +176,17 @@ struct FetchError {
 }
 
 /// Fetches the file to its destination. Returns `false` if it is absent.
-async fn try_fetch(fetch: &Fetch, timeout: Duration) -> std::result::Result<bool, FetchError> {
+async fn try_fetch(
+    fetch: &Fetch,
+    timeout: Duration,
+    answer_timeout: Option<Duration>,
+) -> std::result::Result<bool, FetchError> {
+    let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let request = Request::Fetch {
         source: fetch.source.clone(),
         name: fetch.name.clone(),
-        patience_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
+        patience_ms: millis(timeout),
+        answer_timeout_ms: answer_timeout.map(millis),
         accept_loss: fetch.accept_loss,
     };
     let retryable = |error| FetchError {

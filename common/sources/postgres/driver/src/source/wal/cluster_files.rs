@@ -27,7 +27,7 @@ use std::{
     time::Duration,
 };
 
-const CONTROL_PATH: &str = "global/pg_control";
+pub(super) const CONTROL_PATH: &str = "global/pg_control";
 const STATUS_DIR: &str = "archive_status";
 const READY_SUFFIX: &str = ".ready";
 /// Maximum number of attempts to read a control file whose checksum does not match.
@@ -46,6 +46,21 @@ pub(super) struct Postmaster {
     pid: u32,
     started_at: u64,
     pub is_stopping: bool,
+}
+
+impl Postmaster {
+    /// Whether the server has neither stopped nor begun to shut down.
+    pub fn is_serving(&self) -> bool {
+        self.pid != 0 && !self.is_stopping
+    }
+
+    /// Whether the process exists. The caller must have the server's user and PID namespace.
+    pub fn is_alive(&self) -> bool {
+        let pid = i32::try_from(self.pid)
+            .ok()
+            .and_then(rustix::process::Pid::from_raw);
+        pid.is_some_and(|pid| rustix::process::test_kill_process(pid).is_ok())
+    }
 }
 
 /// A summary of the files that a server has marked as ready for archiving.
@@ -418,7 +433,7 @@ impl ClusterFiles {
     }
 }
 
-fn read_postmaster(data: &OwnedFd) -> Option<Postmaster> {
+pub(super) fn read_postmaster(data: &OwnedFd) -> Option<Postmaster> {
     let file = File::from(
         open_beneath(
             data,
@@ -454,7 +469,7 @@ fn open_regular(dir: &OwnedFd, path: &str, display_path: &Path) -> Result<(Owned
     Ok((file, stat))
 }
 
-fn read_control_file(data: &OwnedFd, display_path: &Path) -> Result<ControlFile> {
+pub(super) fn read_control_file(data: &OwnedFd, display_path: &Path) -> Result<ControlFile> {
     let display_path = display_path.join(CONTROL_PATH);
     let mut attempts_left = CONTROL_READ_ATTEMPTS;
     loop {

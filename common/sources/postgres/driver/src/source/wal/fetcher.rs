@@ -1,5 +1,7 @@
 //! Fetches WAL files from journals for servers in recovery, and prefetches the segments that they will request next.
 
+mod urgent;
+
 use super::{
     protocol::HANDLES_MAX,
     spool::create_unlinked,
@@ -35,6 +37,7 @@ use std::{
     time::Duration,
 };
 use tokio::{sync::watch, time::Instant};
+use urgent::{UrgentFetches, WatchedFile};
 
 /// Number of segments that are prefetched. A server replays them faster than they can be downloaded one at a time.
 const PREFETCH_SEGMENTS: usize = HANDLES_MAX - 1;
@@ -54,6 +57,8 @@ pub(super) struct WalFetchRequest<'a> {
     pub caller: u32,
     /// How long to keep retrying.
     pub timeout: Duration,
+    /// Set for an urgent fetch: how long the controllers may take to answer.
+    pub answer_timeout: Option<Duration>,
     /// Treat a file as absent even if it may be in the spool of an unreachable agent.
     pub accept_loss: bool,
     /// The client's temporary files, for this file and the prefetched ones.
@@ -92,6 +97,7 @@ struct Prefetch {
 }
 
 /// Fetches files from journals.
+#[derive(Clone)]
 pub(super) struct Fetcher {
     inner: Arc<Inner>,
 }
@@ -106,6 +112,7 @@ struct Inner {
     stream_tail_lock: tokio::sync::Mutex<()>,
     /// Generates unique names for this process's temporary files.
     file_counter: AtomicU64,
+    urgent: Arc<Mutex<UrgentFetches>>,
 }
 
 impl Fetcher {
@@ -130,6 +137,7 @@ impl Fetcher {
             prefetches: Mutex::default(),
             stream_tail_lock: tokio::sync::Mutex::default(),
             file_counter: AtomicU64::new(0),
+            urgent: Arc::default(),
         };
         Ok(Self {
             inner: Arc::new(inner),
@@ -145,6 +153,7 @@ impl Fetcher {
             name,
             caller,
             timeout,
+            answer_timeout,
             accept_loss,
             mut tmpfiles,
         } = request;
@@ -154,6 +163,7 @@ impl Fetcher {
             return Ok(found);
         }
         let mut backoff = Backoff::between(BACKOFF_RANGE);
+        let mut is_retry = false;
         loop {
             let error = match self.inner.fetch(source, name, accept_loss, tmpfiles.pop()).await {
                 Ok(found) => {
@@ -167,6 +177,13 @@ impl Fetcher {
             if !error.kind().is_transient() || Instant::now() + backoff.peek() >= deadline {
                 return Err(error);
             }
+            // An urgent fetch is retried only once, in case the connections were broken.
+            if answer_timeout.is_some() {
+                if std::mem::replace(&mut is_retry, true) {
+                    return Err(error);
+                }
+                continue;
+            }
             tracing::info!(%error, %source, name, "cannot fetch WAL yet; retrying");
             tokio::time::sleep(backoff.advance()).await;
         }
@@ -174,6 +191,7 @@ impl Fetcher {
 
     /// Drops the prefetched files that were not requested in time.
     pub fn expire_prefetches(&self) {
+        self.inner.urgent.lock().expire();
         let mut prefetched = self.inner.prefetches.lock();
         prefetched.retain(|_, prefetch| prefetch.started_at.elapsed() < PREFETCH_LIFETIME);
     }
@@ -191,6 +209,7 @@ impl Fetcher {
         if prefetch.owner.is_some_and(|owner| owner != caller) {
             return None;
         }
+        self.inner.urgent.lock().answered_at = Some(Instant::now());
         let waited = tokio::time::timeout_at(deadline, prefetch.result.wait_for(Option::is_some)).await;
         // A timeout, a dropped download task and a failed download all count as not prefetched.
         let file = waited.ok()?.ok()?.clone()??;
@@ -305,8 +324,8 @@ impl Inner {
     }
 
     /// Returns two handles of an empty file: one for writing, and one for the client.
-    fn destination(&self, tmpfile: Option<ClientTmpFile>) -> Result<(Arc<File>, Arc<File>)> {
-        Ok(match tmpfile {
+    fn destination(&self, tmpfile: Option<ClientTmpFile>) -> Result<(WatchedFile, Arc<File>)> {
+        let (out, client_handle) = match tmpfile {
             Some(tmpfile) => {
                 let client_file = Arc::new(tmpfile.into_file());
                 (Arc::clone(&client_file), client_file)
@@ -316,7 +335,8 @@ impl Inner {
                 let (out, read) = create_unlinked(&self.dir.join(number.to_string()))?;
                 (Arc::new(out), Arc::new(read))
             }
-        })
+        };
+        Ok((WatchedFile(out, Arc::clone(&self.urgent)), client_handle))
     }
 
     /// Prefetches a file if the journal has it. Unfinished segments are never prefetched, because they may still grow.
@@ -372,6 +392,7 @@ impl Inner {
             .await
             .map_err(Fault::from)?
             .into_inner();
+        self.urgent.lock().answered_at = Some(Instant::now());
         // `tails` lists the spool records of the agents that may hold WAL that is not uploaded yet.
         if response.files.is_empty()
             && let Some(spool) = response.tails.first()

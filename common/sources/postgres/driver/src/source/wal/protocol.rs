@@ -38,7 +38,7 @@ pub(super) enum Request {
     Push {
         /// The name of the source on this agent.
         source: String,
-        /// The server's data directory, which is the working directory of its commands.
+        /// The server's data directory.
         data: PathBuf,
         /// The file, absolute or relative to the data directory.
         path: PathBuf,
@@ -50,6 +50,9 @@ pub(super) enum Request {
         name: String,
         /// How long to keep retrying, in milliseconds.
         patience_ms: u64,
+        /// If set, an outage is not waited for, and the controllers must answer within this many milliseconds.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        answer_timeout_ms: Option<u64>,
         /// Report a file as absent even if an unreachable agent may have it.
         #[serde(default)]
         accept_loss: bool,

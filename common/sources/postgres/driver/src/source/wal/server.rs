@@ -311,6 +311,7 @@ impl Service {
                 source,
                 name,
                 patience_ms,
+                answer_timeout_ms,
                 accept_loss,
             } => {
                 let requested_timeout = Duration::from_millis(patience_ms);
@@ -318,6 +319,7 @@ impl Service {
                     name: &name,
                     caller,
                     timeout: requested_timeout.min(FETCH_TIMEOUT_MAX),
+                    answer_timeout: answer_timeout_ms.map(Duration::from_millis),
                     accept_loss,
                     tmpfiles,
                 };
@@ -328,7 +330,11 @@ impl Service {
                         Ok((Response::Unfinished { len, filled }, Some(file)))
                     }
                     // The client is willing to wait longer. Closing the connection without a response makes it retry.
-                    Err(error) if error.kind().is_transient() && requested_timeout > FETCH_TIMEOUT_MAX => {
+                    Err(error)
+                        if error.kind().is_transient()
+                            && requested_timeout > FETCH_TIMEOUT_MAX
+                            && answer_timeout_ms.is_none() =>
+                    {
                         Err(error)
                     }
                     Err(error) => Ok((failure_response(&source, &error), None)),
@@ -400,8 +406,12 @@ impl Service {
             Ok(None) => None,
             Err(error) => Some(error),
         };
+        let fetched = match request.answer_timeout {
+            Some(timeout) => self.fetcher.fetch_urgently(&source, request, timeout).await?,
+            None => self.fetcher.fetch(&source, request).await?,
+        };
         // A file that could not be read from the spool must not be reported as absent.
-        match (self.fetcher.fetch(&source, request).await?, spool_error) {
+        match (fetched, spool_error) {
             (FetchOutcome::Absent, Some(spool_error)) => Err(spool_error),
             (found, _) => Ok(found),
         }

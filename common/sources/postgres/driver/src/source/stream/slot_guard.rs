@@ -1,0 +1,46 @@
+//! Keeps the slot bounded if `max_slot_wal_keep_size` is removed, or is missing on the server after a failover.
+
+use super::{
+    concerns::{alter_system, finding, is_filling_disk},
+    slot::ServerView,
+};
+use crate::source::Finding;
+use holdfast_net::durable;
+use std::path::Path;
+
+/// The file in the follower's directory that holds the server's last limit, in bytes.
+const LIMIT_FILE: &str = "slot-limit";
+const LIMIT_FILE_MAX: usize = 32;
+const SETTING: &str = "max_slot_wal_keep_size";
+
+/// Saves the server's limit in `dir`. If the server no longer has one, adds a warning.
+pub(super) fn track_limit(dir: &Path, view: &ServerView, warnings: &mut Vec<Finding>) {
+    match (view.slot_limit, last_limit(dir)) {
+        (Some(limit), last) if last != Some(limit) => {
+            let text = limit.to_string();
+            if let Err(error) = durable::write(&dir.join(LIMIT_FILE), text.as_bytes(), durable::PRIVATE_FILE) {
+                tracing::warn!(%error, "cannot save the slot limit");
+            }
+        }
+        (None, Some(last)) if warnings.iter().all(|warning| warning.what != SETTING) => warnings.push(finding(
+            SETTING,
+            "it is no longer set: if the agent stops, the slot retains WAL until the disk is full and the server stops",
+            format!(
+                "set it again, in the cluster manager if there is one, or with:\n{}",
+                alter_system(SETTING, &format!("{}MB", last >> 20))
+            ),
+        )),
+        _ => {}
+    }
+}
+
+/// Whether the slot endangers the server. If the agent cannot see the free space, the server's last limit applies.
+pub(super) fn is_excessive(dir: &Path, view: &ServerView) -> bool {
+    is_filling_disk(view)
+        || (view.is_unbounded && last_limit(dir).is_some_and(|limit| view.retained_bytes > limit))
+}
+
+fn last_limit(dir: &Path) -> Option<u64> {
+    let bytes = durable::read(&dir.join(LIMIT_FILE), LIMIT_FILE_MAX).ok()?;
+    str::from_utf8(&bytes).ok()?.parse().ok()
+}

@@ -1,0 +1,94 @@
+//! Determines from a data directory why `wal push` or `wal fetch` was called, and thus how long it may wait.
+
+use super::cluster_files::{CONTROL_PATH, read_control_file, read_postmaster};
+use holdfast_postgres::{DbState, SettingsFile};
+use std::{
+    fs::{self, File},
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+const TARGET_SETTINGS: [&str; 5] = [
+    "recovery_target",
+    "recovery_target_lsn",
+    "recovery_target_name",
+    "recovery_target_time",
+    "recovery_target_xid",
+];
+
+/// Why a file is fetched.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// A standby, which retries automatically and may have to start or be promoted at any time.
+    Standby,
+    /// A recovery, which would end early or follow the wrong timeline if it took a failure for a missing file.
+    Recovery,
+    /// `pg_rewind`, which fails without the file.
+    Rewind,
+}
+
+/// The server that a WAL command runs for.
+pub(super) struct LocalServer {
+    pub data_dir: PathBuf,
+}
+
+impl LocalServer {
+    /// Finds the server whose `pg_wal` contains `path`. Patroni and `pg_rewind` run the commands in other directories.
+    pub fn of(path: &Path) -> Option<Self> {
+        let path = std::path::absolute(path).ok()?;
+        let wal_dir = path.parent().filter(|dir| dir.ends_with("pg_wal"))?;
+        let data_dir = wal_dir.parent()?.canonicalize().ok()?;
+        Some(Self { data_dir }).filter(|server| server.has(CONTROL_PATH))
+    }
+
+    /// Why a file is fetched to `path`; `None` if the data directory does not show it.
+    pub fn purpose(&self, path: &Path) -> Option<Purpose> {
+        let is_history = path.ends_with("RECOVERYHISTORY");
+        if !is_history && !path.ends_with("RECOVERYXLOG") {
+            return self.is_stopped().then_some(Purpose::Rewind);
+        }
+        match (self.has("standby.signal"), self.has("recovery.signal")) {
+            (true, _) if !self.has_target() => Some(Purpose::Standby),
+            (true, _) | (_, true) => Some(Purpose::Recovery),
+            // A promotion removes the signal files, and then requests a history file that it already has.
+            (false, false) => is_history.then_some(Purpose::Standby),
+        }
+    }
+
+    pub fn is_stopped(&self) -> bool {
+        !self.has("postmaster.pid")
+    }
+
+    /// How long ago the server finished its shutdown checkpoint, if it is still waiting to exit.
+    pub fn shutdown_delay(&self) -> Option<Duration> {
+        let dir = File::open(&self.data_dir).ok()?.into();
+        read_postmaster(&dir).filter(|postmaster| postmaster.is_stopping && postmaster.is_alive())?;
+        let state = read_control_file(&dir, &self.data_dir).ok()?.state;
+        matches!(state, DbState::ShutDown | DbState::ShutDownInRecovery)
+            .then(|| file_age(&self.data_dir.join(CONTROL_PATH)).unwrap_or_default())
+    }
+
+    /// Whether the main configuration files in the data directory set a recovery target.
+    fn has_target(&self) -> bool {
+        let files = ["postgresql.auto.conf", "postgresql.conf"]
+            .map(|name| SettingsFile::parse(&fs::read(self.data_dir.join(name)).ok()?).ok());
+        let value_of = |name| files.iter().flatten().find_map(|file| file.get(name));
+        TARGET_SETTINGS
+            .into_iter()
+            .filter_map(value_of)
+            .any(|value| !value.is_empty())
+    }
+
+    fn has(&self, name: &str) -> bool {
+        self.data_dir.join(name).exists()
+    }
+}
+
+/// The time since a file was modified.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "file timestamps come from the kernel's clock"
+)]
+pub(super) fn file_age(path: &Path) -> Option<Duration> {
+    fs::metadata(path).ok()?.modified().ok()?.elapsed().ok()
+}
