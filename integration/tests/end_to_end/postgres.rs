@@ -15,6 +15,7 @@ mod layouts;
 mod logins;
 mod members;
 mod newest_state;
+mod other_node;
 mod pitfalls;
 mod point_in_time;
 mod recovery_time;

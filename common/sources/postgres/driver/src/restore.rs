@@ -28,6 +28,7 @@ mod job_spec;
 mod locked_data_dir;
 mod manifest;
 mod marker;
+mod node_settings;
 mod plan;
 mod saved_config;
 mod server;

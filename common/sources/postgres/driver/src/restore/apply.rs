@@ -17,6 +17,7 @@ use super::{
     instant::{self, Deferral},
     locked_data_dir::{self, CONTROL_ASIDE, LockedDataDir},
     marker::{self, Phase},
+    node_settings::{self, NodeSettings},
     plan::{self, Plan, confine, inspect, moved_parts, owner, tablespace_map, user_files},
     settings::ConfigWriter,
     wal::{
@@ -273,6 +274,7 @@ impl ClusterRestore<'_> {
                 backup,
                 role: self.request.role,
                 owner,
+                node: NodeSettings::saved(&plan.dir, owner).unwrap_or_default(),
                 notes: &mut self.notes,
             };
             settings.write(saved_config.as_ref(), recovery, limits)?;
@@ -352,6 +354,7 @@ impl ClusterRestore<'_> {
         old_wal: Option<&mut OldWal>,
     ) -> Result<Option<PathBuf>> {
         locked_dir.disable(self.plan)?;
+        NodeSettings::read(&self.plan.dir, self.owner).save(locked_dir.dir(), self.owner)?;
         let data_dir = (locked_dir.dir(), self.plan.dir.as_path());
         let notes = user_files::set_aside(opener, self.snapshot, data_dir, self.owner)?;
         self.notes.extend(notes);
@@ -464,6 +467,7 @@ impl ClusterRestore<'_> {
         let components = |names: &[&[u8]]| names.iter().map(|name| name.to_vec()).collect::<Vec<_>>();
         options.except.extend([
             components(&[marker::NAME.as_bytes()]),
+            components(&[node_settings::FILE.as_bytes()]),
             components(&[holdfast_postgres::LOST_AND_FOUND]),
             // `pg_wal` is created and filled separately.
             components(&[b"pg_wal"]),

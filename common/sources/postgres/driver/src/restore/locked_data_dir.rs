@@ -6,6 +6,7 @@ use super::{
     files::{self, Owner, failed, make_dir},
     instant,
     marker::{self, Marker, Phase},
+    node_settings,
     plan::{Plan, StartMode, inspect},
 };
 use holdfast_fs::{open_below, open_dir};
@@ -247,6 +248,7 @@ impl LockedDataDir {
         }
         let global = open_dir(&self.dir, b"global").map_err(failed("enter", b"global"))?;
         files::write(global.as_fd(), control.0.as_bytes(), control.1, owner)?;
+        files::remove(self.dir(), node_settings::FILE.as_bytes())?;
         files::remove(global.as_fd(), CONTROL_ASIDE.as_bytes())
     }
 }

@@ -3,9 +3,12 @@
 //! The *saved* configuration is the copy of the original server's configuration files in the backup. In names, `main`
 //! is `postgresql.conf` and `auto` is `postgresql.auto.conf`.
 
+mod node;
+
 use super::{
     Backup, Note, Plan, SavedConfig, StartMode,
     files::{self, Owner},
+    node_settings::{NodeSettings, Values},
     plan::owner_view::OwnerView,
     saved_config::{FILE_SETTINGS, LOCATION_SETTINGS, MAIN_CONF},
 };
@@ -15,6 +18,7 @@ use holdfast_postgres::{
     ServerRole, SettingsFile, StandbyLimits, adjust_settings_for,
 };
 use holdfast_restore_core::{Result, error::postgres::PostgresError};
+use node::Configuration;
 use rustix::fs::{self, AtFlags};
 use std::{os::fd::BorrowedFd, path::Path};
 
@@ -30,6 +34,8 @@ pub(super) struct ConfigWriter<'s> {
     pub(super) backup: &'s Backup,
     pub(super) role: ServerRole,
     pub(super) owner: Owner,
+    /// The settings of the server that is replaced.
+    pub(super) node: NodeSettings,
     pub(super) notes: &'s mut Vec<Note>,
 }
 
@@ -53,17 +59,48 @@ impl ConfigWriter<'_> {
             Some(saved) => self.install(saved, &mut auto)?,
             None => {}
         }
-        let main = self.read_main_conf()?;
-        let adjustments =
-            adjust_settings_for(self.role, &self.location()?, &mut auto, &main, recovery, limits)
-                .map_err(invalid_settings)?;
-        self.note_isolation(&adjustments.isolation);
-        if self.role != ServerRole::Copy
-            && recovery.is_none_or(|recovery| recovery.mode != RecoveryMode::Standby)
-        {
-            self.note_production(adjustments.stops_archiving);
+        let mut config = Configuration {
+            auto,
+            main: self.read_main_conf()?,
+            main_changes: Values::new(),
+        };
+        let is_primary = recovery.is_none_or(|recovery| recovery.mode != RecoveryMode::Standby);
+        self.use_own_files(&mut config)?;
+        self.keep_node_settings(&mut config)?;
+        // A recovery plan, whose server holds its subscriptions, must not succeed with a server that no client reaches.
+        if is_primary && !self.role.holds_subscriptions() {
+            self.add_local_addresses(&mut config)?;
         }
-        for limit in adjustments.raised {
+        let (location, before) = (self.location()?, config.auto.clone());
+        let adjustments = adjust_settings_for(
+            self.role,
+            &location,
+            &mut config.auto,
+            &config.main,
+            recovery,
+            limits,
+        )
+        .map_err(invalid_settings)?;
+        self.note_isolation(&adjustments.isolation);
+        if self.role != ServerRole::Copy && is_primary {
+            if config.is_of_patroni() {
+                config.leave_overrides_to_patroni(&before)?;
+                self.note(
+                    "Patroni manages this cluster; its settings for archiving and synchronous replication apply once it \
+                     starts the server",
+                    "finish the recovery first, as --start does, because Patroni would ignore the target; then stop the \
+                     server, and start Patroni",
+                );
+            }
+            self.note_production(adjustments.stops_archiving && config.auto.get("archive_mode").is_some());
+        }
+        self.write_main_changes(&config)?;
+        let auto = config.auto;
+        for limit in adjustments
+            .raised
+            .iter()
+            .filter(|limit| auto.get(limit.setting).is_some())
+        {
             self.note(
                 format!(
                     "{} is raised from {} to {} in postgresql.auto.conf to match the original server",
@@ -75,7 +112,7 @@ impl ConfigWriter<'_> {
                 ),
             );
         }
-        if adjustments.is_asynchronous {
+        if adjustments.is_asynchronous && auto.get("synchronous_standby_names").is_some() {
             self.note(
                 "synchronous_standby_names is cleared in postgresql.auto.conf: without a standby, commits would \
                  block",
@@ -221,6 +258,8 @@ impl ConfigWriter<'_> {
         {
             return Ok(());
         }
+        // The host's file has the node's settings. Any file that was in the data directory was unused.
+        self.node.main.clear();
         file.set("include", &main.to_string_lossy())
             .map_err(invalid_settings)?;
         self.note(

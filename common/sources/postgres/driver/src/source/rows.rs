@@ -22,9 +22,13 @@ pub const IS_COUNTED: &str = "datallowconn AND NOT datistemplate AND datconnlimi
 ///
 /// Neither source of the estimate is reliable: the statistics counters are reset by a crash and absent on a standby,
 /// and `reltuples` changes only with `VACUUM` and `ANALYZE`. The larger value is used, unless the counters show that at
-/// least 90% of a table's rows were deleted.
+/// least 90% of a table's rows were deleted. If the table has not been vacuumed or analysed since the counters were reset,
+/// `reltuples` predates them, so the inserted rows are set against the deleted ones.
 const ROWS: &str = "SELECT coalesce(sum(CASE \
-        WHEN least(pg_stat_get_tuples_deleted(oid), pg_stat_get_dead_tuples(oid)) >= greatest(reltuples * 0.9, 1) \
+        WHEN least(pg_stat_get_tuples_deleted(oid) - CASE pg_stat_get_vacuum_count(oid) + pg_stat_get_autovacuum_count(oid) \
+            + pg_stat_get_analyze_count(oid) + pg_stat_get_autoanalyze_count(oid) \
+            WHEN 0 THEN pg_stat_get_tuples_inserted(oid) ELSE 0 END, \
+            pg_stat_get_dead_tuples(oid)) >= greatest(reltuples * 0.9, 1) \
         THEN pg_stat_get_live_tuples(oid) \
         ELSE greatest(pg_stat_get_live_tuples(oid), reltuples::int8) END), 0)::int8, \
         coalesce(sum(pg_stat_get_tuples_deleted(oid)), 0)::int8 \

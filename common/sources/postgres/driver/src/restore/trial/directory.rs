@@ -3,6 +3,7 @@
 use crate::restore::{
     Backup, DATA, Plan, Request, SavedConfig, StartMode,
     files::{self, Owner, failed},
+    node_settings::NodeSettings,
     plan::owner_view::OwnerView,
     settings::ConfigWriter,
 };
@@ -82,6 +83,7 @@ impl TrialDir {
             backup,
             role: request.role,
             owner,
+            node: NodeSettings::read(&request.dir, owner),
             notes: &mut Vec::new(),
         };
         let recovery = request.recover_to.as_ref().map(|recover_to| &recover_to.recovery);

@@ -276,7 +276,7 @@ pub(crate) fn find(
     let mut diverged: BTreeSet<Segment> = left_aside.intersection(&old_segments.diverged).copied().collect();
     diverged.extend(old_segments.overwritten.iter().copied());
     diverged.retain(|segment| segment.timeline() >= plan.timeline);
-    Ok(RecoveryPath {
+    let mut path = RecoveryPath {
         recovery: Recovery {
             timeline: timeline_setting(&plan, manifest.timeline, &recovery, timeline),
             ..recovery
@@ -311,7 +311,34 @@ pub(crate) fn find(
         left_aside: SegmentSet(left_aside),
         cut_off: SegmentSet(cut_off),
         diverged: SegmentSet(diverged),
-    })
+    };
+    let has_later_wal = streamed::known_end(&plan, &available).is_none_or(|end| end > manifest.stop_lsn);
+    let stops_at_backup_end = path.recovery.target == RecoveryTarget::Lsn(manifest.stop_lsn)
+        && matches!(target, RecoveryTarget::Time(_));
+    if backup.is_of_standby && (*target == RecoveryTarget::Immediate || stops_at_backup_end && !has_later_wal)
+    {
+        end_without_target(&mut path, backup);
+    }
+    Ok(path)
+}
+
+/// Makes a recovery to the end of a standby's backup stop there because its WAL ends. A server recognises that target
+/// only at the following record, which an idle standby has not received.
+fn end_without_target(path: &mut RecoveryPath, backup: &Backup) {
+    let (recovery, manifest) = (&mut path.recovery, &backup.manifest);
+    let may_get_more_wal = recovery.mode == RecoveryMode::Standby || recovery.restore_command != NO_ARCHIVE;
+    if may_get_more_wal || recovery.action != TargetAction::Promote {
+        return;
+    }
+    let (size, end) = (manifest.wal_segment_size, manifest.stop_lsn);
+    if recovery.target == RecoveryTarget::Immediate && size.offset_at(end) > 0 {
+        let segment = size.segment_at(manifest.timeline, end);
+        path.partial_segment = Some(LastPart {
+            segment,
+            until: Some(end),
+        });
+    }
+    (recovery.target, recovery.inclusive) = (RecoveryTarget::Latest, true);
 }
 
 /// The note for a time target that no later transaction follows.

@@ -95,7 +95,7 @@ pub(super) fn refuse_damaged_tail(recover_to: &RecoverTo) -> Result<(), Postgres
 }
 
 /// The known end of the WAL on the recovery path.
-fn known_end(plan: &WalPlan, available: &AvailableWal) -> Option<Lsn> {
+pub(super) fn known_end(plan: &WalPlan, available: &AvailableWal) -> Option<Lsn> {
     match plan.part {
         Some(LastPart { segment, until: None }) if !available.has(segment) => {
             available.partials.get(&segment).copied()
