@@ -232,7 +232,7 @@ impl StandbyConfig {
         if keys.contains(&"password") || keys.contains(&"sslpassword") {
             return Err("`primary` contains a password: use passfile=FILE instead".into());
         }
-        if is_remote(&self.local().settings()?) {
+        if is_remote(&self.local().settings()?) || self.local().has_several_hosts() {
             return Err(
                 "`connection` points to another host; specify the standby's socket directory or localhost"
                     .into(),

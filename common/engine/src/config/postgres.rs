@@ -34,7 +34,8 @@ const PASSWORD_MAX: usize = 4096;
 #[serde(deny_unknown_fields)]
 pub struct ClusterConfig {
     /// A libpq connection string, for example `host=/var/run/postgresql port=5433 user=holdfast`. The host defaults to
-    /// the standard socket directory, and the user and database default to `postgres`.
+    /// the standard socket directory, and the user and database default to `postgres`. Of several hosts, the primary is
+    /// used.
     #[serde(default)]
     pub connection: String,
     /// A file that contains only the role's password, optionally followed by a line ending.
@@ -67,11 +68,39 @@ pub struct ClusterConfig {
 const SPOOL_SIZE_RANGE: std::ops::RangeInclusive<u64> = 32 << 20..=4 << 40;
 
 impl ClusterConfig {
-    /// Parses the connection settings and fills in the defaults. The password is not included.
+    /// A section for each host in `connection`.
+    ///
+    /// # Errors
+    /// As [`Self::settings`].
+    pub fn hosts(&self) -> std::result::Result<Vec<Self>, String> {
+        let connections = holdfast_dump::hosts::split(&self.connection).map_err(|error| error.to_string())?;
+        Ok(Vec::from_iter(connections.into_iter().map(|connection| Self {
+            connection,
+            ..self.clone()
+        })))
+    }
+
+    /// Whether `connection` lists several hosts.
+    #[must_use]
+    pub fn has_several_hosts(&self) -> bool {
+        self.hosts().is_ok_and(|hosts| hosts.len() > 1)
+    }
+
+    /// Parses the connection settings and fills in the defaults. The password is not included. Of several hosts, all
+    /// are validated, and the first is returned.
     ///
     /// # Errors
     /// A description of the problem that does not repeat any value.
     pub fn settings(&self) -> std::result::Result<tokio_postgres::Config, String> {
+        let all: Vec<_> = self
+            .hosts()?
+            .iter()
+            .map(Self::single_settings)
+            .collect::<std::result::Result<_, _>>()?;
+        Ok(all.into_iter().next().unwrap_or_default())
+    }
+
+    fn single_settings(&self) -> std::result::Result<tokio_postgres::Config, String> {
         // The driver does not know `verify-full`. The agent verifies the server whenever it uses TLS.
         let connection = self.connection.replace("sslmode=verify-full", "sslmode=require");
         let mut settings: tokio_postgres::Config = connection.parse().map_err(|error| {
@@ -83,7 +112,7 @@ impl ClusterConfig {
             return Err("`connection` contains a password: store it in a file and set password_file".into());
         }
         if settings.get_hosts().len() > 1 || settings.get_hostaddrs().len() > 1 {
-            return Err("`connection` lists several hosts: a section describes one server".into());
+            return Err("`connection` repeats host or hostaddr: separate several hosts with commas".into());
         }
         if settings.get_hosts().is_empty() && settings.get_hostaddrs().is_empty() {
             settings.host_path(DEFAULT_SOCKET_DIR);
@@ -156,7 +185,7 @@ impl ClusterConfig {
     /// `Invalid` for invalid settings or for another host, or the error from reading the file.
     pub fn settings_with_password(&self) -> Result<tokio_postgres::Config> {
         let login = self.login()?;
-        if is_remote(&login) {
+        if is_remote(&login) || self.has_several_hosts() {
             return Err(AgentError::Invalid("`connection` points to another host".into()));
         }
         Ok(login)
@@ -195,6 +224,10 @@ impl ClusterConfig {
         let mut settings = self.server_settings()?;
         if uses_replication(spec)? {
             settings.files = ServerFiles::Inaccessible;
+        } else if self.has_several_hosts() {
+            return Err(AgentError::invalid(
+                "`connection` in agent.toml lists several hosts, which needs `method: replication` in the source",
+            ));
         }
         Ok(settings)
     }
@@ -396,7 +429,8 @@ mod tests {
         assert!(!uses_tls("host=db.example sslmode=disable"));
         assert!(uses_tls("host=localhost sslmode=verify-full"));
         assert!(!uses_tls("host=/tmp sslmode=require"));
-        assert!(settings("host=/a,/b").unwrap_err().contains("several hosts"));
+        assert_eq!(settings("host=/a,/b").unwrap().get_hosts().len(), 1);
+        assert!(settings("host=/a host=/b").unwrap_err().contains("several hosts"));
     }
 
     #[test]

@@ -1,6 +1,11 @@
 //! Runs the PostgreSQL client programs against one database of a server.
 
-use crate::{DumpError, Result, Server, process::Process, provider::Provider};
+use crate::{
+    DumpError, Result, Server,
+    hosts::{self, Answer, HostState, STATE_TIMEOUT},
+    process::Process,
+    provider::Provider,
+};
 use serde::de::DeserializeOwned;
 use std::{
     ops::RangeInclusive,
@@ -60,11 +65,50 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects with the first `psql` in the server's `bin_dir`, or else in `bin_dirs`.
+    /// Connects with the first `psql` in the server's `bin_dir`, or else in `bin_dirs`. Of several hosts, the client
+    /// uses only the one that is the primary now.
     ///
     /// # Errors
     /// If the programs are missing, or the server is unreachable, too old or behind a connection pooler.
     pub fn connect(server: &Server, bin_dirs: &[PathBuf], cancel: Arc<AtomicBool>) -> Result<Self> {
+        let servers = server.hosts();
+        let ask = |server: &Server| Answer {
+            host: server.name(),
+            state: Self::host_state(server, bin_dirs, ""),
+        };
+        let index = match servers.len() {
+            1 => 0,
+            _ => hosts::choose(&Vec::from_iter(servers.iter().map(ask)), None)?.0,
+        };
+        let mut client = Self::unconnected(&servers[index], bin_dirs, cancel)?;
+        client.major = client.probe()?;
+        if client.major < OLDEST_MAJOR {
+            let message = format!(
+                "PostgreSQL {} is not supported; the oldest supported version is {OLDEST_MAJOR}",
+                client.major
+            );
+            return Err(DumpError::unsupported(message));
+        }
+        Ok(client)
+    }
+
+    /// Queries the state of a single host, and whether it has `slot`.
+    ///
+    /// # Errors
+    /// If the programs are missing, or the server does not answer in time.
+    pub fn host_state(server: &Server, bin_dirs: &[PathBuf], slot: &str) -> Result<HostState> {
+        let client = Self::unconnected(server, bin_dirs, Arc::default())?;
+        // The host may be a pooler, so the setting must end with the transaction.
+        let script = format!(
+            "BEGIN; SET LOCAL search_path = pg_catalog; {}; COMMIT;",
+            HostState::query(slot)
+        );
+        let output = client.psql()?.output(script.as_bytes(), Some(STATE_TIMEOUT))?;
+        serde_json::from_slice(&output)
+            .map_err(|_| DumpError::unsupported("the server's answer is not understood"))
+    }
+
+    fn unconnected(server: &Server, bin_dirs: &[PathBuf], cancel: Arc<AtomicBool>) -> Result<Self> {
         let mut candidates = server
             .config
             .bin_dir
@@ -75,7 +119,7 @@ impl Client {
                 .iter()
                 .all(|name| dir.join(name).is_file())
         });
-        let mut client = Self {
+        Ok(Self {
             major: 0,
             database: server.database.as_deref().unwrap_or(DEFAULT_DATABASE).into(),
             server: server.clone(),
@@ -86,16 +130,7 @@ impl Client {
                 )
             })?,
             candidate_bin_dirs: candidates,
-        };
-        client.major = client.probe()?;
-        if client.major < OLDEST_MAJOR {
-            let message = format!(
-                "PostgreSQL {} is not supported; the oldest supported version is {OLDEST_MAJOR}",
-                client.major
-            );
-            return Err(DumpError::unsupported(message));
-        }
-        Ok(client)
+        })
     }
 
     /// Returns the server's major version, and fails behind a connection pooler. It changes no setting, because a

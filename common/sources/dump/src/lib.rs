@@ -11,6 +11,7 @@ mod client;
 mod compat;
 pub mod database;
 mod error;
+pub mod hosts;
 pub mod manifest;
 mod process;
 pub mod provider;

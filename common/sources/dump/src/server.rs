@@ -1,6 +1,6 @@
 //! A server's address and credentials: a `[postgres_dump.NAME]` section of `agent.toml`, or `--into`.
 
-use crate::{DumpError, Result};
+use crate::{DumpError, Result, hosts};
 use holdfast_core::HasKind as _;
 use serde::Deserialize;
 use std::{
@@ -26,7 +26,8 @@ const SYSTEM_CA_FILES: [&str; 3] = [
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ServerConfig {
-    /// A libpq connection string or URL with `host`, `hostaddr`, `port`, `user`, `dbname` and `sslmode`.
+    /// A libpq connection string or URL with `host`, `hostaddr`, `port`, `user`, `dbname` and `sslmode`. Of several
+    /// hosts, the primary is used.
     pub connection: String,
     /// A file that contains the password.
     pub password_file: Option<PathBuf>,
@@ -70,6 +71,8 @@ pub struct Server {
     hostaddr: Option<IpAddr>,
     port: u16,
     tls: Tls,
+    /// The hosts of a list. The other fields then describe the first.
+    listed: Vec<Self>,
 }
 
 impl Server {
@@ -78,6 +81,45 @@ impl Server {
     /// # Errors
     /// `Invalid`. The message does not repeat the connection string, which may contain a password.
     pub fn new(config: &ServerConfig) -> Result<Self> {
+        let connections = hosts::split(&config.connection)?.into_iter();
+        let servers = connections.map(|connection| {
+            Self::single(&ServerConfig {
+                connection,
+                ..config.clone()
+            })
+        });
+        let mut listed = servers.collect::<Result<Vec<_>>>()?;
+        if listed.len() == 1 {
+            return Ok(listed.remove(0));
+        }
+        let first = listed[0].clone();
+        Ok(Self {
+            config: config.clone(),
+            listed,
+            ..first
+        })
+    }
+
+    /// A server for each host of the connection.
+    #[must_use]
+    pub fn hosts(&self) -> Vec<Self> {
+        if self.listed.is_empty() {
+            return vec![self.clone()];
+        }
+        Vec::from_iter(self.listed.iter().map(|host| Self {
+            user: self.user.clone(),
+            database: self.database.clone(),
+            ..host.clone()
+        }))
+    }
+
+    /// The host and the port, for messages.
+    #[must_use]
+    pub fn name(&self) -> String {
+        format!("{}, port {}", self.host, self.port)
+    }
+
+    fn single(config: &ServerConfig) -> Result<Self> {
         // The parser knows neither `verify-full` nor `verify-ca`.
         let parse = |verify_ca_as: &str| {
             let text = config
@@ -89,7 +131,7 @@ impl Server {
         };
         let parsed = parse("sslmode=require").filter(is_supported).ok_or_else(|| {
             DumpError::invalid(
-                "the connection must be postgresql://USER@HOST:PORT/DATABASE or a libpq string with one host, \
+                "the connection must be postgresql://USER@HOST:PORT/DATABASE or a libpq string with host, \
                  hostaddr, port, user, dbname and sslmode (verify-full, verify-ca or disable); use a password file for the password",
             )
         })?;
@@ -146,6 +188,7 @@ impl Server {
             config: config.clone(),
             options: String::new(),
             is_scratch: false,
+            listed: Vec::new(),
             host,
             hostaddr,
             port: parsed.get_ports().first().copied().unwrap_or(DEFAULT_PORT),
@@ -217,6 +260,7 @@ impl Server {
             config: ServerConfig::default(),
             options: options.into(),
             is_scratch: true,
+            listed: Vec::new(),
             host: socket_dir.display().to_string(),
             hostaddr: None,
             port,
@@ -283,6 +327,13 @@ mod tests {
     }
 
     #[test]
+    fn each_listed_host_has_its_own_tls_rule() {
+        let hosts = parse("postgres://localhost,db.example:5433").unwrap().hosts();
+        assert_eq!([hosts[0].tls, hosts[1].tls], [Tls::Disabled, Tls::VerifyFull]);
+        assert_eq!(hosts[1].name(), "db.example, port 5433");
+    }
+
+    #[test]
     fn remote_connections_use_tls_unless_it_is_disabled() {
         for (connection, uses_tls) in [
             ("", false),
@@ -304,7 +355,8 @@ mod tests {
             "postgres://u:secret@h",
             "password=secret",
             "secret",
-            "host=secret,b",
+            "host=secret,b port=1,2,3",
+            "postgres://u:secret@a,b",
             "host=/secret sslmode=require",
             "host=/secret hostaddr=127.0.0.1",
             "host=secret sslmode=verify-ca",

@@ -10,7 +10,7 @@ use std::fs;
 /// Makes the server's files look like those that Patroni writes on a node with another address.
 fn configure_as_patroni(server: &Server) {
     let main = server.data().join("postgresql.conf");
-    fs::rename(&main, server.data().join("postgresql.base.conf")).unwrap();
+    fs::copy(&main, server.data().join("postgresql.base.conf")).unwrap();
     // The address is reserved for documentation.
     let text = format!(
         "# It will be overwritten by Patroni!\ninclude 'postgresql.base.conf'\nlisten_addresses = '192.0.2.1'\n\

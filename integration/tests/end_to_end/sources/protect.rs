@@ -2,6 +2,7 @@
 
 mod console;
 mod files;
+mod host_lists;
 mod postgres;
 mod reconcile;
 mod redis;

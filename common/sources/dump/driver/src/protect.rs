@@ -64,7 +64,7 @@ impl Service for ProtectArgs {
             return self.local.undo(host).await;
         }
         let address = match self.remote.url {
-            Some(_) => Some(self.remote.with_absolute_paths()?.address()?),
+            Some(_) => Some(self.remote.with_absolute_paths()?.addresses()?),
             None => None,
         };
         let matches = |record: &_| (address.as_ref()).is_none_or(|address| Saved::is_for(record, address));

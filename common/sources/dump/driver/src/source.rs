@@ -4,12 +4,14 @@
 
 mod bases;
 mod follower;
+mod host;
 mod prober;
 mod receiver;
 mod slot;
 mod store;
 
 pub use holdfast_driver_postgres::source::slot_name;
+pub(crate) use host::DumpHost;
 pub use slot::drop_slot;
 pub(crate) use slot::try_slot;
 
@@ -18,6 +20,7 @@ use async_trait::async_trait;
 use bases::Exporter;
 use follower::DumpFollower;
 use holdfast_core::{SnapshotId, SourceRef};
+use holdfast_driver_postgres::source::hosts::Hosts;
 use holdfast_dump::{
     Client, Server, ServerConfig, Settings,
     backup::Plan,
@@ -54,11 +57,21 @@ type Written = (Vec<String>, Vec<String>, Archives);
 pub(super) struct PostgresDump(pub Settings);
 
 impl PostgresDump {
-    fn backup(&self, context: &JobContext, source: &SourceRef) -> Result<Backup> {
+    fn hosts(&self, context: &JobContext, source: &SourceRef) -> Result<Hosts<DumpHost>> {
         context.state.membership.check_owns(source)?;
         let name = self.0.instance.as_ref().unwrap_or(&source.source);
         let server = Server::new(section(&context.config, name.as_str())?)?;
-        Ok(Backup {
+        let streamed = self.0.databases.first().filter(|_| self.0.continuous);
+        Ok(DumpHost::all(
+            &server,
+            streamed,
+            source,
+            Some(context.state.dir()),
+        ))
+    }
+
+    fn backup(&self, context: &JobContext, source: &SourceRef, server: Server) -> Backup {
+        Backup {
             exporter: self.0.continuous.then(|| Exporter {
                 runtime: tokio::runtime::Handle::current(),
                 state: Arc::clone(&context.state),
@@ -72,19 +85,27 @@ impl PostgresDump {
             settings: self.0.clone(),
             cancel: Arc::clone(&context.cancel),
             notes: Vec::new(),
-        })
+            rivals: Vec::new(),
+        }
     }
 }
 
 #[async_trait]
 impl SourceKind for PostgresDump {
     async fn prepare(&self, context: &JobContext, source: &SourceRef) -> Result<Box<dyn Capture>> {
-        Ok(Box::new(self.backup(context, source)?))
+        let hosts = self.hosts(context, source)?;
+        let mut backup = self.backup(context, source, hosts.primary().await?.server.clone());
+        backup.rivals = hosts.rivals();
+        Ok(Box::new(backup))
     }
 
     async fn check(&self, context: &JobContext, source: &SourceRef) -> Result<Vec<CheckFinding>> {
-        let backup = self.backup(context, source)?;
-        blocking(move || backup.check()).await
+        let hosts = self.hosts(context, source)?;
+        let (host, of_other_hosts) = hosts.check().await?;
+        let backup = self.backup(context, source, host.server.clone());
+        let mut found = blocking(move || backup.check()).await?;
+        found.extend(of_other_hosts.into_iter().map(CheckFinding::from));
+        Ok(found)
     }
 
     fn follower(&self) -> Option<Box<dyn Follower>> {
@@ -99,6 +120,8 @@ struct Backup {
     settings: Settings,
     cancel: Arc<AtomicBool>,
     notes: Vec<String>,
+    /// Notes on other primaries of the cluster.
+    rivals: Vec<String>,
     /// Set for a continuous source.
     exporter: Option<Exporter>,
     position: Option<StreamPosition>,
@@ -218,7 +241,7 @@ impl Capture for Backup {
     }
 
     fn notes(&self) -> Vec<String> {
-        self.notes.clone()
+        [&self.rivals[..], &self.notes].concat()
     }
 }
 

@@ -187,6 +187,24 @@ pub fn inspect_source(client: &Client, settings: &Settings, slot: &str) -> Resul
     Ok(readiness)
 }
 
+/// What would prevent or weaken a stream from the client's standby after its promotion.
+///
+/// # Errors
+/// If a query fails.
+pub fn after_promotion(client: &Client) -> Result<Vec<Advice>> {
+    let mut state: ServerState = client.query(&ServerState::query(""))?;
+    state.is_standby = false;
+    let mut found = state.obstacles(client.provider()?);
+    if !state.is_slot_bounded {
+        found.push(advice(
+            "max_slot_wal_keep_size",
+            "it is unlimited, so the slot would be temporary, and every disconnection would need a new dump",
+            "set it to about half of the server's free space",
+        ));
+    }
+    Ok(found)
+}
+
 fn inspect_with(client: &Client, settings: &Settings, slot: &str) -> Result<(Readiness, bool)> {
     let state: ServerState = client.query(&ServerState::query(slot))?;
     let schema = client.query::<Schema>(&Schema::query())?.select(settings);

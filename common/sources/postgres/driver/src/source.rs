@@ -9,6 +9,7 @@
 mod backup;
 mod check;
 mod connection;
+pub mod hosts;
 mod kind;
 mod local;
 mod login;

@@ -60,6 +60,13 @@ impl Login {
         Ok(Server::new(&self.config)?)
     }
 
+    /// The login for one of the listed hosts.
+    pub fn at(&self, connection: &str) -> Self {
+        let mut login = self.clone();
+        login.config.connection = connection.into();
+        login
+    }
+
     /// Connects as a dump does. Blocks.
     pub fn client(&self) -> Result<Client> {
         let client = Client::connect(&self.server()?, &bin_dirs(), Arc::default());

@@ -4,9 +4,9 @@ use super::{
     login::Login,
     saved::{Method, Remote, Scope, Source},
 };
-use crate::source::{TEMPORARY_PREFIXES, try_slot};
+use crate::source::{DumpHost, TEMPORARY_PREFIXES, try_slot};
 use holdfast_core::{ErrorKind, HasKind as _, SourceRef};
-use holdfast_driver_postgres::source::{max_replay, remote};
+use holdfast_driver_postgres::source::{hosts::Hosts, max_replay, remote};
 use holdfast_dump::{
     Client, Server, Settings, Tls,
     backup::{Plan, Problem},
@@ -25,6 +25,7 @@ use tokio::runtime::Handle;
 const STREAMS_MAX: usize = 16;
 /// The slots and WAL senders that remain free: one for the start of a dump, and one for other users.
 const SPARE_SLOTS: u32 = 2;
+const CHECK_LOGIN: &str = "check --url, and pass the role's password with --password-file";
 
 /// The method for a server.
 #[derive(Default)]
@@ -48,6 +49,49 @@ pub(super) async fn choose(
     physical: &SourceRef,
     earlier: &[Source],
 ) -> Result<Choice> {
+    let hosts = Hosts::physical(&login.cluster(), "async", physical, None)?;
+    let primary = match hosts.primary().await {
+        Ok(host) => login.at(&host.section.connection),
+        // libpq supports more certificates and login methods.
+        Err(error) => match DumpHost::all(&login.server()?, None, physical, None)
+            .primary()
+            .await
+        {
+            Ok(host) => login.at(&host.server.config().connection),
+            Err(other) => {
+                let error = if other.kind() == ErrorKind::Unsupported {
+                    error
+                } else {
+                    other
+                };
+                return Err(refusal(error.kind(), error.to_string(), CHECK_LOGIN));
+            }
+        },
+    };
+    let mut choice = choose_for_primary(remote, &primary, physical, earlier).await?;
+    let of_other_hosts = if choice.is_physical {
+        hosts.check().await?.1
+    } else {
+        DumpHost::all(&login.server()?, choice.streamed.first(), physical, None)
+            .check()
+            .await?
+            .1
+    };
+    for found in of_other_hosts {
+        let text = advice(&found.what, &found.why, &found.fix);
+        choice
+            .notes
+            .push(format!("Correct this before a failover:\n  {text}"));
+    }
+    Ok(choice)
+}
+
+async fn choose_for_primary(
+    remote: &Remote,
+    login: &Login,
+    physical: &SourceRef,
+    earlier: &[Source],
+) -> Result<Choice> {
     // Other sources remain until the first physical backup has succeeded, so an unfinished change can be abandoned.
     let was_physical = matches!(earlier, [only] if only.scope == Scope::Cluster);
     let may_be_physical = remote.method.is_none_or(|method| method == Method::Physical);
@@ -62,8 +106,7 @@ pub(super) async fn choose(
     if may_be_physical {
         obstacles = match physical_obstacles(remote, login, physical).await {
             Err(error) if was_physical || remote.method.is_some() => {
-                let next = "check --url, and pass the role's password with --password-file";
-                return Err(refusal(error.kind(), error.to_string(), next));
+                return Err(refusal(error.kind(), error.to_string(), CHECK_LOGIN));
             }
             found => found.unwrap_or_else(|error| vec![error.to_string()]),
         };

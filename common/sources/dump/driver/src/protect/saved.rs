@@ -20,8 +20,8 @@ const HASH_LEN: usize = 8;
 /// The options for a server that is reached through a URL.
 #[derive(Debug, Clone, Args, Serialize, Deserialize)]
 pub(super) struct Remote {
-    /// Protect the server at postgresql://ROLE@HOST:PORT, on another host or in a container. The password is prompted
-    /// for, or read from --password-file.
+    /// Protect the server at postgresql://ROLE@HOST:PORT, on another host or in a container. For a replicated
+    /// cluster, list every HOST:PORT, separated by commas. The password is prompted for, or read from --password-file.
     #[arg(long, conflicts_with_all = ["port", "data_dir", "slot_limit", "user"])]
     pub url: Option<String>,
     /// Use this method instead of the best one: physical, logical or dump.
@@ -111,15 +111,21 @@ impl Remote {
         }
     }
 
-    /// The host and the port, which identify a set-up. `hostaddr` takes precedence, because the certificates of several
+    /// The hosts and ports, which identify a set-up. `hostaddr` takes precedence, because the certificates of several
     /// servers may have the same name. Refuses a URL with a password, without repeating it.
-    pub fn address(&self) -> Result<(String, u16)> {
-        let server = Server::new(&self.config(None))?;
-        let (host, port) = server.host_and_port();
-        Ok((
-            server.hostaddr().map_or(host, |address| address.to_string()),
-            port,
-        ))
+    pub fn addresses(&self) -> Result<Vec<(String, u16)>> {
+        let address = |server: &Server| {
+            let (host, port) = server.host_and_port();
+            (
+                server.hostaddr().map_or(host, |address| address.to_string()),
+                port,
+            )
+        };
+        Ok(Server::new(&self.config(None))?
+            .hosts()
+            .iter()
+            .map(address)
+            .collect())
     }
 
     /// The keys of a source's section.
@@ -177,10 +183,11 @@ impl Saved {
         saved.map_err(|error| AgentError::Invalid(format!("the record of {}: {error}", record.name)))
     }
 
-    /// Whether a record is that of the server at `address`.
-    pub fn is_for(record: &Record, address: &(String, u16)) -> bool {
+    /// Whether a record is that of a server at one of `addresses`.
+    pub fn is_for(record: &Record, addresses: &[(String, u16)]) -> bool {
         let saved = Self::of(record).ok().flatten();
-        saved.is_some_and(|saved| saved.remote.address().is_ok_and(|own| own == *address))
+        let own = saved.and_then(|saved| saved.remote.addresses().ok());
+        own.iter().flatten().any(|own| addresses.contains(own))
     }
 
     pub fn store_in(&self, record: &mut Record) -> Result<()> {

@@ -33,8 +33,8 @@ pub(super) async fn plan<'a>(
     remote: Remote,
     given_password: Option<&Path>,
 ) -> Result<Plan<'a>> {
-    let (server, port) = remote.address()?;
-    let (mut record, saved) = find_record(host, &(server.clone(), port))?;
+    let addresses = remote.addresses()?;
+    let (mut record, saved) = find_record(host, &addresses)?;
     let password_file = host.file(&record.name, "password");
     let saved_password = Some(password_file.as_path()).filter(|file| file.exists());
     let may_ask = remote.tls_cert_file.is_none() && saved.as_ref().is_none_or(|saved| saved.has_password);
@@ -63,9 +63,13 @@ pub(super) async fn plan<'a>(
         (false, false) => "dumps and logical streams",
         (false, true) => "dumps alone",
     };
-    let mut plan = Plan::new(format!(
-        "Protect PostgreSQL at {server}, port {port}, with {method}:"
-    ));
+    let servers = Vec::from_iter(
+        addresses
+            .iter()
+            .map(|(server, port)| format!("{server}, port {port}")),
+    )
+    .join(" and ");
+    let mut plan = Plan::new(format!("Protect PostgreSQL at {servers}, with {method}:"));
     let coverage = Coverage::new(&wanted, &choice, &remote);
     explain(host, &mut plan, &record, &wanted, &choice);
     for note in coverage.check(host).await? {
@@ -157,14 +161,16 @@ pub(super) async fn plan<'a>(
     Ok(plan)
 }
 
-/// Returns the record of the server at `address`, which may be new, and what an earlier run has saved in it.
-fn find_record(host: &Host, address: &(String, u16)) -> Result<(Record, Option<Saved>)> {
-    let (server, port) = address;
+/// Returns the record of the servers at `addresses`, which may be new, and what an earlier run has saved in it.
+fn find_record(host: &Host, addresses: &[(String, u16)]) -> Result<(Record, Option<Saved>)> {
+    let (server, port) = &addresses[0];
     let suffix = match server.split_once('.') {
         Some((label, _)) if server.parse::<IpAddr>().is_err() => label.to_owned(),
         _ => port.to_string(),
     };
-    let record = selector::record(host, SUBCOMMAND, &suffix, |record| Saved::is_for(record, address))?;
+    let record = selector::record(host, SUBCOMMAND, &suffix, |record| {
+        Saved::is_for(record, addresses)
+    })?;
     // The names of the slots contain the agent's name.
     if (host.records.iter()).any(|old| old.name == record.name && old.agent != record.agent) {
         let undo = protect_command(SUBCOMMAND, record.name.as_str(), &host.options.config);

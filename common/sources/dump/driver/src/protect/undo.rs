@@ -4,11 +4,10 @@ use super::{
     login::Login,
     saved::{Saved, Scope},
 };
-use crate::source;
+use crate::source::{self, DumpHost};
 use holdfast_core::{ErrorKind, HasKind as _, SourceRef};
-use holdfast_driver_postgres::source as physical;
+use holdfast_driver_postgres::source::hosts::{Hosts, Records};
 use holdfast_engine::{
-    blocking::blocking,
     error::{AgentError, Result},
     setup::protect::{host::LocalHost, plan::Plan, record::Record, refusal, withdrawal},
 };
@@ -42,6 +41,9 @@ pub(super) async fn plan<'a>(
             agent: agent.clone(),
             source: own.name.clone(),
         };
+        if let Some(found) = Records::new(Some(&host.config.state_dir), &source).abandoned_slots() {
+            plan.note(format!("The {}: {}; {}", found.what, found.why, found.fix));
+        }
         // The password is saved before any slot is created, and removed after the last one is dropped.
         if password.is_some() || !saved.has_password {
             drop_slot(&mut plan, &login, &own.scope, source, &if_gone);
@@ -74,10 +76,13 @@ pub(super) fn drop_slot(plan: &mut Plan<'_>, login: &Login, scope: &Scope, sourc
             let mut backoff = Backoff::within(RELEASE_TIMEOUT);
             loop {
                 let result = if is_physical {
-                    physical::remote::drop_slot(&login.cluster(), &source).await
+                    Hosts::physical(&login.cluster(), "", &source, None)?
+                        .drop_slots()
+                        .await
                 } else {
-                    let (login, source) = (login.clone(), source.clone());
-                    blocking(move || Ok(source::drop_slot(&login.client()?, &source).map(drop)?)).await
+                    DumpHost::all(&login.server()?, None, &source, None)
+                        .drop_slots()
+                        .await
                 };
                 match result {
                     Err(error) if error.kind() == ErrorKind::Conflict && backoff.pause().await => {}

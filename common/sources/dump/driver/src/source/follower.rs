@@ -1,17 +1,17 @@
 //! Follows the logical stream of a continuous source: begins, resumes and ends its ranges.
 
 use super::{
+    DumpHost,
     bases::{Bases, Following},
     prober::{Prober, Probes, check_obstacles, test_value},
     receiver::{Receiver, encode},
     slot::{self, query},
 };
-use crate::restore::bin_dirs;
 use async_trait::async_trait;
 use holdfast_core::{JobId, StreamId, StreamPosition};
-use holdfast_driver_postgres::source::{LogicalConnection, slot_name};
+use holdfast_driver_postgres::source::{LogicalConnection, hosts::Hosts, slot_name};
 use holdfast_dump::{
-    Client, Server, Settings,
+    Server, Settings,
     changes::{
         range::{Cursor, End, Origin},
         readiness::ServerState,
@@ -20,7 +20,6 @@ use holdfast_dump::{
     },
 };
 use holdfast_engine::{
-    blocking::blocking,
     error::{AgentError, Result},
     follow::{FollowerContext, FollowerState, Gap},
     journal::{StreamWriter, WriterOptions, within},
@@ -44,9 +43,15 @@ const SWITCH_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) struct DumpFollower(pub Settings);
 
 impl DumpFollower {
-    fn server(&self, context: &FollowerContext) -> Result<Server> {
+    fn hosts(&self, context: &FollowerContext) -> Result<Hosts<DumpHost>> {
         let name = self.0.instance.as_ref().unwrap_or(&context.source.source);
-        Ok(Server::new(super::section(&context.config, name.as_str())?)?)
+        let server = Server::new(super::section(&context.config, name.as_str())?)?;
+        Ok(DumpHost::all(
+            &server,
+            None,
+            &context.source,
+            Some(context.state.dir()),
+        ))
     }
 
     async fn follow(&self, context: &FollowerContext) -> Result<()> {
@@ -55,7 +60,7 @@ impl DumpFollower {
                 "the source's settings name no database to stream; apply the source again",
             ));
         };
-        let server = self.server(context)?;
+        let hosts = self.hosts(context)?;
         let options = WriterOptions {
             take_over: true,
             ..WriterOptions::default()
@@ -78,7 +83,7 @@ impl DumpFollower {
         let mut run = Run {
             context,
             settings: &self.0,
-            server,
+            hosts: &hosts,
             database,
             writer: writer.clone(),
             bases,
@@ -104,17 +109,12 @@ impl Follower for DumpFollower {
 
     async fn clean_up(&self, context: &FollowerContext) -> Result<()> {
         let source = context.source.clone();
-        let Ok(server) = self.server(context) else {
+        let Ok(hosts) = self.hosts(context) else {
             let slot = slot_name(&source);
             tracing::warn!(%source, slot, "agent.toml no longer names the server; drop the replication slot if it still exists");
             return Ok(());
         };
-        blocking(move || {
-            let client = Client::connect(&server, &bin_dirs(), Arc::default())?;
-            slot::drop_slot(&client, &source)?;
-            Ok(())
-        })
-        .await
+        hosts.drop_slots().await
     }
 }
 
@@ -122,7 +122,7 @@ impl Follower for DumpFollower {
 struct Run<'r> {
     context: &'r FollowerContext,
     settings: &'r Settings,
-    server: Server,
+    hosts: &'r Hosts<DumpHost>,
     database: &'r str,
     writer: StreamWriter,
     bases: Arc<Bases>,
@@ -168,10 +168,19 @@ impl Run<'_> {
 
     /// Resumes the range or begins the next, and stores the stream until the range ends.
     async fn connect(&mut self) -> Result<End> {
-        self.await_next_range().await?;
-        let mut sql = LogicalConnection::connect(&self.server, self.database, false).await?;
+        let hosts = self.hosts;
+        let host = hosts.follow().await?;
+        tokio::select! {
+            result = self.connect_to(host) => result,
+            error = hosts.watch(host) => Err(error),
+        }
+    }
+
+    async fn connect_to(&mut self, host: &DumpHost) -> Result<End> {
+        self.await_next_range(host).await?;
+        let mut sql = LogicalConnection::connect(&host.server, self.database, false).await?;
         let mut sender = None;
-        let result = self.stream(&mut sql, &mut sender).await;
+        let result = self.stream(host, &mut sql, &mut sender).await;
         for connection in sender.iter_mut().chain([&mut sql]) {
             connection.close().await;
         }
@@ -179,7 +188,7 @@ impl Run<'_> {
     }
 
     /// If the range has ended, drops its slot and waits until the rate limit or a backup permits the next.
-    async fn await_next_range(&mut self) -> Result<()> {
+    async fn await_next_range(&mut self, host: &DumpHost) -> Result<()> {
         let Some((mut cursor, reason)) = self
             .cursor
             .as_ref()
@@ -189,7 +198,7 @@ impl Run<'_> {
         };
         if self.has_unstored_end {
             // The slot comes first, because the writer may block.
-            let mut sql = LogicalConnection::connect(&self.server, self.database, false).await?;
+            let mut sql = LogicalConnection::connect(&host.server, self.database, false).await?;
             let dropped = self.drop_slot(&mut sql).await;
             sql.close().await;
             dropped?;
@@ -215,6 +224,7 @@ impl Run<'_> {
 
     async fn stream(
         &mut self,
+        host: &DumpHost,
         sql: &mut LogicalConnection,
         sender: &mut Option<LogicalConnection>,
     ) -> Result<End> {
@@ -228,7 +238,11 @@ impl Run<'_> {
             return Ok(end);
         }
         check_obstacles(&state)?;
-        let sender = sender.insert(LogicalConnection::connect(&self.server, self.database, true).await?);
+        self.hosts.track_slot(host).await;
+        if !state.is_slot_bounded {
+            self.hosts.forget_slot();
+        }
+        let sender = sender.insert(LogicalConnection::connect(&host.server, self.database, true).await?);
         let server = slot::identify(sender).await?;
         if resumed.is_none() {
             self.drop_slot(sql).await?;
@@ -270,6 +284,7 @@ impl Run<'_> {
         let shutdown = sql.shutdown(self.database);
         let prober = Prober {
             context,
+            hosts: self.hosts,
             connection: sql,
             range: range.clone(),
             nonce: &nonce,

@@ -2,8 +2,8 @@
 //!
 //! It has its own connection and never waits for the journal, so the slot stays bounded while the journal is blocked.
 
-use super::slot::query;
-use holdfast_driver_postgres::source::{LogicalConnection, slot_name};
+use super::{DumpHost, slot::query};
+use holdfast_driver_postgres::source::{LogicalConnection, hosts::Hosts, slot_name};
 use holdfast_dump::changes::{
     range::{Cursor, End},
     readiness::{RETAINED_MAX, ServerState},
@@ -89,6 +89,7 @@ impl Probes {
 
 pub(super) struct Prober<'p> {
     pub context: &'p FollowerContext,
+    pub hosts: &'p Hosts<DumpHost>,
     pub connection: &'p mut LogicalConnection,
     /// The range, as it was when the connection began.
     pub range: Cursor,
@@ -139,6 +140,7 @@ impl Prober<'_> {
             self.context.report(|report| {
                 report.retained_bytes = state.slot.map_or(0, |slot| slot.retained_bytes);
                 (report.problems, report.warnings) = (Vec::from_iter(problem), Vec::from_iter(warning));
+                self.hosts.report(report);
             });
             let pause = started.elapsed().saturating_sub(settle_time) * PAUSE_PER_PROBE;
             let pause = pause.min(interval * 3).min(MARKER_INTERVAL.1).max(interval);

@@ -3,6 +3,7 @@
 
 use super::{
     backup::{self, configuration, increments::Planner, replication, standby},
+    hosts::{Hosts, PhysicalHost},
     stale_standby,
 };
 use crate::source::{
@@ -51,7 +52,8 @@ impl SourceKind for Postgres {
             "" => Options::default(),
             json => parse(json)?,
         };
-        let request = backup_request(context, source, &self.0)?;
+        let hosts = hosts_of(context, source, &self.0)?;
+        let request = backup_request(context, source, &self.0, hosts.primary().await?)?;
         let server = backup::identify_server(&request)
             .await
             .map_err(|error| explain_outage(context, source, error))?;
@@ -59,6 +61,7 @@ impl SourceKind for Postgres {
             .alone_at
             .iter()
             .map(|_| postgres::NOT_RECEIVING.into())
+            .chain(hosts.rivals())
             .collect();
         if request.settings.files.is_isolated() {
             notes.extend(configuration::unsaved_note(&request).await?);
@@ -76,7 +79,9 @@ impl SourceKind for Postgres {
 
     async fn check(&self, context: &JobContext, source: &SourceRef) -> Result<Vec<CheckFinding>> {
         let spec = &self.0;
-        let request = backup_request(context, source, spec)?;
+        let hosts = hosts_of(context, source, spec)?;
+        let (host, of_other_hosts) = hosts.check().await?;
+        let request = backup_request(context, source, spec, host)?;
         let (config, agent_name) = (&context.config, &context.state.membership.name);
         // Find the source name that `archive_command` must use, and the name of the section in `agent.toml`. For
         // another agent's source, both are the name of the local section.
@@ -105,6 +110,7 @@ impl SourceKind for Postgres {
         if request.settings.files.is_isolated() && !spec.streaming.is_empty() && spec.members.is_empty() {
             problems.extend(standby::streaming_finding(&request).await?);
         }
+        problems.extend(of_other_hosts);
         Ok(problems.into_iter().map(CheckFinding::from).collect())
     }
 
@@ -142,7 +148,7 @@ fn explain_outage(context: &JobContext, source: &SourceRef, mut error: AgentErro
     error
 }
 
-fn backup_request(context: &JobContext, source: &SourceRef, spec: &PostgresSpec) -> Result<BackupContext> {
+fn hosts_of(context: &JobContext, source: &SourceRef, spec: &PostgresSpec) -> Result<Hosts<PhysicalHost>> {
     let agent_name = &context.state.membership.name;
     let cluster =
         holdfast_engine::config::postgres::cluster_of(&context.config, agent_name, source, &spec.cluster)?;
@@ -156,8 +162,17 @@ fn backup_request(context: &JobContext, source: &SourceRef, spec: &PostgresSpec)
              in the source, or `data_directory` in agent.toml if the server is a container with a volume on this host"
         )));
     }
+    Hosts::physical(cluster, &spec.streaming, source, Some(context.state.dir()))
+}
+
+fn backup_request(
+    context: &JobContext,
+    source: &SourceRef,
+    spec: &PostgresSpec,
+    host: &PhysicalHost,
+) -> Result<BackupContext> {
     Ok(BackupContext {
-        settings,
+        settings: host.section.settings_for(spec)?,
         allow: context.config.allow.clone(),
         state_dir: context.state.dir().to_owned(),
         run: format!("{}_{}", hex::encode(context.job.as_bytes()), context.attempt),

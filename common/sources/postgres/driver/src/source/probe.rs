@@ -27,6 +27,13 @@ pub(crate) struct Probe {
 impl Probe {
     /// Probes the server of a section of `agent.toml`. Returns `None` if it does not respond or the query fails.
     pub async fn of(section: &ClusterConfig) -> Option<Self> {
+        let hosts = section.hosts().ok()?;
+        let probes = futures::future::join_all(hosts.iter().map(Self::of_host)).await;
+        // Of several hosts, a primary is preferred.
+        probes.into_iter().flatten().min_by_key(|probe| probe.is_standby)
+    }
+
+    async fn of_host(section: &ClusterConfig) -> Option<Self> {
         let result = tokio::time::timeout(TIMEOUT, Self::query(section)).await.ok()?;
         result
             .inspect_err(|error| tracing::debug!(%error, "cannot query the server's archiving state"))

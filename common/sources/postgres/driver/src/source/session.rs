@@ -205,7 +205,7 @@ fn password_file_mistake(password: Option<&[u8]>) -> Option<&'static str> {
 }
 
 /// Describes the addresses and sockets at which the server is expected.
-fn describe_endpoints(settings: &tokio_postgres::Config) -> String {
+pub(super) fn describe_endpoints(settings: &tokio_postgres::Config) -> String {
     let ports = settings.get_ports();
     let port = |index: usize| {
         ports

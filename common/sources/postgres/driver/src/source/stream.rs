@@ -12,20 +12,23 @@ mod slot;
 mod slot_guard;
 mod transfer;
 
+pub(super) use concerns::format_finding;
+pub(super) use slot::{AUXILIARY_NAME, drop_slot};
 pub use slot::{slot_name, test_login};
 
 use super::{
     Finding,
     backup::mapping,
     connection::{ReplicationConnection, observer_settings, unavailable},
+    hosts::{Hosts, PhysicalHost},
     server::resolve_data_dir,
     session::Session,
 };
-use concerns::{Findings, finding, format_finding, leftover_findings, settings_findings, streaming_findings};
+use concerns::{Findings, finding, leftover_findings, settings_findings, streaming_findings};
 use fork::Fork;
 use holdfast_core::{ErrorKind, HasKind as _, SourceRef};
 use holdfast_engine::{
-    config::{ServerSettings, postgres::cluster_of},
+    config::{ServerFiles, ServerSettings, postgres::cluster_of},
     error::{AgentError, Result},
     follow::{FollowerContext, FollowerState},
     job_context::JobContext,
@@ -36,7 +39,7 @@ use holdfast_net::durable;
 use holdfast_postgres::{Lsn, ServerIdentity, StandbyNames};
 use holdfast_proto::v1::PostgresSpec;
 use parking_lot::Mutex;
-use slot::{AUXILIARY_NAME, ServerView, SlotState, drop_slot};
+use slot::{ServerView, SlotState};
 use slot_guard::{is_excessive, track_limit};
 use std::{
     path::{Path, PathBuf},
@@ -89,6 +92,8 @@ struct SynchronousFollower(ServerSettings);
 struct FollowerRun<'a> {
     follower: &'a WalFollower,
     context: &'a FollowerContext,
+    hosts: Hosts<PhysicalHost>,
+    /// The settings of the host that this run uses.
     settings: ServerSettings,
     slot_name: String,
 }
@@ -105,14 +110,17 @@ impl WalFollower {
 
     /// Streams until the follower is stopped or something fails.
     pub async fn follow(&self, context: &FollowerContext) -> Result<()> {
-        let run = self.prepare(context)?;
+        let mut run = self.prepare(context)?;
         self.saved_state.lock().fork = Fork::load(&context.dir);
         run.update_report();
+        let host = run.hosts.follow().await?;
+        run.settings = host.section.settings_for(&self.spec)?;
         if self.is_synchronous {
             context.publish(Arc::new(SynchronousFollower(run.settings.clone())));
         }
         let work = async {
-            let view = run.wait_for_primary().await?;
+            let view = run.wait_for_primary(host).await?;
+            run.track_slot(host).await;
             let result = tokio::select! {
                 () = run.monitor() => None,
                 result = run.stream(&view) => Some(result),
@@ -136,6 +144,7 @@ impl WalFollower {
         tokio::select! {
             () = context.stop.cancelled() => Ok(()),
             result = work => result,
+            error = run.hosts.watch(host) => Err(error),
         }
     }
 
@@ -152,8 +161,9 @@ impl WalFollower {
             }
             run => run?,
         };
-        drop_slot(&run.settings, &run.slot_name).await?;
-        let view = ServerView::query_with_fallback(&run.settings, &run.slot_name).await?;
+        run.hosts.drop_slots().await?;
+        let settings = run.hosts.primary().await?.section.settings_for(&self.spec)?;
+        let view = ServerView::query_with_fallback(&settings, &run.slot_name).await?;
         match leftover_findings(&view, &run.slot_name).first() {
             Some(leftover) => Err(AgentError::Invalid(format_finding(leftover))),
             None => Ok(()),
@@ -167,6 +177,12 @@ impl WalFollower {
         Ok(FollowerRun {
             follower: self,
             context,
+            hosts: Hosts::physical(
+                section,
+                &self.spec.streaming,
+                &context.source,
+                Some(context.state.dir()),
+            )?,
             settings: section.settings_for(&self.spec)?,
             slot_name: slot_name(&context.source),
         })
@@ -176,13 +192,14 @@ impl WalFollower {
 impl FollowerRun<'_> {
     /// Waits until the server is a primary, because only a primary is streamed. If a former primary has become a
     /// standby, its slot is dropped, because it would retain WAL forever.
-    async fn wait_for_primary(&self) -> Result<ServerView> {
+    async fn wait_for_primary(&self, host: &PhysicalHost) -> Result<ServerView> {
         let mut last_reached = Instant::now();
         loop {
             match ServerView::query_with_fallback(&self.settings, &self.slot_name).await {
                 Ok(view) if view.is_standby => {
                     if view.slot_state != SlotState::Missing {
                         self.drop_slot().await?;
+                        self.track_slot(host).await;
                     }
                     self.record_findings(Findings::default(), 0);
                     self.context
@@ -213,6 +230,14 @@ impl FollowerRun<'_> {
                 }
                 Err(error) => return Err(error),
             }
+        }
+    }
+
+    /// Remembers which server has the slot, unless each server has its own agent, which drops it.
+    async fn track_slot(&self, host: &PhysicalHost) {
+        if self.settings.files == ServerFiles::Inaccessible && self.follower.spec.members.is_empty() {
+            self.hosts.track_slot(host).await;
+            self.update_report();
         }
     }
 
@@ -301,6 +326,7 @@ impl FollowerRun<'_> {
             report.warnings = fork.into_iter().chain(state.warnings.iter().cloned()).collect();
             report.problems.clone_from(&state.problems);
             report.retained_bytes = state.retained_bytes;
+            self.hosts.report(report);
         });
     }
 

@@ -152,7 +152,7 @@ pub(crate) async fn streaming_finding(request: &BackupContext) -> Result<Option<
     Ok(column::<bool>(&row, 0)?.then(|| Finding {
         what: "streaming".into(),
         why: "the server is a standby, and only a primary is streamed".into(),
-        fix: "set `connection` in agent.toml to the primary, or to an address that follows a failover".into(),
+        fix: "set `connection` in agent.toml to the primary, or to an address that follows a failover, or list all hosts".into(),
     }))
 }
 

@@ -130,7 +130,7 @@ pub(super) fn leftover_findings(view: &ServerView, slot: &str) -> Vec<Finding> {
 }
 
 /// Formats a finding as one line.
-pub(super) fn format_finding(finding: &Finding) -> String {
+pub(crate) fn format_finding(finding: &Finding) -> String {
     let Finding { what, why, fix } = finding;
     format!("{what}: {why}. Fix: {}", fix.replace('\n', " "))
 }

@@ -34,7 +34,7 @@ const READ_SLOT_SINCE: u32 = 150_000;
 const STATE_MAGIC: u32 = 0x0105_1CA1;
 const STATE_RESTART_LSN_OFFSET: usize = 96;
 /// The `application_name` of auxiliary connections. It does not match the agent's entry in `synchronous_standby_names`.
-pub(super) const AUXILIARY_NAME: &str = "holdfast";
+pub(crate) const AUXILIARY_NAME: &str = "holdfast";
 const ACTION: &str = "query the PostgreSQL server's replication state";
 
 /// The name of the source's slot, and the `application_name` of its connection. It is the same on every agent that
@@ -288,7 +288,7 @@ fn read_slot_state(path: &Path) -> Result<SlotState> {
 }
 
 /// Drops the slot if it exists. This fails while a connection uses it.
-pub(super) async fn drop_slot(settings: &ServerSettings, slot: &str) -> Result<()> {
+pub(crate) async fn drop_slot(settings: &ServerSettings, slot: &str) -> Result<()> {
     let sql = format!(
         "SELECT count(pg_drop_replication_slot(slot_name)) FROM pg_replication_slots WHERE slot_name = '{slot}'"
     );
