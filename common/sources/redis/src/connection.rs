@@ -11,6 +11,7 @@ use std::{
     collections::BTreeMap,
     fmt::Display,
     io::{Read as _, Write as _},
+    os::fd::BorrowedFd,
     path::Path,
     sync::{
         Arc,
@@ -266,7 +267,10 @@ impl Connection {
     }
 
     /// Waits until the background save that is running now has ended. A later save may have started.
-    pub(crate) fn wait_for_current_save(&mut self) -> Result<()> {
+    ///
+    /// # Errors
+    /// If the connection fails or the wait times out.
+    pub fn wait_for_current_save(&mut self) -> Result<()> {
         let saves = self.info()?.number("rdb_saves");
         self.wait_for("finish saving", SAVE_TIMEOUT, |info| {
             info.number("rdb_bgsave_in_progress") == 0 || info.number("rdb_saves") != saves
@@ -293,6 +297,10 @@ impl Connection {
     /// Sets how long a read or write may wait for the server.
     pub(crate) fn set_timeout(&mut self, timeout: Duration) {
         self.stream.set_timeout(timeout);
+    }
+
+    pub(crate) fn socket(&self) -> BorrowedFd<'_> {
+        self.stream.socket()
     }
 
     /// Returns the socket. All replies must have been read first, because bytes that the parser has buffered are lost.

@@ -1,10 +1,10 @@
 //! A replication link that receives the command stream.
 //!
-//! The link announces no port and acknowledges only offset 0. It therefore never counts for `WAIT`, and neither
+//! The link announces no valid port and acknowledges only offset 0. It therefore never counts for `WAIT`, and neither
 //! Sentinel nor `FAILOVER` can promote it. It never receives an RDB, because the stream is replayed on top of ordinary
 //! snapshots.
 
-use crate::{Client, Connection, Info, RedisError, Result, transport::Stream};
+use crate::{Client, Connection, Info, RedisError, Result, transport::Stream, upstream};
 use holdfast_core::ErrorKind;
 use redis::cmd;
 use std::{
@@ -143,7 +143,7 @@ pub fn renew_backlog(mut server: Connection, id: &str) -> Result<Duration> {
     if info.number("connected_slaves") > 0 {
         return Ok(Duration::ZERO);
     }
-    if can_continue(&info, id, 0) {
+    if can_continue(&info, id, 0) && !upstream::requires_replicas(&info) {
         Link::attach(server, id, 0)?;
     }
     // Repeat well before the backlog expires.

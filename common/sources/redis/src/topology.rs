@@ -4,14 +4,12 @@ use crate::{
     Address, Client, Connection, Info, ReadFrom, RedisError, Result,
     cluster::{self, Node, SlotRange},
     migration::Migrations,
+    sentinel::{Fields, address},
 };
 use holdfast_core::{ErrorKind, HasKind as _};
 use redis::cmd;
 use serde::{Deserialize, Serialize};
-use std::{
-    collections::BTreeMap,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 /// Maximum number of shards in a Redis cluster. Each takes up to four of a snapshot's 1024 trees.
 pub const SHARDS_MAX: usize = 250;
@@ -42,6 +40,14 @@ pub struct Shard {
     pub slots: Vec<SlotRange>,
     migrations: Migrations,
     discovered_at: Instant,
+}
+
+impl Shard {
+    /// The replicas that are not known to be down.
+    #[must_use]
+    pub fn replicas(&self) -> &[Address] {
+        &self.replicas
+    }
 }
 
 /// The servers of an instance.
@@ -190,13 +196,6 @@ impl Topology {
 
 /// Asks a Sentinel for the primary and the usable replicas of the configured group.
 fn sentinel_shard(client: &Client, sentinel: &mut Connection) -> Result<Shard> {
-    type Fields = BTreeMap<String, String>;
-    let address = |fields: &Fields| {
-        Some(Address::Tcp(
-            fields.get("ip")?.clone(),
-            fields.get("port")?.parse().ok()?,
-        ))
-    };
     let groups: Vec<Fields> = sentinel.query(cmd("SENTINEL").arg("MASTERS"))?;
     let wanted = client.config.sentinel_master.as_ref();
     let mut matching = groups
@@ -211,8 +210,6 @@ fn sentinel_shard(client: &Client, sentinel: &mut Connection) -> Result<Shard> {
     let replicas: Vec<Fields> = sentinel.query(cmd("SENTINEL").arg("REPLICAS").arg(group.get("name")))?;
     let is_up = |fields: &&Fields| fields.get("flags").is_some_and(|flags| !flags.contains("down"));
     let mut replicas: Vec<_> = replicas.iter().filter(is_up).filter_map(address).collect();
-    // Sentinel also lists the replication links of agents, which announce no port.
-    replicas.retain(|replica| !matches!(replica, Address::Tcp(_, 0)));
     // Each server orders keys differently, so successive backups share data only if they read the same replica.
     replicas.sort_by_key(Address::to_string);
     Ok(Shard {

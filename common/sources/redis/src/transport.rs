@@ -7,7 +7,10 @@ use rustls_pki_types::ServerName;
 use std::{
     io::{self, Read, Write},
     net::{TcpStream, ToSocketAddrs as _},
-    os::unix::net::UnixStream,
+    os::{
+        fd::{AsFd, BorrowedFd},
+        unix::net::UnixStream,
+    },
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -25,17 +28,27 @@ const CANCEL_INTERVAL: Duration = Duration::from_millis(200);
 pub(crate) trait Stream: Read + Write + Send {
     /// Replaces the idle timeout. A read that times out can be repeated.
     fn set_timeout(&mut self, timeout: Duration);
+
+    fn socket(&self) -> BorrowedFd<'_>;
 }
 
-impl<S: Read + Write + Send> Stream for Cancellable<S> {
+impl<S: Read + Write + Send + AsFd> Stream for Cancellable<S> {
     fn set_timeout(&mut self, timeout: Duration) {
         (self.timeout, self.idle_timeout) = (timeout, timeout);
+    }
+
+    fn socket(&self) -> BorrowedFd<'_> {
+        self.socket.as_fd()
     }
 }
 
 impl Stream for StreamOwned<ClientConnection, Cancellable<TcpStream>> {
     fn set_timeout(&mut self, timeout: Duration) {
         self.sock.set_timeout(timeout);
+    }
+
+    fn socket(&self) -> BorrowedFd<'_> {
+        self.sock.socket()
     }
 }
 

@@ -2,6 +2,7 @@
 
 use crate::{
     Address, Client, Connection, Info, ReadFrom, RedisError, Result,
+    sentinel::HIDDEN_PORT,
     topology::{Mode, Topology},
 };
 use holdfast_core::{ErrorKind, format_size};
@@ -77,16 +78,19 @@ impl Upstream {
         info.is_replica() && info.text("master_replid") == id && info.number("master_repl_offset") < offset
     }
 
-    /// Refuses to fall back from a replica to a primary that sets `min-replicas-to-write`. The agent would count as a
-    /// replica just when the real replicas are cut off, and the primary would accept writes that a failover discards.
+    /// Refuses a primary that sets `min-replicas-to-write`. It would count the agent's link, whatever that acknowledges,
+    /// and accept writes that a failover discards. A promotion closes all links, so this check precedes every new one.
     ///
     /// # Errors
     /// `Unavailable` if the server is such a primary.
     pub fn check_fallback(&self) -> Result<()> {
-        if self.primary.is_some() && requires_replicas(&self.info) {
+        if requires_replicas(&self.info) {
+            let remedy = match self.primary {
+                Some(_) => "repair a replica, and do not set `read_from: primary` in the source",
+                None => "protect a replica or the Sentinel group instead",
+            };
             return Err(unavailable(format!(
-                "no replica can be followed, and the agent would count for min-replicas-to-write on the primary {}; \
-                 repair a replica, or set `read_from: primary` in the source",
+                "the agent does not follow the primary {}, because it would count for min-replicas-to-write; {remedy}",
                 self.connection.address()
             )));
         }
@@ -122,18 +126,14 @@ impl Monitor {
     /// A monitor that connects when it is first used.
     #[must_use]
     pub fn new(upstream: &Upstream) -> Self {
-        let polled = |address: &Address| PolledServer {
-            address: address.clone(),
-            connection: None,
-        };
         let primary = if upstream.info.is_replica() {
             upstream.primary.as_ref()
         } else {
             None
         };
         Self {
-            server: polled(upstream.connection.address()),
-            primary: primary.map(polled),
+            server: PolledServer::new(upstream.connection.address()),
+            primary: primary.map(PolledServer::new),
         }
     }
 
@@ -182,13 +182,20 @@ impl Monitor {
 }
 
 /// A connection for polling, which is reopened after a failure.
-struct PolledServer {
+pub(crate) struct PolledServer {
     address: Address,
     connection: Option<Connection>,
 }
 
 impl PolledServer {
-    fn info(&mut self, client: &Client) -> Result<Info> {
+    pub fn new(address: &Address) -> Self {
+        Self {
+            address: address.clone(),
+            connection: None,
+        }
+    }
+
+    pub fn info(&mut self, client: &Client) -> Result<Info> {
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
             None => client.connect(&self.address)?,
@@ -227,10 +234,7 @@ pub struct Warning {
 /// The warnings for a followed server.
 #[must_use]
 pub fn warnings(address: &Address, info: &Info) -> Vec<Warning> {
-    // Count only real replicas. The links of agents announce port 0.
-    let replicas = (0..info.number("connected_slaves").min(REPLICAS_MAX))
-        .filter(|index| !info.text(&format!("slave{index}")).contains(",port=0,"))
-        .count();
+    let replicas = real_replicas(info).count();
     let backlog = info.number("repl_backlog_size");
     let mut warnings = Vec::new();
     if requires_replicas(info) {
@@ -240,7 +244,7 @@ pub fn warnings(address: &Address, info: &Info) -> Vec<Warning> {
                 "the agent counts as a replica for min-replicas-to-write on {address} (other replicas: {replicas}), so the \
                  server can accept writes with one replica too few"
             ),
-            remedy: "follow a replica instead, or raise min-replicas-to-write by one",
+            remedy: "follow a replica instead",
         });
     }
     if backlog < BACKLOG_MIN {
@@ -273,8 +277,17 @@ pub fn is_shutting_down(info: &Info) -> bool {
 
 /// Whether the server is a primary with `min-replicas-to-write` in effect. Only then does `INFO` have the field that is
 /// tested.
-fn requires_replicas(info: &Info) -> bool {
+#[must_use]
+pub fn requires_replicas(info: &Info) -> bool {
     !info.is_replica() && !info.text("min_slaves_good_slaves").is_empty()
+}
+
+/// The descriptions of a server's replicas, without the links of agents.
+pub(crate) fn real_replicas(info: &Info) -> impl Iterator<Item = &str> {
+    let is_agent_port = |field: &str| matches!(field.strip_prefix("port="), Some("0" | HIDDEN_PORT));
+    (0..info.number("connected_slaves").min(REPLICAS_MAX))
+        .map(|index| info.text(&format!("slave{index}")))
+        .filter(move |replica| !replica.split(',').any(is_agent_port))
 }
 
 fn unavailable(message: String) -> RedisError {

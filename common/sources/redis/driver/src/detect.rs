@@ -83,20 +83,52 @@ pub(crate) fn including_restored() -> Scan<RedisServer> {
     scan(inspect)
 }
 
+/// Finds the running Sentinels, ordered by port.
+pub(crate) fn sentinels() -> Scan<RedisServer> {
+    let programs = [
+        "redis-server",
+        "valkey-server",
+        "redis-sentinel",
+        "valkey-sentinel",
+    ];
+    let mut scan = Scan::of_servers(&programs, |process| {
+        if is_sentinel(process) {
+            locate(process)
+        } else {
+            Ok(None)
+        }
+    });
+    scan.found.sort_by_key(|server| server.port);
+    scan
+}
+
 fn scan(inspect: fn(&Process) -> Result<Option<RedisServer>, &'static str>) -> Scan<RedisServer> {
     let mut scan = Scan::of_servers(&["redis-server", "valkey-server"], inspect);
     scan.found.sort_by_key(|server| server.port);
     scan
 }
 
+fn is_sentinel(process: &Process) -> bool {
+    let line = process.arguments().join(" ");
+    process.program.ends_with("-sentinel")
+        || line
+            .split(' ')
+            .any(|word| matches!(word, "[sentinel]" | "--sentinel"))
+}
+
 fn inspect(process: &Process) -> Result<Option<RedisServer>, &'static str> {
+    if is_sentinel(process) {
+        Ok(None)
+    } else {
+        locate(process)
+    }
+}
+
+fn locate(process: &Process) -> Result<Option<RedisServer>, &'static str> {
     let arguments = process.arguments();
     let line = arguments.join(" ");
     let has_word = |wanted: &str| line.split(' ').any(|word| word == wanted);
     let title = Title::parse(&arguments);
-    if has_word("[sentinel]") || has_word("--sentinel") {
-        return Ok(None);
-    }
     let (config_file, settings) = find_config(process, &arguments, title).unzip();
     let mut settings = settings.unwrap_or_default();
     for name in DIRECTIVES {

@@ -7,8 +7,11 @@ use holdfast_engine::setup::{
     endpoint::{is_same_path, tcp_server},
 };
 use holdfast_proto::v1::{DiscoveredItem, DiscoveryReport};
-use holdfast_redis::Address;
-use std::{os::unix::net::UnixStream, path::Path};
+use holdfast_redis::{
+    Address, Client, InstanceConfig,
+    topology::{Mode, Topology},
+};
+use std::{os::unix::net::UnixStream, path::Path, sync::Arc};
 
 /// Adds an item for each Redis server.
 pub(crate) fn add(host: &Host, servers: &[RedisServer], report: &mut DiscoveryReport) {
@@ -19,6 +22,13 @@ pub(crate) fn add(host: &Host, servers: &[RedisServer], report: &mut DiscoveryRe
     for (name, settings) in host.sources_of::<holdfast_redis::Settings>(holdfast_redis::KIND) {
         let instance = settings.instance.as_ref().unwrap_or(&name.source);
         let section = host.config.redis.get(instance);
+        if let Some(section) = section.filter(|section| section.sentinel_master.is_some()) {
+            let (section, candidates) = (section.clone(), servers.to_vec());
+            let members = attempt(name, report, move || group_members(&section, &candidates));
+            for index in members.flatten().unwrap_or_default() {
+                items[index].sources.push(name.to_string());
+            }
+        }
         let addresses = section.and_then(|section| section.addresses().ok());
         for (position, address) in addresses.into_iter().flatten().enumerate() {
             let candidates = servers.to_vec();
@@ -72,7 +82,23 @@ fn item(host: &Host, server: &RedisServer, all: &[RedisServer]) -> DiscoveredIte
     }
 }
 
-fn redis_server(address: &Address, servers: &[RedisServer]) -> Option<usize> {
+/// The indexes of the servers that belong to a section's Sentinel group.
+fn group_members(section: &InstanceConfig, servers: &[RedisServer]) -> Option<Vec<usize>> {
+    let topology = Topology::discover(&Client::new(section, Arc::default()).ok()?).ok()?;
+    let group = topology
+        .shards
+        .first()
+        .filter(|_| topology.mode == Mode::Sentinel)?;
+    let addresses = group.replicas().iter().chain([&group.primary]);
+    Some(
+        addresses
+            .filter_map(|address| redis_server(address, servers))
+            .collect(),
+    )
+}
+
+/// The index of the server that listens at an address.
+pub(crate) fn redis_server(address: &Address, servers: &[RedisServer]) -> Option<usize> {
     let path = match address {
         Address::Unix(path) => path,
         Address::Tcp(host, port) => {

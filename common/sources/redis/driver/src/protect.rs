@@ -3,6 +3,7 @@
 mod admin;
 mod backlog;
 mod conf;
+mod group;
 mod location;
 mod socket_group;
 mod undo;
@@ -29,21 +30,23 @@ use holdfast_engine::{
         source,
     },
 };
-use holdfast_redis::{Address, Info, KIND};
+use holdfast_redis::{Address, Info, KIND, upstream};
 use std::path::{Path, PathBuf};
 use user::Hash;
 
 const MANUAL_SETUP: &str = "set it up manually, as described in docs/sources/redis.md";
 
-/// Protect a running Redis or Valkey server.
+/// Protect a running Redis or Valkey server, or a Sentinel group.
 ///
-/// Creates an ACL user and stores the replication stream for point-in-time recovery. The server is not restarted.
+/// Creates an ACL user and stores the replication stream for point-in-time recovery. The server is not restarted. With a
+/// Sentinel, the user is created on every server of its group, and the source follows failovers.
 #[derive(Debug, Default, Args)]
 #[command(after_help = "Examples:
   holdfast-agent protect redis
-  holdfast-agent protect redis --port 6380 --password-file /root/redis.password")]
+  holdfast-agent protect redis --port 6380 --password-file /root/redis.password
+  holdfast-agent protect redis --port 26379 --group mymaster")]
 pub(crate) struct RedisArgs {
-    /// Select the server with this port.
+    /// Select the server or Sentinel with this port.
     #[arg(long)]
     pub port: Option<u16>,
     /// Select the server with this Unix socket.
@@ -52,9 +55,18 @@ pub(crate) struct RedisArgs {
     /// ACL user that makes the changes, instead of the default user.
     #[arg(long, value_name = "NAME", requires = "password_file")]
     pub user: Option<String>,
-    /// File with the server's password. Defaults to requirepass in the server's configuration.
+    /// File with the server's password. Defaults to requirepass in the server's configuration, or to the Sentinel's auth-pass.
     #[arg(long, value_name = "FILE")]
     pub password_file: Option<PathBuf>,
+    /// Select the Sentinel group with this name.
+    #[arg(long, value_name = "NAME")]
+    pub group: Option<String>,
+    /// ACL user of the Sentinels, instead of the default user.
+    #[arg(long, value_name = "NAME", requires = "sentinel_password_file")]
+    pub sentinel_user: Option<String>,
+    /// File with the Sentinels' password. Defaults to requirepass in the Sentinel's configuration, or to --password-file.
+    #[arg(long, value_name = "FILE")]
+    pub sentinel_password_file: Option<PathBuf>,
 }
 
 #[async_trait(?Send)]
@@ -70,6 +82,9 @@ impl Service for RedisArgs {
 
 async fn plan<'a>(host: &'a Host, args: &RedisArgs) -> Result<Plan<'a>> {
     let scan = detect::including_restored();
+    if let Some(selected) = group::select(host, args, &scan.found)? {
+        return group::plan(host, args, &selected, &scan.found).await;
+    }
     let server = select(host, args, &scan)?;
     let (mut record, admin) = find_record(host, args, &scan.found, &server)?;
     let info = admin.connect()?.info()?;
@@ -97,13 +112,14 @@ async fn plan<'a>(host: &'a Host, args: &RedisArgs) -> Result<Plan<'a>> {
     record.admin = admin.login.to_record();
     if host.is_new(&record) {
         check_not_configured(host, &server)?;
-        record.is_streamed = info.is_replica() || info.text("min_slaves_good_slaves").is_empty();
+        record.is_streamed = !upstream::requires_replicas(&info);
     }
-    plan.note(if record.is_streamed {
+    plan.note(if record.is_streamed && !upstream::requires_replicas(&info) {
         "The agent follows the server as a replica, for point-in-time recovery. Each backup makes the server fork."
     } else {
         "Only snapshots are taken, because a stream would count as a replica for min-replicas-to-write. For point-in-time recovery, protect a replica."
     });
+    group::note_membership(host, &mut plan, &admin)?;
     choose_login(host, &mut plan, &mut record, &server, &admin, &info)?;
     let is_restored = is_started_by_restore(&server, &info);
     let (user, has_password) = set_up_server(host, &mut plan, &mut record, &server, &admin, &info)?;

@@ -7,6 +7,7 @@ mod check;
 mod data_dir;
 mod disk_save;
 mod follower;
+mod logins;
 mod modules;
 
 use crate::restore::{Options, RedisRestorer};
@@ -77,7 +78,9 @@ impl SourceKind for Redis {
         let programs = needs_program.then(|| programs(&context.config));
         let modules = needs_program.then(|| ModuleCheck::new(&context.config));
         let instance = self.instance(context, source)?;
-        let result = blocking(move || check::run(&backup, programs.as_deref(), modules.as_ref())).await;
+        let section = instance.clone();
+        let result =
+            blocking(move || check::run(&backup, &section, programs.as_deref(), modules.as_ref())).await;
         result.map_err(|error| with_login_advice(error, instance))
     }
 

@@ -1,7 +1,11 @@
 //! Tests point-in-time recovery of Redis from its replication stream. A *base* is a snapshot from which the stream is
 //! replayed. A restore exits with 10 (not found) if its target time is not recoverable.
 
+mod failovers;
+mod group;
+mod independence;
 mod load;
+mod protect_group;
 mod settings;
 
 use crate::{
@@ -447,8 +451,9 @@ fn the_agent_is_never_promoted_and_risky_settings_are_reported() {
     server.run("FAILOVER");
     wait_status(&cluster, "FAILOVER ABORT");
     assert_eq!(server.info("role"), "master");
-    server.run("FAILOVER ABORT; CONFIG SET min-replicas-to-write 1");
-    for setting in ["min-replicas-to-write", "repl-backlog-size"] {
+    server.run("FAILOVER ABORT");
+    for (setting, value) in [("repl-backlog-size", "1mb"), ("min-replicas-to-write", "1")] {
+        server.run(&format!("CONFIG SET {setting} {value}"));
         assert_reports(cluster.ctl(["check", SOURCE]), 4, setting);
         wait_status(&cluster, setting);
     }

@@ -20,22 +20,37 @@ use zeroize::Zeroizing;
 /// An address and credentials. Each step connects again, because a server may close an idle connection.
 #[derive(Clone)]
 pub(super) struct Admin {
-    address: Address,
+    pub address: Address,
     pub login: AdminLogin,
     pub password: Option<Zeroizing<String>>,
 }
 
 impl Admin {
-    /// Finds credentials that the server accepts.
-    pub fn find(server: &RedisServer, args: &RedisArgs, record: Option<&Record>) -> Result<Self> {
-        let logins = AdminLogin::candidates(args.user.as_deref(), args.password_file.as_deref(), record);
-        let untried = Err(AgentError::Internal("no login was tried".into()));
-        (logins.into_iter()).fold(untried, |result, login| {
-            result.or_else(|_| Self::log_in(server, login))
+    /// Reads the login's password, without connecting.
+    pub fn new(address: Address, login: AdminLogin) -> Result<Self> {
+        let password = login.password_file.as_deref().map(read_password).transpose()?;
+        Ok(Self {
+            address,
+            login,
+            password,
         })
     }
 
-    fn log_in(server: &RedisServer, login: AdminLogin) -> Result<Self> {
+    /// Finds credentials that the server accepts.
+    pub fn find(server: &RedisServer, args: &RedisArgs, record: Option<&Record>) -> Result<Self> {
+        let logins = AdminLogin::candidates(args.user.as_deref(), args.password_file.as_deref(), record);
+        Self::first_accepted(server, logins, "redis.conf")
+    }
+
+    /// Tries the logins in turn. `config_name` is the usual name of a configuration file in the server's directory.
+    pub fn first_accepted(server: &RedisServer, logins: Vec<AdminLogin>, config_name: &str) -> Result<Self> {
+        let untried = Err(AgentError::Internal("no login was tried".into()));
+        (logins.into_iter()).fold(untried, |result, login| {
+            result.or_else(|_| Self::log_in(server, login, config_name))
+        })
+    }
+
+    fn log_in(server: &RedisServer, login: AdminLogin, config_name: &str) -> Result<Self> {
         let address = server
             .socket
             .clone()
@@ -48,18 +63,13 @@ impl Admin {
                     super::MANUAL_SETUP,
                 )
             })?;
-        let password = login.password_file.as_deref().map(read_password).transpose()?;
-        let mut this = Self {
-            address,
-            login,
-            password,
-        };
+        let mut this = Self::new(address, login)?;
         let mut info = this.connect()?.info();
         if info.as_ref().is_err_and(|error| error.code() == Some("NOAUTH")) {
             let file = server
                 .config_file
                 .clone()
-                .or_else(|| Some(server.dir.as_ref()?.join("redis.conf")));
+                .or_else(|| Some(server.dir.as_ref()?.join(config_name)));
             this.password = file.and_then(|file| conf::directive(server, &file, "requirepass"));
             let mut connection = this
                 .connect()

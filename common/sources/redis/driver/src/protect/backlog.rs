@@ -11,10 +11,10 @@ use holdfast_engine::{
 };
 use holdfast_redis::Info;
 
-const SETTING: &str = "repl-backlog-size";
+pub(super) const SETTING: &str = "repl-backlog-size";
 /// The smallest size about which `status` does not warn, and its text as `CONFIG REWRITE` writes it.
-const SIZE: u64 = 16 << 20;
-const SIZE_TEXT: &str = "16mb";
+pub(super) const SIZE: u64 = 16 << 20;
+pub(super) const SIZE_TEXT: &str = "16mb";
 /// The backlog counts towards `maxmemory`, so it is raised only if this much remains.
 const FREE_MEMORY_MIN: u64 = 8 * SIZE;
 

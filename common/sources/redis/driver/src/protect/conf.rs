@@ -50,17 +50,23 @@ fn search(file: &Path, name: &str, budget: &mut usize) -> Option<Zeroizing<Strin
     let content = Zeroizing::new(durable::read(file, FILE_MAX).ok()?);
     let mut found = None;
     for line in String::from_utf8_lossy(&content).lines() {
-        match line.trim().split_once([' ', '\t']) {
-            Some((key, value)) if key.eq_ignore_ascii_case(name) => found = unquoted(value.trim()),
-            Some((key, value)) if key.eq_ignore_ascii_case("include") => {
-                found = unquoted(value.trim())
-                    .and_then(|path| search(Path::new(path.as_str()), name, budget))
-                    .or(found);
-            }
-            _ => {}
+        if let Some(value) = argument(line, name) {
+            found = unquoted(value);
+        } else if let Some(value) = argument(line, "include") {
+            found = unquoted(value)
+                .and_then(|path| search(Path::new(path.as_str()), name, budget))
+                .or(found);
         }
     }
     found
+}
+
+/// The rest of a line that starts with the words of `name`, such as `sentinel auth-pass GROUP`.
+fn argument<'l>(line: &'l str, name: &str) -> Option<&'l str> {
+    name.split(' ').try_fold(line.trim(), |rest, word| {
+        let (first, rest) = rest.split_once([' ', '\t'])?;
+        first.eq_ignore_ascii_case(word).then(|| rest.trim_start())
+    })
 }
 
 /// Decodes an argument, which may be in single quotes, or in double quotes with C-style escapes.

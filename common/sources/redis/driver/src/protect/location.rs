@@ -27,6 +27,10 @@ pub(super) fn server_of<'s, R>(
     running: &'s [RedisServer],
     known: Option<&RedisServer>,
 ) -> Option<&'s RedisServer> {
+    // The record of a Sentinel group refers to no single server.
+    if record.remote.is_some() {
+        return None;
+    }
     let mut unclaimed =
         (running.iter()).filter(|server| !host.records.iter().any(|other| is_at(other, server)));
     (running.iter().find(|server| is_at(record, server)))

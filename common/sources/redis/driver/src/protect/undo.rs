@@ -3,7 +3,9 @@
 use super::{
     KIND, RedisArgs,
     admin::Admin,
-    backlog, editable_files, has_user, location, logins, socket_group,
+    backlog, editable_files,
+    group::{self, Setup},
+    has_user, location, logins, socket_group,
     user::{self, Hash},
 };
 use holdfast_engine::{
@@ -28,6 +30,9 @@ pub(super) async fn plan<'a>(host: &'a LocalHost, args: &RedisArgs) -> Result<Pl
         location::server_of(host, record, &running, known)
     };
     let matches = |record: &Record| {
+        if args.group.is_some() && args.group != Setup::of(record).map(|setup| setup.group) {
+            return false;
+        }
         let has_recorded_address = (args.port.is_none() || args.port == record.port)
             && (args.socket.as_ref()).is_none_or(|socket| record.paths.contains(&real_path(socket)));
         has_recorded_address || server_of(record).is_some_and(|server| location::matches(args, server))
@@ -35,6 +40,9 @@ pub(super) async fn plan<'a>(host: &'a LocalHost, args: &RedisArgs) -> Result<Pl
     let Some(record) = selector::record_to_undo(host, KIND, matches)? else {
         return Ok(selector::nothing_to_undo());
     };
+    if let Some(setup) = Setup::of(record) {
+        return group::undo(host, args, record, &setup).await;
+    }
     let mut plan = withdrawal::plan(host, record).await?;
     let server = server_of(record).filter(|_| record.redis_files.is_some() || record.setting.is_some());
     let admin = server

@@ -7,7 +7,7 @@
 use super::admin::Admin;
 use aws_lc_rs::digest::{SHA256, digest};
 use holdfast_engine::{
-    error::Result,
+    error::{AgentError, Result},
     setup::protect::{
         conflict, denied,
         plan::Plan,
@@ -28,6 +28,11 @@ impl Hash {
         Self(format!("#{}", hex::encode(digest(&SHA256, password.as_bytes()))))
     }
 
+    /// The rules of the agent's user with this password.
+    pub fn rules(&self) -> String {
+        format!("on {} {RULES}", self.0)
+    }
+
     /// Whether a line defines a user of the agent with this password.
     pub fn is_in(&self, line: &str) -> bool {
         name_in(line).is_some() && line.contains(&self.0)
@@ -41,6 +46,20 @@ pub(super) fn defined_by_protect(line: &str) -> Option<(&str, Hash)> {
     let (name, hash) = (name_in(line)?, hashes.next()?);
     let has_same_rules = words(line).collect::<BTreeSet<_>>() == words(RULES).collect();
     (has_same_rules && hashes.next().is_none()).then(|| (name, Hash(hash.into())))
+}
+
+/// Whether a line of `ACL LIST` defines an enabled user with the commands that the agent needs.
+pub(super) fn is_usable(line: &str) -> bool {
+    RULES
+        .split(' ')
+        .chain(["on"])
+        .all(|rule| line.split(' ').any(|word| word == rule))
+}
+
+/// The error for a user that must not be replaced.
+pub(super) fn foreign(user: &str) -> AgentError {
+    let text = format!("the ACL user {user} exists, and this host has no record of creating it");
+    conflict(text, "delete it, or choose another source name with --name")
 }
 
 /// Adds the steps that create a user and save it in `file`. A user that an earlier host had under this name is replaced.
@@ -60,13 +79,9 @@ pub(super) fn create(
         name_in(line) == Some(name) && !hash.is_in(line) && (is_in_use || defined_by_protect(line).is_none())
     };
     if has_line(&active, is_foreign) || (has_line(&saved, is_foreign) && !has_line(&active, is_ours)) {
-        let text = format!("the ACL user {name} exists, and this host has no record of creating it");
-        return Err(conflict(
-            text,
-            "delete it, or choose another source name with --name",
-        ));
+        return Err(foreign(name));
     }
-    let rules = format!("on {} {RULES}", hash.0);
+    let rules = hash.rules();
     // The running server validates the rules first, because an invalid line would prevent its next start.
     if !has_line(&active, is_ours) {
         let (admin, arguments) = (admin.clone(), format!("SETUSER {name} resetpass {rules}"));
@@ -146,7 +161,7 @@ pub(super) fn remove(
 }
 
 /// The name of the user that a line defines, if it has the form that `protect` uses.
-fn name_in(line: &str) -> Option<&str> {
+pub(super) fn name_in(line: &str) -> Option<&str> {
     let mut words = line.split_whitespace().map(|word| word.trim_matches(['"', '\'']));
     words.next().filter(|word| word.eq_ignore_ascii_case("user"))?;
     words.next().filter(|name| name.starts_with(NAME_PREFIX))

@@ -1,13 +1,16 @@
 //! The threads that follow one Redis server, together called an *attachment*. They read the server's replication link,
 //! sample its state and watch Sentinel, and send their results to the follower as events.
 
-use super::modules::ModuleCheck;
+use super::{logins, modules::ModuleCheck};
 use holdfast_core::{ErrorKind, UnixMillis};
 use holdfast_redis::{
-    Address, Client, RedisError,
+    Address, Client, InstanceConfig, RedisError,
+    guard::LinkGuard,
     link::{self, Link},
+    topology::{Mode, Topology},
     upstream::{self, Monitor, Sample},
 };
+use parking_lot::Mutex;
 use std::{
     collections::BTreeSet,
     sync::{
@@ -33,6 +36,8 @@ const SENTINEL_INTERVAL: Duration = Duration::from_secs(1);
 const RENEWAL_PAUSE: Duration = Duration::from_secs(1);
 /// How often the server's modules are listed.
 const MODULES_INTERVAL: Duration = Duration::from_secs(30);
+/// How often the login is tried on the replicas of a Sentinel group.
+const LOGINS_INTERVAL: Duration = Duration::from_secs(10);
 /// While the primary is followed instead of a replica, one in this many Sentinel queries searches for a replica.
 const REPLICA_SEARCH_PERIOD: u32 = 10;
 
@@ -69,14 +74,14 @@ impl Attachment {
     }
 
     /// Starts the thread that reads the replication link.
-    pub fn read(&self, mut link: Link) -> Result<(), RedisError> {
+    pub fn read(&self, mut link: Link, guard: LinkGuard) -> Result<(), RedisError> {
         let mut buffer = vec![0; READ_LEN];
         let mut is_drained = false;
         self.spawn_loop(move || {
             if is_drained {
                 park_timeout(READ_PAUSE);
             }
-            let len = link.read(&mut buffer)?;
+            let len = link.read(&mut buffer).map_err(|error| guard.explain(error))?;
             // A read this short means that no more data is waiting. The threshold is below 16 KiB, the most that TLS
             // delivers at a time.
             is_drained = len < 4096;
@@ -166,6 +171,27 @@ impl Attachment {
             }
             Ok(None)
         })
+    }
+
+    /// Starts the thread that maintains a warning for each replica of a Sentinel group on which the login fails.
+    pub fn watch_logins(&self, instance: InstanceConfig) -> Result<Arc<Mutex<Vec<String>>>, RedisError> {
+        let warnings = Arc::new(Mutex::new(Vec::new()));
+        let (shared, cancel, mut may_be_group) = (Arc::clone(&warnings), self.cancel_flag(), true);
+        self.spawn_loop(move || {
+            if may_be_group
+                && let Ok(client) = Client::new(&instance, Arc::clone(&cancel))
+                && let Ok(topology) = Topology::discover(&client)
+            {
+                may_be_group = topology.mode == Mode::Sentinel;
+                let findings = logins::check(&client, &instance, &topology).into_iter();
+                *shared.lock() = findings
+                    .map(|finding| format!("{}; {}", finding.why, finding.fix))
+                    .collect();
+            }
+            park_timeout(LOGINS_INTERVAL);
+            Ok(None)
+        })?;
+        Ok(warnings)
     }
 
     /// Calls `step` on a new thread until it fails or the attachment is dropped.

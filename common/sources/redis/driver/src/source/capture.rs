@@ -16,9 +16,11 @@ use holdfast_engine::{
 };
 use holdfast_redis::{
     Client, Connection, Method, Settings, aof, cmd,
+    guard::{LinkGuard, Payload},
     manifest::{self, CONFIG_FILE, DEFAULT_DATABASES, Manifest, RDB_FILE, ShardManifest, USERS_FILE},
     replication,
     scan::ScanReader,
+    sentinel,
     topology::{Mode, Shard, Topology},
 };
 use serde::Serialize;
@@ -74,6 +76,9 @@ impl Backup {
                 connection.config()?.unwrap_or_default(),
             );
             let disk_save = DiskSave::of(self.settings.method, |name| config.get(name).map(String::as_str));
+            if topology.mode == Mode::Sentinel && self.settings.method == Method::Replication {
+                sentinel::hide(&mut connection)?;
+            }
             let mut output = ShardOutput {
                 streams,
                 dir: manifest.shard_path(index),
@@ -136,9 +141,22 @@ impl Backup {
         tracing::info!(address = manifest.address, server = %manifest.server, replica = manifest.from_replica, "reading Redis data");
         match self.settings.method {
             Method::Replication => {
-                let (rdb, position) = replication::fetch_with_position(connection, manifest.server)?;
+                let payload = match config
+                    .as_ref()
+                    .and_then(|config| config.get("repl-diskless-sync"))
+                {
+                    Some(value) if value == "no" => Payload::SavedRdb,
+                    _ => Payload::DisklessRdb,
+                };
+                // A replica that is already synchronising is no reason to close the link.
+                connection.wait_for_current_save()?;
+                let guard = LinkGuard::start(&self.client, &connection, payload)?;
+                let (rdb, position) = replication::fetch_with_position(connection, manifest.server)
+                    .map_err(|error| guard.explain(error))?;
                 manifest.replication = position;
-                output.write_file(RDB_FILE, rdb)?;
+                output
+                    .write_file(RDB_FILE, rdb)
+                    .map_err(|error| guard.explain(error))?;
             }
             Method::Bgsave => output.write_file(RDB_FILE, self.open_data_dir(connection)?.save()?)?,
             Method::Aof => {

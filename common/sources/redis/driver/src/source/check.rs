@@ -3,13 +3,14 @@
 use super::{
     capture::{Backup, UNKNOWN_MIGRATION},
     data_dir::check_aof,
+    logins,
     modules::ModuleCheck,
 };
 use crate::restore::{MODULES_REMEDY, Program};
 use holdfast_engine::{error::Result, sources::finding};
 use holdfast_proto::v1::CheckFinding;
 use holdfast_redis::{
-    Connection, Info, Method, ReadFrom, RedisError, cmd,
+    Connection, Info, InstanceConfig, Method, RedisError, cmd,
     manifest::AOF_FIELD_EXPIRY_WARNING,
     replication,
     scan::ScanReader,
@@ -29,11 +30,12 @@ const SCAN_SAMPLE_LEN: u64 = 64 << 10;
 /// and `modules` describe that server.
 pub(super) fn run(
     backup: &Backup,
+    instance: &InstanceConfig,
     programs: Option<&[PathBuf]>,
     modules: Option<&ModuleCheck>,
 ) -> Result<Vec<CheckFinding>> {
     let topology = Topology::discover(&backup.client)?;
-    let (mut findings, mut versions) = (Vec::new(), Vec::new());
+    let (mut findings, mut versions) = (logins::check(&backup.client, instance, &topology), Vec::new());
     let (method, mut module_sets) = (backup.settings.method, BTreeSet::new());
     if let Some(rule) = topology.missing_migration_rule() {
         let fix = format!("ACL SETUSER NAME {rule}");
@@ -113,9 +115,7 @@ fn is_unlimited_for_replicas(limits: &str) -> bool {
 
 fn followed_server(backup: &Backup) -> Result<Upstream, RedisError> {
     let server = Upstream::select(&backup.client, backup.settings.read_from)?;
-    if backup.settings.read_from == ReadFrom::PreferReplica {
-        server.check_fallback()?;
-    }
+    server.check_fallback()?;
     Ok(server)
 }
 

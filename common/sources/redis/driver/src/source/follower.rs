@@ -28,12 +28,15 @@ use holdfast_engine::{
 use holdfast_redis::{
     Address, Client, InstanceConfig, ReadFrom, RedisError, ServerVersion, Settings,
     aof::CommandNames,
+    guard::{LinkGuard, Payload},
     history::History,
     link::{self, Link},
     replay::{HEARTBEAT_DELAY_MAX, HEARTBEAT_DISTANCE_MAX},
+    sentinel,
     splitter::Splitter,
     upstream::{self, Monitor, Sample, Upstream},
 };
+use parking_lot::Mutex;
 use std::{
     collections::VecDeque,
     sync::Arc,
@@ -81,12 +84,15 @@ async fn follow(context: &FollowerContext, instance: &InstanceConfig, read_from:
     });
     let bases = Arc::new(Bases::new(history.clone(), writer.durable()));
     context.publish(Arc::clone(&bases));
+    // Logins are also watched while no server can be followed.
+    let group = Attachment::new();
     let mut run = FollowerRun {
         context,
         instance,
         read_from,
         writer: writer.clone(),
         bases,
+        login_warnings: group.watch_logins(instance.clone())?,
         history,
         splitter: History::decode_splitter(resume.as_ref().map_or(&[][..], |resume| &resume.cursor[..])),
         replayable_commands: CommandNames::default(),
@@ -108,6 +114,7 @@ struct FollowerRun<'r> {
     read_from: ReadFrom,
     writer: StreamWriter,
     bases: Arc<Bases>,
+    login_warnings: Arc<Mutex<Vec<String>>>,
     /// `None` until the first stream has begun.
     history: Option<History>,
     /// The command parser's state at the end of the stream.
@@ -127,7 +134,7 @@ struct FollowerRun<'r> {
 struct Attached {
     client: Client,
     /// The replication link. It is `None` while a primary is at offset 0; see `attach_blocking`.
-    link: Option<Link>,
+    link: Option<(Link, LinkGuard)>,
     monitor: Monitor,
     address: Address,
     is_replica: bool,
@@ -200,6 +207,7 @@ impl FollowerRun<'_> {
                     self.context.report(|report| {
                         report.state = FollowerState::Failed;
                         report.problems = vec![problem];
+                        report.warnings.clone_from(&self.login_warnings.lock());
                     });
                 }
                 Err(error) => return Err(error),
@@ -300,8 +308,8 @@ impl FollowerRun<'_> {
             progressed_at: Instant::now(),
         };
         // Start the attachment's background threads, which all send to `attachment.events`.
-        if let Some(link) = attached.link {
-            attachment.read(link)?;
+        if let Some((link, guard)) = attached.link {
+            attachment.read(link, guard)?;
         } else {
             attachment.keep_backlog(
                 attached.client.clone(),
@@ -429,6 +437,7 @@ impl FollowerRun<'_> {
         self.context.report(|report| {
             report.lag_bytes = current.saturating_sub(self.offset);
             report.warnings = warnings.chain(watch.module_warning.clone()).collect();
+            report.warnings.extend_from_slice(&self.login_warnings.lock());
             report.problems = Vec::from_iter(problem);
         });
     }
@@ -470,6 +479,8 @@ impl ServerWatch {
         }
         if sample.info.text("master_replid") != self.replication_id {
             Some("the server's replication ID has changed")
+        } else if upstream::requires_replicas(&sample.info) {
+            Some("the server has set min-replicas-to-write")
         } else if !is_behind {
             // Detach, or the server would wait for this link's acknowledgement until `shutdown-timeout`.
             upstream::is_shutting_down(&sample.info).then_some("the server is shutting down")
@@ -491,18 +502,17 @@ fn select_server(
     let continues =
         |upstream: &Upstream| end.is_some_and(|end| end.reason_not_to_continue(upstream).is_none());
     let upstream = Upstream::select(client, read_from)?;
-    if read_from == ReadFrom::PreferReplica {
-        upstream.check_fallback()?;
-        if end.is_some()
-            && !continues(&upstream)
-            && upstream.primary.is_some()
-            && upstream.info.is_replica()
-            && let Ok(primary) = Upstream::select(client, ReadFrom::Primary)
-            && continues(&primary)
-            && primary.check_fallback().is_ok()
-        {
-            return Ok(primary);
-        }
+    upstream.check_fallback()?;
+    if read_from == ReadFrom::PreferReplica
+        && end.is_some()
+        && !continues(&upstream)
+        && upstream.primary.is_some()
+        && upstream.info.is_replica()
+        && let Ok(primary) = Upstream::select(client, ReadFrom::Primary)
+        && continues(&primary)
+        && primary.check_fallback().is_ok()
+    {
+        return Ok(primary);
     }
     Ok(upstream)
 }
@@ -550,12 +560,18 @@ fn attach_blocking(
             )
         }
     };
+    upstream.check_fallback()?;
     let (monitor, info) = (Monitor::new(&upstream), upstream.info);
     // Do not attach to a primary at offset 0. `FAILOVER` promotes a replica whose acknowledged offset equals the
     // primary's. The agent always acknowledges 0, so it could be chosen.
     let link = if info.is_replica() || info.number("master_repl_offset") > 0 {
+        if upstream.primary.is_some() {
+            sentinel::hide(&mut upstream.connection)?;
+        }
+        let guard = LinkGuard::start(&client, &upstream.connection, Payload::Commands)?;
         let link = Link::attach(upstream.connection, &id, offset)?;
-        Some(link.ok_or_else(|| unavailable(format!("{address} refused a partial resynchronisation")))?)
+        let refused = || unavailable(format!("{address} refused a partial resynchronisation"));
+        Some((link.ok_or_else(refused)?, guard))
     } else {
         None
     };
@@ -563,7 +579,7 @@ fn attach_blocking(
         client,
         replication_id: link
             .as_ref()
-            .map_or(info.text("master_replid"), |link| link.id.as_str())
+            .map_or(info.text("master_replid"), |(link, _)| link.id.as_str())
             .to_owned(),
         link,
         monitor,

@@ -2,6 +2,7 @@
 
 use holdfast_integration::{harness::redis::Client, wait};
 use std::{
+    ops::RangeInclusive,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -20,25 +21,29 @@ pub(super) fn now() -> u64 {
 }
 
 /// For each write, the times at which it was sent and acknowledged, in Unix milliseconds.
-#[derive(Default)]
+#[derive(Default, Clone)]
 pub(super) struct WriteLog(Vec<(u64, u64)>);
 
 impl WriteLog {
     /// Asserts that the server has a prefix of the writes: all up to `complete_until`, and none after `target`.
     pub fn assert_matches(&self, server: &Client, complete_until: u64, target: u64) {
-        let found = writes(server);
-        let acknowledged_before = |time: u64| {
-            self.0
-                .iter()
-                .filter(|(_, acked)| acked + CLOCK_ERROR_MS < time)
-                .count()
-        };
-        let sent = self.0.iter().filter(|(sent, _)| *sent <= target + CLOCK_ERROR_MS);
-        let allowed = acknowledged_before(complete_until)..=sent.count();
+        let (found, allowed) = (writes(server), self.allowed(complete_until, target));
         assert!(
             allowed.contains(&found),
             "{found} writes at {target}, not {allowed:?}"
         );
+    }
+
+    /// The numbers of writes that [`Self::assert_matches`] accepts.
+    pub fn allowed(&self, complete_until: u64, target: u64) -> RangeInclusive<usize> {
+        let acknowledged_before = |time: u64| {
+            self.0
+                .iter()
+                .filter(|(_, acked)| acked.saturating_add(CLOCK_ERROR_MS) < time)
+                .count()
+        };
+        let sent = self.0.iter().filter(|(sent, _)| *sent <= target + CLOCK_ERROR_MS);
+        acknowledged_before(complete_until)..=sent.count()
     }
 
     pub fn count(&self) -> usize {
@@ -77,6 +82,8 @@ impl Load {
                 transaction.publish("news", "message").incr("counter", 1);
                 // A primary that is demoted closes its connections.
                 if transaction.exec(&mut connection).is_err() {
+                    // The write may have been replicated, although it is never acknowledged.
+                    record.0.push((sent, u64::MAX));
                     break;
                 }
                 record.0.push((sent, now()));
