@@ -77,7 +77,8 @@ pub struct Fetch {
 
 /// Pushes a file and returns the exit code.
 pub async fn push(push: Push) -> u8 {
-    let server = LocalServer::of(&push.path);
+    // A command that runs in a data directory may push only the WAL of that server.
+    let server = LocalServer::at(Path::new(".")).or_else(|| LocalServer::of(&push.path));
     let server = server.as_ref();
     let shutdown_delay = || server.and_then(LocalServer::shutdown_delay);
     let started = Instant::now();
@@ -103,10 +104,11 @@ pub async fn push(push: Push) -> u8 {
 }
 
 async fn try_push(push: &Push, server: Option<&LocalServer>) -> Result<()> {
-    let current_dir = || std::env::current_dir().map_err(AgentError::io("find", Path::new(".")));
-    let (data, path) = match server.zip(push.path.file_name()) {
-        Some((server, name)) => (server.data_dir.clone(), Path::new("pg_wal").join(name)),
-        None => (current_dir()?, push.path.clone()),
+    let current_dir = std::env::current_dir().map_err(AgentError::io("find", Path::new(".")));
+    let (data, path) = match (server, current_dir) {
+        (Some(server), Ok(dir)) if dir != server.data_dir => (server.data_dir.clone(), dir.join(&push.path)),
+        (Some(server), _) => (server.data_dir.clone(), push.path.clone()),
+        (None, dir) => (dir?, push.path.clone()),
     };
     let request = Request::Push {
         source: push.source.clone(),

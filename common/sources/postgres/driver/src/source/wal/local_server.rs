@@ -37,7 +37,12 @@ impl LocalServer {
     pub fn of(path: &Path) -> Option<Self> {
         let path = std::path::absolute(path).ok()?;
         let wal_dir = path.parent().filter(|dir| dir.ends_with("pg_wal"))?;
-        let data_dir = wal_dir.parent()?.canonicalize().ok()?;
+        Self::at(wal_dir.parent()?)
+    }
+
+    /// Returns the server in `dir`, if that is a data directory.
+    pub fn at(dir: &Path) -> Option<Self> {
+        let data_dir = dir.canonicalize().ok()?;
         Some(Self { data_dir }).filter(|server| server.has(CONTROL_PATH))
     }
 
