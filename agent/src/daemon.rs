@@ -416,7 +416,11 @@ fn handle_message(
         Some(Body::AskQueues(request)) => send_queue_report(components, request.question, outbox),
         Some(Body::AskDiscovery(request)) => drop(scans.send_replace(request)),
         Some(Body::Watch(sources)) => jobs.watches.configure(sources, &jobs.settings()),
-        Some(Body::Follow(list)) => followers.configure(list),
+        Some(Body::Follow(list)) => {
+            state.receive_shared_keys(&list.shared_keys);
+            followers.configure(list);
+            send_queue_report(components, UNSOLICITED, outbox);
+        }
         Some(Body::Keys(grant)) => {
             // If the outbox is full, the controllers repeat the grant.
             let receipt = state.receive_keys(&grant.sealed_keys);

@@ -20,6 +20,7 @@ mod reload;
 mod replicas;
 mod roots;
 mod slow_backups;
+mod source_members;
 mod sources;
 mod span_cache;
 mod standbys;

@@ -5,13 +5,15 @@ mod adaptive;
 mod forecast;
 mod group_forecast;
 mod members;
+mod nodes;
 
 use crate::{catalog::model::Source, fleet::Fleet};
 pub use forecast::{ScheduleForecast, forecast_schedule};
 pub(crate) use forecast::{newest_restorable, waits_for_window};
 pub use group_forecast::{GroupOutlook, group_obstacle, group_outlook, next_group_run};
 use holdfast_core::Name;
-pub(crate) use members::{better_agent, connected_agent, serving_agent};
+pub(crate) use members::{backup_obstacle, better_agent, connected_agent, serving_agent};
+pub(crate) use nodes::{Observed, members_of};
 
 /// Why a due backup has not started.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

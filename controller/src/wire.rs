@@ -361,7 +361,7 @@ pub fn wire_source(source: &Source, policy: Option<holdfast_core::Name>) -> v1::
 /// Converts an agent to its wire message. The caller supplies the connection state, which the catalog does not hold.
 #[must_use]
 pub fn wire_agent(agent: &Agent, vault_name: String, connected: bool, last_seen_at: u64) -> v1::Agent {
-    convert!(agent, Agent { rotation, .. } => v1::Agent {
+    convert!(agent, Agent { rotation, shared_keys, .. } => v1::Agent {
         name, vault, incarnation, joined_at, version, allow, signing_key, sealing_key, keys_mac;
         vault_name,
         connected,
@@ -370,7 +370,19 @@ pub fn wire_agent(agent: &Agent, vault_name: String, connected: bool, last_seen_
         granted_epoch: rotation.granted_epoch,
         has_key_conflict: rotation.has_conflict,
         may_protect: false,
+        shared_keys: shared_keys.iter().map(wire_shared_keys).collect(),
     })
+}
+
+/// Converts the record of shared keys, without the keys themselves.
+pub(crate) fn wire_shared_keys(keys: &crate::catalog::model::SharedKeys) -> v1::SharedKeys {
+    v1::SharedKeys {
+        source: keys.source.to_string(),
+        vault: keys.vault.convert(),
+        epoch: keys.epoch,
+        approval: keys.approval.clone().into(),
+        ..v1::SharedKeys::default()
+    }
 }
 
 /// Converts an audit record to its wire message.

@@ -3,8 +3,8 @@
 
 # Each of these parts is run by the function `test_PART`, or by `test_postgres_version`.
 readonly LONG_PARTS=(
-    doc-examples slow-commands slow-postgres postgres-{13,14,16,17,18,19} replay redis-versions gitea containers kubernetes helm
-    collector s3-gateways packaged-servers volumes applications browser
+    doc-examples slow-commands slow-postgres patroni postgres-{13,14,16,17,18,19} replay redis-versions gitea containers kubernetes
+    helm collector s3-gateways packaged-servers volumes applications browser
 )
 
 test_doc_examples() {
@@ -35,6 +35,11 @@ fetch_postgres() {
 test_slow_postgres() {
     end_to_end "dropped objects, a frozen agent and 500 increments" \
         --ignored recovery::undo::schema:: postgres::continuous::wal_bound:: postgres::increments::restore_time_
+}
+
+# One of these tests measures times, so they run one at a time.
+test_patroni() {
+    NEXTEST_TEST_THREADS=1 end_to_end "failovers of Patroni" --ignored postgres::replicated::
 }
 
 # use_postgres_versions VERSION…: installs them for this part, in a directory that the servers' user can read.

@@ -162,6 +162,23 @@ need_redis() {
     as_root ln -s "$(command -v redis-check-rdb)" /usr/local/bin/redis-server
 }
 
+# Patroni and etcd run as the servers' user, who may be unable to enter root's target directory. etcd is unpacked, because
+# installing its package would start a server.
+need_patroni() {
+    local tools=$CARGO_TARGET_DIR/tools/patroni-$PATRONI_VERSION
+    if [ "$(id -u)" = 0 ]; then tools=/usr/local/lib/holdfast-tests/patroni-$PATRONI_VERSION; fi
+    PATH=$PATH:$tools/bin:$tools/etcd/usr/bin
+    [ -x "$tools/etcd/usr/bin/etcd" ] && return
+    [ "$install" = yes ] || fail "$tools is missing, and --no-install was given"
+    need virtualenv virtualenv
+    (
+        umask 022
+        virtualenv -q --python /usr/bin/python3 "$tools"
+        step "install Patroni" "$tools/bin/pip" install -q "patroni[etcd3,psycopg2-binary]==$PATRONI_VERSION"
+        unpack_packages "$tools/etcd" etcd-server || fail "the package etcd-server could not be downloaded"
+    )
+}
+
 # Installs S3 and Azure servers in the target directory. Unlike moto, MinIO checks signatures, but Debian does not have it.
 need_object_servers() {
     local tools=$CARGO_TARGET_DIR/tools
@@ -239,6 +256,7 @@ need_for_all_tests() {
     need_django
     need_faketime
     need_pgbouncer
+    need_patroni
     need_sshd
     need_redis
     need sqlite3 sqlite3

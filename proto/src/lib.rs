@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 pub mod codec;
+pub mod node_role;
 mod states;
 
 pub use states::{group_run_state, job_state};

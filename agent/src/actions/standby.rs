@@ -124,7 +124,7 @@ pub(super) async fn request(
         in_place: is_unfinished(section),
         recover_to: Some(RecoverTo {
             recovery,
-            journal: journal(&section.source, opened, &context.state.keys).await?,
+            journal: journal(&section.source, opened, &context.state.keys_for(&section.source)).await?,
         }),
         guards_tablespaces: true,
         accept_loss: false,

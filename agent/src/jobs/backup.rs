@@ -376,7 +376,10 @@ impl BackupRun<'_> {
         if self.session.parent_root.is_empty() {
             return Ok(None);
         }
-        let root = Root::open(&self.session.parent_root, &self.context.state.keys)?;
+        let root = Root::open(
+            &self.session.parent_root,
+            &self.context.state.keys_for(self.source),
+        )?;
         if root.clear.source != *self.source {
             return Err(AgentError::Invalid(
                 "the parent snapshot is of another source".into(),
@@ -395,7 +398,7 @@ impl BackupRun<'_> {
         partial: bool,
         started: Instant,
     ) -> Result<Vec<u8>> {
-        let keys = &self.context.state.keys;
+        let keys = &self.context.state.keys_for(self.source);
         let snapshot = SnapshotId::try_from(&self.session.snapshot[..]).map_err(AgentError::internal)?;
         let elapsed = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
         let clear = RootClear {

@@ -217,8 +217,8 @@ async fn serve(dir: PathBuf, state_dir: &Path, controllers: &[String]) -> Result
     let first = connections.first().cloned();
     let first = first.ok_or_else(|| AgentError::Internal("not connected".into()))?;
     let (root, _) = GrpcSource::root(first, id).await.map_err(error_with_hint)?;
-    let source = GrpcSource::new(connections, state.membership.vault).map_err(error_with_hint)?;
-    let snapshot =
-        Snapshot::open(&root, Arc::new(source), Arc::clone(&state.keys)).map_err(error_with_hint)?;
+    let keys = state.keys_for_root(&root);
+    let source = GrpcSource::new(connections, keys.vault()).map_err(error_with_hint)?;
+    let snapshot = Snapshot::open(&root, Arc::new(source), keys).map_err(error_with_hint)?;
     blocking(move || instant::serve(&dir, &snapshot, || stop.is_cancelled())).await
 }

@@ -253,15 +253,14 @@ pub(crate) async fn open_from(
     let (root, _) = GrpcSource::root_from(connections[0].clone(), id, name)
         .await
         .map_err(to_agent_error)?;
-    let source =
-        GrpcSource::new(connections.clone(), context.state.membership.vault).map_err(to_agent_error)?;
+    let keys = context.state.keys_for_root(&root);
+    let source = GrpcSource::new(connections.clone(), keys.vault()).map_err(to_agent_error)?;
     let source = ThrottledSource {
         source: source.only_from(name),
         limits: Arc::clone(&context.limits),
         cancel: Arc::clone(&context.cancel),
     };
-    let snapshot =
-        Snapshot::open(&root, Arc::new(source), Arc::clone(&context.state.keys)).map_err(to_agent_error)?;
+    let snapshot = Snapshot::open(&root, Arc::new(source), keys).map_err(to_agent_error)?;
     if snapshot.root().clear.snapshot != id {
         return Err(AgentError::Invalid(
             "the controllers returned the root of a different snapshot".into(),

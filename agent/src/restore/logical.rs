@@ -39,7 +39,7 @@ pub(super) async fn restorer(
         };
         recover_to = Some(RecoverTo {
             recovery: recovery_target::recovery(&spec, TargetAction::Promote, recovery.inclusive)?,
-            journal: journal(source, opened, &context.state.keys).await?,
+            journal: journal(source, opened, &context.state.keys_for(source)).await?,
         });
     }
     Ok(Some(Box::new(LogicalRestorer {

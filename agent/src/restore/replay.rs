@@ -48,7 +48,7 @@ pub(crate) async fn testing_restorer(
 async fn await_stream(context: &JobContext, opened: &OpenSnapshot) -> Result<()> {
     let root = &opened.snapshot.root().clear;
     for _ in 0..STREAM_POLLS.1 {
-        let streams = job::journal::journal(&root.source, opened, &context.state.keys)
+        let streams = job::journal::journal(&root.source, opened, &context.state.keys_for(&root.source))
             .await?
             .streams();
         let is_reached = streams
@@ -89,7 +89,12 @@ pub(crate) async fn replaying_restorer(
     let driver = sources::driver(kind.as_str())?;
     let mut streams = None;
     if is_requested(options) && has_stream(snapshot) {
-        let journal = job::journal::journal(&root.clear.source, opened, &context.state.keys).await?;
+        let journal = job::journal::journal(
+            &root.clear.source,
+            opened,
+            &context.state.keys_for(&root.clear.source),
+        )
+        .await?;
         streams = Some(journal.streams());
     }
     driver.restorer(RestoreRequest {

@@ -12,14 +12,15 @@ pub use report::{FollowerReport, FollowerState, Gap};
 
 use crate::{
     blocking::blocking,
+    cluster_sources,
     config::Config,
     error::{AgentError, Result},
     journal::{self, Journal, Resume, StreamWriter, WriterOptions, page_interval, within},
     state::State,
 };
 use holdfast_core::{Name, SourceRef, StreamRange, UnixMillis};
-use holdfast_net::client::ClientTls;
-use holdfast_proto::v1;
+use holdfast_net::client::{ClientTls, ConnectOptions, connect};
+use holdfast_proto::v1::{self, registration_service_client::RegistrationServiceClient};
 use parking_lot::Mutex;
 use report::Status;
 use saved::SavedFile;
@@ -110,6 +111,40 @@ impl FollowerContext {
         self.shared.status.lock().update(change);
     }
 
+    /// Reports the state of the source's server, unless a later observation was reported. It outlives the run.
+    pub fn report_node(&self, node: v1::DatabaseNode) {
+        let mut last = self.shared.node.lock();
+        if !self.stop.is_cancelled()
+            || last
+                .as_ref()
+                .is_none_or(|last| last.observed_at <= node.observed_at)
+        {
+            *last = Some(node);
+        }
+    }
+
+    /// The state of the source's server that was last reported.
+    #[must_use]
+    pub fn node(&self) -> Option<v1::DatabaseNode> {
+        self.shared.node.lock().clone()
+    }
+
+    /// Returns the source's members, or `None` if the controllers are too old to list them.
+    ///
+    /// # Errors
+    /// If the controllers do not answer.
+    pub async fn cluster_source(&self) -> Result<Option<v1::ClusterSource>> {
+        let request = v1::FindClusterRequest {
+            source: self.source.to_string(),
+            ..v1::FindClusterRequest::default()
+        };
+        let call = async {
+            let connection = connect(&self.state.addresses, &self.tls, &ConnectOptions::default()).await?;
+            cluster_sources::find(&RegistrationServiceClient::new(connection), &request).await
+        };
+        Ok(within(READ_TIMEOUT, call).await?.sources.pop())
+    }
+
     /// Logs a gap and saves it, so that reports include it even after a restart. Blocks during the write.
     pub fn report_gap(&self, gap: Gap) {
         tracing::warn!(source = %self.source, from = gap.from, to = gap.to, reason = gap.reason, "the stream has a gap");
@@ -187,6 +222,7 @@ pub struct SharedFollower {
     pub journal: Arc<Journal>,
     pub status: Mutex<Status>,
     pub saved: SavedFile,
+    node: Mutex<Option<v1::DatabaseNode>>,
     data_dir: PathBuf,
     /// Held while a writer is opened.
     open_lock: tokio::sync::Mutex<()>,
@@ -202,6 +238,7 @@ impl SharedFollower {
             journal,
             status: Mutex::default(),
             saved: SavedFile::load(dir),
+            node: Mutex::default(),
             data_dir: dir.join(DATA_SUBDIR),
             open_lock: tokio::sync::Mutex::default(),
             writer: Mutex::default(),
@@ -268,6 +305,7 @@ impl SharedFollower {
         v1::FollowerReport {
             source: self.journal.source.to_string(),
             gaps: gaps.collect(),
+            node: self.node.lock().clone(),
             needs_backup_since: saved.needs_backup_since,
             ..self.status.lock().report(writer, now)
         }

@@ -5,6 +5,7 @@
 
 pub mod blocking;
 pub mod cancel;
+mod cluster_sources;
 mod compat;
 pub mod config;
 pub mod detect;

@@ -6,8 +6,10 @@ mod journal;
 mod published;
 mod rotation;
 mod servers;
+mod shared_keys;
 
 pub use published::Published;
+pub use shared_keys::member_password_file;
 
 use crate::error::{AgentError, Result};
 use clock::ControllerClock;
@@ -127,8 +129,9 @@ pub fn parse_local_name(own_agent: &Name, local: &str) -> Option<SourceRef> {
 pub struct State {
     dir: PathBuf,
     pub membership: Membership,
-    /// The keys of the agent's vault.
+    /// The keys of the agent's own vault. For the data of a source, use [`Self::keys_for`].
     pub keys: Arc<VaultKeys>,
+    shared_keys: Mutex<shared_keys::SharedKeys>,
     /// The key that signs root objects.
     pub signing: Arc<SigningKey>,
     /// The key that decrypts the vault keys that this agent is granted after a rotation.
@@ -254,6 +257,7 @@ impl State {
             dir: dir.to_owned(),
             addresses,
             known_addresses: Mutex::new(known_addresses),
+            shared_keys: Mutex::new(shared_keys::read(dir, &membership.name)),
             membership,
             keys: Arc::new(VaultKeys::decode(&vault)?),
             signing: Arc::new(SigningKey::from_pkcs8(&signing)?),

@@ -340,6 +340,21 @@ impl VaultKeys {
         *hasher.finalize().as_bytes()
     }
 
+    /// Computes a MAC over a key that is used to share a source between two vaults: the encrypted keys of the source,
+    /// or the public key of their recipient. A compromised controller could otherwise substitute its own.
+    #[must_use]
+    pub fn endorse_shared(&self, source: &str, key: &[u8]) -> blake3::Hash {
+        // Each label differs in length from a signing key.
+        self.endorse(b"shared keys", &[source.as_bytes(), b"\0", key].concat())
+            .into()
+    }
+
+    /// Derives the password that all members of a source use for its database.
+    #[must_use]
+    pub fn login_secret(&self, source: &str) -> Zeroizing<[u8; 32]> {
+        self.endorse(b"database login", source.as_bytes()).into()
+    }
+
     /// Whether `mac` is a valid endorsement of these public keys.
     #[must_use]
     pub fn is_endorsed(&self, signing_key: &[u8], sealing_key: &[u8], mac: &[u8]) -> bool {

@@ -20,6 +20,7 @@ mod requests;
 mod sessions;
 mod settings;
 mod snapshots;
+mod source_members;
 mod sources;
 mod storage;
 

@@ -52,6 +52,8 @@ pub const ON_BEHALF_OF: u8 = 9;
 /// The level that adds increments, the record of the changes that they missed, the options of PostgreSQL sources, extra
 /// backups, and the measurements of test restores.
 pub const INCREMENTS: u8 = 9;
+/// The level that adds members that join a source themselves, and members from other vaults.
+pub const SOURCE_MEMBERS: u8 = 10;
 
 /// Returns the level at which entries are applied. A single controller always uses the highest level that its version
 /// supports.
@@ -180,6 +182,7 @@ impl Command {
     pub(super) fn field_level(&self) -> u8 {
         let uses_streams = match self {
             _ if self.uses_increments() => return INCREMENTS,
+            Self::Registration(RegistrationChange::Member(_)) => return SOURCE_MEMBERS,
             Self::Registration(RegistrationChange::Successor(_)) => return APPLICATIONS,
             Self::Recovery(RecoveryChange::Start(run)) | Self::Drill(DrillChange::Start(run))
                 if !run.replaced_agents.is_empty() =>

@@ -18,6 +18,7 @@ mod rotation;
 mod shortfall;
 mod snapshot;
 mod source;
+mod source_members;
 mod source_spec;
 mod stream;
 mod succession;
@@ -55,6 +56,9 @@ pub use shortfall::{Deadline, FileCount, Findings, NewRoots, Shortfall};
 pub(crate) use snapshot::UNDO_MIN_MS;
 pub use snapshot::{Now, RootDamage, Snapshot, SnapshotState, WalRange};
 pub use source::Source;
+pub use source_members::{
+    ClusterNodes, ConfirmedPrimary, MemberAction, MemberChange, NodeIdentity, SharedKeys,
+};
 pub use source_spec::{FilesSpec, PostgresMethod, PostgresSpec, SourceRestoreSpec, SourceSpec};
 pub use stream::{ExpiredRanges, JournalMode, Streaming};
 pub use succession::{MovedFiles, Origin, OriginalState, Succession};
@@ -151,6 +155,9 @@ pub struct Agent {
     /// The agent's key rotation state.
     #[serde(default, skip_serializing_if = "Rotation::is_empty")]
     pub rotation: Rotation,
+    /// The keys for the sources in other vaults of which it is a member.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub shared_keys: Vec<SharedKeys>,
 }
 
 /// An administrator whose certificate was renewed. Without such a record, every certificate under the root CA is valid

@@ -296,6 +296,12 @@ pub trait Queries: Read + Sized {
         Ok(self.record(&keys::shortfall(source))?.unwrap_or_default())
     }
 
+    /// The vault of a source, which is that of the agent in its name, even if that agent was deleted.
+    fn vault_of_source(&self, source: &SourceRef) -> Result<Option<VaultId>> {
+        let owner = self.agent(&source.agent)?.or(self.deleted_agent(&source.agent)?);
+        Ok(owner.map(|owner| owner.vault))
+    }
+
     /// Whether all agents of a source were deleted.
     fn is_retired(&self, source: &Source) -> Result<bool> {
         for agent in source.agents() {

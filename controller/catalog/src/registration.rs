@@ -1,12 +1,14 @@
 //! Sources that hosts register themselves, and the permission to do so.
 //!
 //! A host may be compromised, so it can only add protection. It cannot change an existing source or its policy,
-//! except to add `on_change`, and a source that it withdraws keeps its backups and is reported as at risk.
+//! except to add `on_change` or to become a member. A source that it withdraws keeps its backups and is reported as at risk.
 
 use crate::{
     error::Result,
     keys,
-    model::{Agent, FilesSpec, GroupSpec, Origin, PolicyChange, PostgresSpec, SourceSpec, Succession},
+    model::{
+        Agent, FilesSpec, GroupSpec, MemberChange, Origin, PolicyChange, PostgresSpec, SourceSpec, Succession,
+    },
     query::Queries,
 };
 use holdfast_core::{HostLimits, Name, SourceRef};
@@ -46,6 +48,8 @@ pub enum RegistrationChange {
     Withdraw { source: SourceRef },
     /// A change that follows from a run of a recovery plan. The reply is `Put`.
     Successor(Box<SuccessorChange>),
+    /// A change to the members of a source. The reply is `Put`.
+    Member(Box<MemberChange>),
 }
 
 /// A change to the sources of recovered data. The controller derives it from a run, so a host cannot choose it.
@@ -81,6 +85,7 @@ impl RegistrationChange {
             Self::PermitToken { agent, .. } => ("token.allow-protect", agent.to_string()),
             Self::Register(new) => ("source.register", new.source.to_string()),
             Self::Withdraw { source } => ("source.withdraw", source.to_string()),
+            Self::Member(change) => change.describe(),
             Self::Successor(change) => match &**change {
                 SuccessorChange::Register { new, origin, .. } => (
                     "source.register",

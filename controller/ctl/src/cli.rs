@@ -35,7 +35,7 @@ pub(crate) use disaster::{DoctorArgs, ExportArgs, TakeoverArgs};
 pub(crate) use discover::{DiscoverArgs, DiscoverCommand};
 pub(crate) use drill::{DrillCommand, ReportFormat};
 pub(crate) use events::EventsArgs;
-pub(crate) use fleet::{AddressCommand, AgentCommand, DeleteKind};
+pub(crate) use fleet::{AddressCommand, AgentCommand, DeleteKind, MemberArgs, MembersArgs};
 pub(crate) use forced::{ForceArgs, FormerMemberArgs};
 pub(crate) use holdfast_restore::client::{DumpArgs, ExistingPolicy, GitArgs, KubernetesArgs, ServerArgs};
 pub(crate) use keys::{KeyArgs, KeyCommand};
@@ -124,7 +124,7 @@ pub(crate) enum Command {
     /// Create, list and revoke join tokens for new hosts.
     #[command(subcommand)]
     Token(TokenCommand),
-    /// Set whether a host may register its own sources.
+    /// Set which sources a host may register or share.
     #[command(subcommand)]
     Agent(AgentCommand),
     /// Create or update sources, groups, policies, stores and plans from YAML.
@@ -239,6 +239,9 @@ pub(crate) enum Command {
     Check {
         /// Source, for example db1/main.
         source: SourceRef,
+        /// Check only this member. By default, all members of a PostgreSQL source are checked.
+        #[arg(long, value_name = "NAME")]
+        agent: Option<Name>,
         #[command(flatten)]
         output: OutputArgs,
     },

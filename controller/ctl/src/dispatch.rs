@@ -188,8 +188,18 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             )
             .await
         }
-        Command::Check { source, output } => {
-            check::run(&connect(config_dir).await?, &source, output.output).await
+        Command::Check {
+            source,
+            agent,
+            output,
+        } => {
+            check::run(
+                &connect(config_dir).await?,
+                &source,
+                agent.as_ref(),
+                output.output,
+            )
+            .await
         }
 
         // Retention of snapshots and journals.

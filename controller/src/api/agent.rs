@@ -546,6 +546,11 @@ fn truncate_report(mut report: v1::QueueReport) -> v1::QueueReport {
     report.standbys.truncate(QUEUES_MAX);
     report.followers.truncate(QUEUES_MAX);
     report.unapplied.truncate(ALERTS_MAX);
+    let epochs = report
+        .shared_epochs
+        .drain()
+        .filter(|(source, _)| source.len() <= TEXT_MAX);
+    report.shared_epochs = epochs.take(QUEUES_MAX).collect();
     for problem in &mut report.unapplied {
         *problem = problem.chars().take(TEXT_MAX).collect();
     }

@@ -20,6 +20,7 @@ mod renewal;
 mod reusable_tokens;
 mod rotation;
 mod settings;
+mod source_members;
 mod sources;
 mod status;
 mod stores;
@@ -67,6 +68,7 @@ pub struct Control {
     pub(super) board: Board,
     pub(super) health: Health,
     pub(super) channels: ChannelSource,
+    reservations: Arc<source_members::Reservations>,
 }
 
 impl Control {
@@ -82,6 +84,7 @@ impl Control {
             board: health.board.clone(),
             health,
             channels: channels.into(),
+            reservations: Arc::default(),
         }
     }
 
@@ -395,6 +398,7 @@ control_service! {
     list_reusable_tokens: ListReusableTokensRequest -> ListReusableTokensResponse;
     revoke_reusable_token: RevokeReusableTokenRequest -> RevokeReusableTokenResponse;
     allow_protect: AllowProtectRequest -> AllowProtectResponse;
+    change_source_member: ChangeSourceMemberRequest -> ChangeSourceMemberResponse;
     put_source: PutSourceRequest -> PutSourceResponse;
     put_store: PutStoreRequest -> PutStoreResponse;
     delete_store: DeleteStoreRequest -> DeleteStoreResponse;

@@ -87,6 +87,7 @@ const CONTROL: &[Rule] = &[
     ("AcceptChange", Admins, OwnVaults),
     ("AddMember", Admins, AllVaults),
     ("AllowProtect", Admins, AllVaults),
+    ("ChangeSourceMember", Admins, AllVaults),
     ("ClaimStore", Admins, AllVaults),
     ("ConfigureSites", Admins, AllVaults),
     ("CreateToken", Admins, AllVaults),
@@ -175,6 +176,8 @@ const AGENT: &[Rule] = &[
 const REGISTRATION: &[Rule] = &[
     ("BackUpRecovered", Agents, OwnVaults),
     ("ListRecovered", Agents, OwnVaults),
+    ("FindCluster", Agents, OwnVaults),
+    ("JoinCluster", Agents, OwnVaults),
     ("GetOwnJob", Agents, OwnVaults),
     ("GetOwnSource", Agents, OwnVaults),
     ("ListOwnSources", Agents, OwnVaults),

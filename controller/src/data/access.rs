@@ -81,7 +81,7 @@ impl Reader {
             Self::User(actor) => Ok(Scope::of(view, actor)?.has_vault(vault)),
             Self::Agent(agent) => Ok(view
                 .agent(&agent.name)?
-                .is_some_and(|known| known.vault == vault && known.incarnation == agent.incarnation)),
+                .is_some_and(|known| known.has_vault(vault) && known.incarnation == agent.incarnation)),
         }
     }
 }

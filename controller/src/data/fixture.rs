@@ -372,6 +372,7 @@ impl World {
         let request = pb::OpenJournalRequest {
             source: Some(pb::SourceRef { agent, source }),
             system_id: 7,
+            ..Default::default()
         };
         let opened = self
             .data

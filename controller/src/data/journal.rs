@@ -60,6 +60,17 @@ impl Data {
             )));
         };
         self.parts.leases.grant(session.id);
+        // Frames are opaque, so those under another vault's keys would be accepted, and could never be restored.
+        let vault = match &request.vault[..] {
+            [] => catalog.view().agent(&peer.name)?.map(|agent| agent.vault),
+            vault => Some(crate::wire::id(vault)?),
+        };
+        if vault != Some(session.vault) {
+            return Err(Error::denied(format!(
+                "agent {} has not installed the keys of {source}; upgrade it, and check its log",
+                peer.name
+            )));
+        }
         let postgres = catalog.view().source(&source)?.and_then(|source| source.postgres);
         Ok(pb::OpenJournalResponse {
             session: Some(pb::SessionRef {

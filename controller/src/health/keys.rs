@@ -45,6 +45,16 @@ pub(super) fn concerns(
         if let Some((vault, epoch)) = vaults.get(&agent.vault) {
             concerns.extend(agent_concern(&agent, vault.as_str(), *epoch, is_rolled_back, now));
         }
+        for keys in &agent.shared_keys {
+            if let Some((vault, epoch)) = vaults.get(&keys.vault).filter(|(_, epoch)| keys.epoch < *epoch) {
+                let (name, source) = (&agent.name, &keys.source);
+                let text =
+                    format!("it lacks key epoch {epoch} of vault {vault}, so it cannot continue {source}");
+                let (kind, key) = (kinds::key_not_sent(vault), format!("key epoch {name} {source}"));
+                let concern = Concern::new(kind, key, format!("agent {name}"), text);
+                concerns.push(concern.with_remedy(format!("run `holdfastctl key distribute {vault}`")));
+            }
+        }
     }
     Ok(())
 }

@@ -92,6 +92,7 @@ impl Health {
                     .recoverable
                     .extend(self.recoverable(source, &mut report.concerns)?);
                 self.check_spools(source, &mut report.concerns);
+                self.check_source_members(view, source, now, report)?;
             }
             let wait_reason = self.check_stream(view, source, now, report)?;
 

@@ -3,10 +3,10 @@
 use crate::{
     catalog::{CatalogView, Queries as _, paged, registration::RegistrationQueries as _},
     error::Result,
-    wire::{wire_opaque_spec, wire_postgres, wire_ref},
+    wire::{wire_opaque_spec, wire_postgres, wire_ref, wire_shared_keys},
 };
 use holdfast_core::Name;
-use holdfast_proto::v1::{FollowedSource, FollowedSources};
+use holdfast_proto::v1::{FollowedSource, FollowedSources, SharedKeys};
 use std::{collections::BTreeMap, time::Duration};
 use tokio::{sync::Mutex, time::Instant};
 
@@ -40,7 +40,16 @@ impl FollowedLists {
             *lists = Some(scan(view)?);
         }
         let list = lists.as_ref().and_then(|lists| lists.by_agent.get(agent));
-        Ok(list.cloned().unwrap_or_default())
+        let shared = view.agent(agent)?.into_iter().flat_map(|agent| agent.shared_keys);
+        let shared = shared.map(|keys| SharedKeys {
+            sealed_keys: keys.sealed_keys.clone().into(),
+            mac: keys.mac.clone().into(),
+            ..wire_shared_keys(&keys)
+        });
+        Ok(FollowedSources {
+            shared_keys: shared.collect(),
+            ..list.cloned().unwrap_or_default()
+        })
     }
 }
 

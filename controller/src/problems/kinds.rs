@@ -135,6 +135,7 @@ kinds! {
     stream_failed(source): "Stream has stopped", "run `holdfastctl check {source}`, or see the agent's log";
     stream_behind(): "Stream is behind", "check the network, and the load on the agent and the controllers";
     stream_alert(source): "Stream needs attention", "fix the cause, then run `holdfastctl check {source}`";
+    node_not_ready(source): "Database node needs attention", "run `holdfastctl check {source}`";
     stream_gap(source): "Stream was interrupted", "see `holdfastctl describe journal {source}`";
     stream_data_damaged(): "Recent stream data is damaged",
         "check the controllers' disks, and their logs with `journalctl -u holdfast-controller`";

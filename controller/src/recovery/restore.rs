@@ -422,7 +422,7 @@ fn require_keys(view: &impl Queries, agent: &Name, snapshot: &Snapshot) -> Resul
     let host = view
         .agent(agent)?
         .ok_or_else(|| not_found(format!("there is no agent {agent}; see `holdfastctl get agents`")))?;
-    if host.vault == snapshot.vault {
+    if host.vault_for(&snapshot.source) == snapshot.vault {
         return Ok(());
     }
     let vault = view.vault(snapshot.vault)?;

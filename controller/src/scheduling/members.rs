@@ -1,14 +1,15 @@
 //! Chooses the agent that runs a job for a source with several members, such as a PostgreSQL primary and its standbys.
 
+use super::nodes::Observed;
 use crate::{
     catalog::{
         apply::policy_of_job,
         model::{Job, Source},
     },
-    fleet::{Fleet, queue_of},
+    fleet::Fleet,
 };
 use holdfast_core::{Name, UnixMillis, limits};
-use holdfast_proto::v1;
+use holdfast_proto::node_role;
 use std::{cmp::Reverse, time::Duration};
 
 /// Hexadecimal digits of the timeline at the start of a WAL file name.
@@ -25,13 +26,40 @@ pub(crate) fn serving_agent<'s>(source: &'s Source, fleet: &dyn Fleet) -> Option
         .agents()
         .filter(|agent| fleet.is_connected(agent))
         .collect();
-    let queue = |agent: &&Name| {
-        queue_of(fleet.queues(agent).as_ref(), agent, &source.source)
-            .cloned()
-            .unwrap_or_default()
-    };
-    let queues: Vec<v1::Queue> = connected.iter().map(queue).collect();
-    connected.get(choose(&queues)?).copied()
+    if !is_replicated(source) {
+        return connected.first().copied();
+    }
+    let members = Vec::from_iter(
+        connected
+            .iter()
+            .map(|agent| Observed::of(&source.source, agent, fleet)),
+    );
+    connected
+        .get(choose(&members, source.prefers_standby())?)
+        .copied()
+}
+
+fn is_replicated(source: &Source) -> bool {
+    source
+        .postgres
+        .as_ref()
+        .is_some_and(|spec| !spec.members.is_empty())
+}
+
+/// Why a backup by `agent` is known not to contain the cluster's current data.
+pub(crate) fn backup_obstacle(source: &Source, agent: &Name, fleet: &dyn Fleet) -> Option<&'static str> {
+    let observe = |agent| Observed::of(&source.source, agent, fleet);
+    let member = is_replicated(source).then(|| observe(agent))?;
+    if member.role() == node_role::COPY {
+        return Some("its server is a copy that the source does not follow");
+    }
+    let primary = source
+        .agents()
+        .map(observe)
+        .find(|member| member.is_streaming)?
+        .node?;
+    let is_behind = member.role() == node_role::STANDBY && member.node?.position < primary.earlier_position;
+    is_behind.then_some("its server is a standby that has not replayed the primary's recent WAL")
 }
 
 /// The agent to which a waiting backup should be reassigned, if any. A scheduled backup can always move. A manual one
@@ -47,26 +75,45 @@ pub(crate) fn better_agent<'s>(
     serving_agent(source, fleet).filter(|agent| may_move && **agent != job.agent)
 }
 
-/// Returns the index of the member to back up, given the status (`Queue`) that each one reported. This is the first
-/// member if its server is a running standby, and otherwise the primary on the newest timeline. Without a primary, it
-/// is the first member.
-fn choose(members: &[v1::Queue]) -> Option<usize> {
-    let first = members.first()?;
-    if first.primary.is_none() && !first.is_server_down {
-        return Some(0);
-    }
-    let primaries = members.iter().enumerate().filter_map(|(index, queue)| {
+/// Returns the index of the member to back up: the one that streams, or else the primary on the newest timeline, or else
+/// the most advanced standby. Among equals it is the first, because changing the member costs a full read.
+fn choose(members: &[Observed], prefers_standby: bool) -> Option<usize> {
+    let candidates = (members.iter().enumerate()).filter(|(_, member)| member.role() != node_role::COPY);
+    let (best, member) = candidates.max_by_key(|(index, member)| {
+        let is_primary = member.role() == node_role::PRIMARY;
+        let is_running = member.role() != node_role::DOWN;
+        let position = member.node.as_ref().map_or(0, |node| node.position);
+        (
+            member.is_streaming,
+            is_primary,
+            is_running,
+            timeline_of(member),
+            position,
+            Reverse(*index),
+        )
+    })?;
+    let standby = members.iter().position(|other| other.is_current(member));
+    standby
+        .filter(|_| prefers_standby && member.is_streaming)
+        .or(Some(best))
+}
+
+fn timeline_of(member: &Observed) -> u32 {
+    let pushed = member.queue.as_ref().and_then(|queue| {
         // A restarted agent reports no timeline until it archives a segment.
         let digits = queue.primary.as_ref()?.last_archived.get(..TIMELINE_DIGITS);
         let archived = digits.and_then(|digits| u32::from_str_radix(digits, 16).ok());
-        Some((Reverse(queue.timeline.max(archived.unwrap_or(1))), index))
+        Some(queue.timeline.max(archived.unwrap_or(1)))
     });
-    Some(primaries.min().map_or(0, |(_, index)| index))
+    (member.node.as_ref().map(|node| node.timeline))
+        .or(pushed)
+        .unwrap_or(0)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use holdfast_proto::v1;
 
     #[test]
     fn primary_on_the_newest_timeline_is_chosen() {
@@ -83,11 +130,46 @@ mod tests {
             }),
             ..standby()
         };
+        let choose = |queues: &[v1::Queue]| {
+            let members = queues.iter().map(|queue| Observed {
+                queue: Some(queue.clone()),
+                ..Observed::default()
+            });
+            choose(&Vec::from_iter(members), false)
+        };
         assert_eq!(choose(&[]), None);
-        assert_eq!(choose(&[down(), standby()]), Some(0));
-        assert_eq!(choose(&[standby(), primary(2, "")]), Some(0));
+        assert_eq!(choose(&[down(), standby()]), Some(1));
+        assert_eq!(choose(&[standby(), primary(2, "")]), Some(1));
         assert_eq!(choose(&[primary(0, ""), primary(2, "")]), Some(1));
         assert_eq!(choose(&[down(), primary(2, ""), primary(3, "")]), Some(2));
         assert_eq!(choose(&[primary(0, "00000003.history"), primary(2, "")]), Some(0));
+    }
+
+    #[test]
+    fn a_standby_is_preferred_only_while_it_is_current() {
+        let member = |role: &str, timeline, position| Observed {
+            is_streaming: role == "primary",
+            node: Some(v1::DatabaseNode {
+                role: role.into(),
+                timeline,
+                position,
+                earlier_position: position - 10,
+                is_receiving: true,
+                ..Default::default()
+            }),
+            ..Observed::default()
+        };
+        let members = [
+            member("copy", 3, 200),
+            member("standby", 1, 150),
+            member("standby", 2, 89),
+            member("primary", 2, 100),
+            member("standby", 2, 90),
+        ];
+        assert_eq!(choose(&members, false), Some(3));
+        assert_eq!(choose(&members, true), Some(4));
+        assert_eq!(choose(&members[..4], true), Some(3));
+        assert_eq!(choose(&members[..3], true), Some(2));
+        assert_eq!(choose(&members[..1], true), None);
     }
 }

@@ -19,6 +19,7 @@ mod other_node;
 mod pitfalls;
 mod point_in_time;
 mod recovery_time;
+mod replicated;
 mod standby;
 mod table;
 mod test_restore;

@@ -169,7 +169,7 @@ pub(crate) async fn build_request(
     let recover_to = match recovery {
         Some(recovery_spec) => Some(RecoverTo {
             recovery: recovery_target::recovery(recovery_spec, recovery_target::action(action)?, !exclusive)?,
-            journal: journal(source, opened, &context.state.keys).await?,
+            journal: journal(source, opened, &context.state.keys_for(source)).await?,
         }),
         None => None,
     };

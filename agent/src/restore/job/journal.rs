@@ -45,9 +45,8 @@ pub async fn journal(source: &SourceRef, opened: &OpenSnapshot, keys: &Arc<Vault
 
 /// Loads the journal to which the source currently archives.
 pub(crate) async fn current(context: &JobContext, source: &SourceRef) -> Result<Journal> {
-    let (connections, keys) = (context.connect_data().await?, &context.state.keys);
-    let blobs =
-        GrpcSource::new(connections.clone(), context.state.membership.vault).map_err(error_with_hint)?;
+    let (connections, keys) = (context.connect_data().await?, &context.state.keys_for(source));
+    let blobs = GrpcSource::new(connections.clone(), keys.vault()).map_err(error_with_hint)?;
     let reader = ChunkReader::new(Arc::new(blobs), Arc::clone(keys));
     list(source, None, &connections, None, reader, keys).await
 }

@@ -145,7 +145,12 @@ impl Trial<'_> {
     async fn restore(&self, recovery: Option<Recovery>) -> Result<PostgresReport, Failure> {
         let recover_to = match recovery {
             Some(recovery) => {
-                let journal = journal(self.source, self.opened, &self.context.state.keys).await?;
+                let journal = journal(
+                    self.source,
+                    self.opened,
+                    &self.context.state.keys_for(self.source),
+                )
+                .await?;
                 // Without archived WAL, the latest state is the end of the backup.
                 if !journal.has_wal() && recovery.target == RecoveryTarget::Latest {
                     None

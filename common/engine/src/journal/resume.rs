@@ -210,9 +210,9 @@ async fn read_cursor(
     let (root, _) = GrpcSource::root(connection.clone(), page_id)
         .await
         .map_err(to_fault)?;
-    let blobs =
-        GrpcSource::new(vec![connection.clone()], journal.state.membership.vault).map_err(to_fault)?;
-    let opened = Snapshot::open(&root, Arc::new(blobs), Arc::clone(&journal.state.keys)).map_err(to_fault)?;
+    let keys = journal.state.keys_for(&journal.source);
+    let blobs = GrpcSource::new(vec![connection.clone()], keys.vault()).map_err(to_fault)?;
+    let opened = Snapshot::open(&root, Arc::new(blobs), keys).map_err(to_fault)?;
     let header = &opened.root().clear;
     if !header.is_journal || header.source != journal.source || header.snapshot != page_id {
         let text = format!("the controllers returned the wrong page for {}", file.name);

@@ -295,6 +295,7 @@ impl Journal {
         let request = OpenJournalRequest {
             source: Some(wire(&self.source)),
             system_id,
+            vault: Bytes::copy_from_slice(self.state.keys_for(&self.source).vault().as_bytes()),
         };
         let OpenJournalResponse {
             session,
@@ -379,7 +380,7 @@ impl Journal {
             tokio::runtime::Handle::current(),
             session.connections.clone(),
             session.reference.clone(),
-            self.state.membership.vault,
+            self.state.keys_for(&self.source).vault(),
             // `nothing_known`: skip deduplication queries.
             true,
             Arc::new(JobLimits::new(&HostLimits::default())),
@@ -469,7 +470,7 @@ impl Journal {
 
     /// Builds and signs the root object of the session's next page.
     fn encode_root(&self, session: &Session, files: &[SealedFile]) -> Result<Bytes> {
-        let keys = &self.state.keys;
+        let keys = &self.state.keys_for(&self.source);
         let now = self.state.clock.now();
         let next_page = *session.next_page.lock();
         let clear = RootClear {

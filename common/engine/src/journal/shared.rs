@@ -145,12 +145,12 @@ impl Shared {
     }
 
     pub fn codec(&self) -> Result<FrameCodec> {
-        let keys = Arc::clone(&self.journal.state.keys);
+        let keys = self.journal.state.keys_for(&self.journal.source);
         Ok(FrameCodec::new(keys, &self.journal.source, self.generation)?)
     }
 
     pub fn wal_sealing(&self) -> Sealing {
-        Sealing::for_wal(Arc::clone(&self.journal.state.keys), &self.config)
+        Sealing::for_wal(self.journal.state.keys_for(&self.journal.source), &self.config)
     }
 
     /// Fails if the journal was reset after the writer was opened.

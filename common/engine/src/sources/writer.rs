@@ -100,7 +100,7 @@ impl SnapshotWriter<'_> {
                 tokio::runtime::Handle::current(),
                 self.connections.to_vec(),
                 self.session.session.clone().unwrap_or_default(),
-                state.membership.vault,
+                state.keys_for(self.source).vault(),
                 nothing_known,
                 Arc::clone(&context.limits),
                 Arc::clone(&context.cancel),
@@ -120,7 +120,7 @@ impl SnapshotWriter<'_> {
             ),
         };
         let settings = Settings {
-            keys: Arc::clone(&state.keys),
+            keys: state.keys_for(self.source),
             selection,
             parent,
             is_parent_of_here,

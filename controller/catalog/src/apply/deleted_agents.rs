@@ -47,7 +47,8 @@ pub(super) fn delete<R: Read>(
         if source_name.agent != *name && source.is_served_by(name) {
             return refuse::conflict(format!(
                 "agent {name} is a member of {source_name}; remove it from `members` in that source's \
-                     file, then run: holdfastctl apply -f FILE"
+                     file, then run: holdfastctl apply -f FILE. For PostgreSQL, you can instead run: \
+                     holdfastctl agent remove-member {source_name} {name}"
             ));
         }
     }

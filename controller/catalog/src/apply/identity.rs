@@ -299,6 +299,7 @@ pub(super) fn new_agent(
         allow: Vec::new(),
         version: version.chars().take(64).collect(),
         rotation: Rotation::default(),
+        shared_keys: Vec::new(),
     }
 }
 

@@ -34,7 +34,7 @@ pub(super) struct OpenJournalRequest<'a> {
 /// Opens a session for appending to a source's journal, and creates the journal if necessary. Any earlier session of
 /// the same agent is closed.
 pub(super) fn open<R: Read>(cx: &mut Context<'_, '_, R>, request: OpenJournalRequest<'_>) -> Outcome {
-    let vault = sessions::check_may_open(cx, request.agent, request.incarnation)?;
+    let vault = sessions::check_may_open(cx, request.agent, request.incarnation, request.source)?;
     let Some(mut source) = cx.txn.source(request.source)? else {
         return refuse::not_found(format!(
             "there is no source {}; create it first: holdfastctl apply -f FILE",
@@ -42,6 +42,7 @@ pub(super) fn open<R: Read>(cx: &mut Context<'_, '_, R>, request: OpenJournalReq
         ));
     };
     sessions::check_serves(&source, request.agent)?;
+    sessions::check_vault(cx, request.source, request.agent, vault)?;
     if source.is_deleted() {
         return refuse::not_found(format!("source {} was deleted", request.source));
     }

@@ -42,6 +42,7 @@ pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &Registration
         RegistrationChange::Register(new) => register(cx, new),
         RegistrationChange::Withdraw { source } => withdraw(cx, source),
         RegistrationChange::Successor(change) => change_successor(cx, change),
+        RegistrationChange::Member(change) => super::source_members::change(cx, change),
     }
 }
 
@@ -200,6 +201,13 @@ fn withdraw<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> Outcome {
     let is_created_by_host = cx.txn.registration(name)?.is_created_by_host;
     if !is_created_by_host {
         check_permission(cx, &name.agent)?;
+    }
+    if is_created_by_host && let Some(member) = source.agents().nth(1) {
+        return refuse::conflict(format!(
+            "source {name} has other members; run `holdfast-agent protect postgres --undo` on {member} first or, to \
+             retire only this host, ask an administrator to run: holdfastctl delete agent {}",
+            name.agent
+        ));
     }
     // Commits would wait forever for a synchronous stream, and the other members' streams would stop too.
     if source.streaming() == Some(Streaming::Sync) || source.agents().count() > 1 {

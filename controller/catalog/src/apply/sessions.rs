@@ -28,11 +28,12 @@ pub(super) struct NewSession<'a> {
     pub system_id: Option<u64>,
 }
 
-/// Checks that an agent may open a session now, and returns its vault.
+/// Checks that an agent may open a session now, and returns the vault whose keys it uses for the source.
 pub(super) fn check_may_open<R: Read>(
     cx: &Context<'_, '_, R>,
     name: &Name,
     incarnation: u32,
+    source: &SourceRef,
 ) -> Outcome<VaultId> {
     if cx.txn.is_gc_exclusive()? {
         return refuse::unavailable(
@@ -40,7 +41,7 @@ pub(super) fn check_may_open<R: Read>(
         );
     }
     match cx.txn.agent(name)? {
-        Some(agent) if agent.incarnation == incarnation => Ok(agent.vault),
+        Some(agent) if agent.incarnation == incarnation => Ok(agent.vault_for(source)),
         Some(_) => refuse::denied(format!("agent {name} was replaced by a newer host")),
         None => refuse::not_found(format!("there is no agent {name}")),
     }
@@ -58,11 +59,27 @@ pub(super) fn check_serves(source: &Source, agent: &Name) -> Outcome<()> {
     ))
 }
 
+/// Refuses a member that lacks the keys of the source's vault, as it does after its host was replaced.
+pub(super) fn check_vault<R: Read>(
+    cx: &Context<'_, '_, R>,
+    source: &SourceRef,
+    agent: &Name,
+    vault: VaultId,
+) -> Outcome<()> {
+    if cx.txn.vault_of_source(source)?.is_none_or(|own| own == vault) {
+        return Ok(());
+    }
+    refuse::denied(format!(
+        "agent {agent} lacks the keys of {source}; an administrator must run: holdfastctl agent add-member {source} {agent}"
+    ))
+}
+
 /// Opens a backup session for a running job, and reserves the sequence number of its snapshot.
 pub(super) fn open<R: Read>(cx: &mut Context<'_, '_, R>, request: NewSession<'_>) -> Outcome {
-    let vault = check_may_open(cx, request.agent, request.incarnation)?;
+    let vault = check_may_open(cx, request.agent, request.incarnation, request.source)?;
     let mut source = cx.existing_source(request.source)?;
     check_serves(&source, request.agent)?;
+    check_vault(cx, request.source, request.agent, vault)?;
     let mut job = cx.existing_job(request.job)?;
     if job.work != JobWork::Backup || job.source != *request.source || job.agent != *request.agent {
         return refuse::denied(format!(

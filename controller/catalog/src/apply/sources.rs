@@ -7,6 +7,7 @@ use crate::{
     command::Reply,
     keys,
     kv::Read,
+    level,
     model::{FilesSpec, Journal, NewRoots, PolicyChange, PostgresSpec, SessionState, Source, SourceSpec},
     query::{Queries, groups::GroupQueries as _},
     split,
@@ -105,6 +106,9 @@ pub(super) fn put<R: Read>(
         }
         cx.txn.put(keys::source(name), &source)?;
         end_sessions_of_former_members(cx, &source)?;
+        for former in before.agents().filter(|agent| !source.is_served_by(agent)) {
+            revoke_shared_keys(cx, name, former)?;
+        }
         deleted_agents::restart_retirement(cx, &source)?;
     }
     let policy_changed = policies::assign(cx, name, policy, created)?;
@@ -160,7 +164,7 @@ pub(super) fn may_cover_more(new: &Source, old: &Source) -> bool {
 }
 
 /// Validates the members of a source: the other agents that may back it up. They write to the source's vault, so they
-/// must already hold its keys. A host receives the keys with its join token.
+/// must already hold its keys. A host receives them with its join token, or from `agent add-member`.
 fn check_members<R: Read>(
     cx: &Context<'_, '_, R>,
     name: &SourceRef,
@@ -181,7 +185,17 @@ fn check_members<R: Read>(
             "source {name}: list each member once, and omit the source's own agent, which is always a member"
         ));
     }
+    // A listed member may have lost its keys or its record, which must not block changes to the others.
+    let existing = cx.txn.source(name)?;
+    let exempts_listed = level::in_force(&*cx.txn)? >= level::SOURCE_MEMBERS;
     for member in members {
+        if exempts_listed
+            && existing
+                .as_ref()
+                .is_some_and(|source| source.is_served_by(member))
+        {
+            continue;
+        }
         let Some(agent) = cx.txn.agent(member)? else {
             return refuse::not_found(format!(
                 "source {name}: there is no agent {member} to add as a member; first join it to the vault of \
@@ -189,14 +203,24 @@ fn check_members<R: Read>(
                 name.agent
             ));
         };
-        if agent.vault != vault {
+        if agent.vault_for(name) != vault {
             return refuse::invalid(format!(
                 "source {name}: agent {member} is in a different vault from {}, so neither could read the \
                  other's backups; join a new agent on that host: holdfastctl token create NAME --vault VAULT \
-                 (`get agents` shows the vault of {})",
+                 (`get agents` shows the vault of {}). For an existing PostgreSQL source, you can instead run: \
+                 holdfastctl agent add-member {name} {member}",
                 name.agent, name.agent
             ));
         }
+    }
+    Ok(())
+}
+
+/// Ends a former member's access to the source's vault, unless that is its own.
+fn revoke_shared_keys<R: Read>(cx: &mut Context<'_, '_, R>, source: &SourceRef, name: &Name) -> Outcome<()> {
+    if let Some(mut agent) = cx.txn.agent(name)?.filter(|agent| !agent.shared_keys.is_empty()) {
+        agent.shared_keys.retain(|keys| keys.source != *source);
+        cx.txn.put(keys::agent(name), &agent)?;
     }
     Ok(())
 }
@@ -268,6 +292,9 @@ pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> 
     }
     if has_streams && let Some(reply) = streams::delete(cx, &source)? {
         return Ok(reply);
+    }
+    for agent in source.agents() {
+        revoke_shared_keys(cx, name, agent)?;
     }
     cx.txn.delete(keys::registration(name));
     cx.txn.delete(keys::shortfall(name));

@@ -1,8 +1,8 @@
 //! A source: its settings, and the state of its snapshots and its journal.
 
 use super::{
-    FilesSpec, Journal, JournalMode, Origin, PostgresSpec, SourceSpec, Streaming, Succession, TestSummary,
-    is_zero,
+    ClusterNodes, FilesSpec, Journal, JournalMode, Origin, PostgresSpec, SourceSpec, Streaming, Succession,
+    TestSummary, is_zero,
 };
 use holdfast_core::{
     Generation, HostLimits, JobId, Name, SessionId, Size, SnapshotId, SourceRef, UnixMillis,
@@ -67,6 +67,9 @@ pub struct Source {
     /// The measurements of its recent PostgreSQL test restores, newest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub timings: Vec<Timing>,
+    /// The nodes of its PostgreSQL cluster, if that is replicated.
+    #[serde(default, skip_serializing_if = "ClusterNodes::is_empty")]
+    pub nodes: ClusterNodes,
 }
 
 impl Source {
@@ -95,6 +98,7 @@ impl Source {
             successions: Vec::new(),
             origin: None,
             timings: Vec::new(),
+            nodes: ClusterNodes::default(),
         }
     }
 
@@ -121,6 +125,20 @@ impl Source {
         let options: serde_json::Value = serde_json::from_str(&self.postgres.as_ref()?.options).ok()?;
         let Size(bytes) = options["max_replay"].as_str()?.parse::<Size>().ok()?;
         (bytes > 0).then_some(bytes)
+    }
+
+    /// Whether a standby is to take its backups while one is current.
+    #[must_use]
+    pub fn prefers_standby(&self) -> bool {
+        let options = self.postgres.as_ref().map_or("", |spec| &spec.options);
+        serde_json::from_str(options)
+            .is_ok_and(|options: serde_json::Value| options["read_from"] == "prefer-replica")
+    }
+
+    /// The system identifier of its PostgreSQL cluster, according to its backups or else to its host.
+    #[must_use]
+    pub fn cluster_id(&self) -> Option<u64> {
+        self.system_id.or(self.nodes.first.map(|node| node.system_id))
     }
 
     /// The name of its kind, which is the key of its settings in its document.

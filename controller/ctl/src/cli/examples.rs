@@ -23,6 +23,9 @@ examples! {
         "# Open the controller to other hosts, at first or later",
         "holdfastctl setup --recovery-kit /root/kit.txt --address backup1.example",
     ]
+    AGENT_ADD_MEMBER: [
+        "holdfastctl agent add-member db1/postgres db2 db3",
+    ]
     AGENT_ALLOW_PROTECT: [
         "holdfastctl agent allow-protect db1",
     ]

@@ -2,7 +2,7 @@
 
 use super::{OutputArgs, examples};
 use clap::{Args, Subcommand, ValueEnum};
-use holdfast_core::Name;
+use holdfast_core::{Name, SourceRef};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum AgentCommand {
@@ -13,6 +13,39 @@ pub(crate) enum AgentCommand {
     AllowProtect(AgentArgs),
     /// Revoke that permission. The host's sources are still backed up.
     DenyProtect(AgentArgs),
+    /// Approve hosts as members of a replicated PostgreSQL source.
+    ///
+    /// A host in another vault receives the keys of the source's vault, and can then read all backups in it. Its own
+    /// sources stay in its own vault. Run `holdfast-agent protect postgres` on each host, before or afterwards.
+    #[command(after_help = examples::AGENT_ADD_MEMBER)]
+    AddMember(MembersArgs),
+    /// Remove a member from a PostgreSQL source, or decline its request to join.
+    RemoveMember(MemberArgs),
+    /// Make a source follow a server that was promoted while the former primary was running.
+    ///
+    /// Such a server counts as a test copy. Afterwards, the former primary is not backed up until it becomes a standby.
+    SetPrimary(MemberArgs),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct MembersArgs {
+    /// Source, for example db1/postgres.
+    pub(crate) source: SourceRef,
+    /// Names of the agents.
+    #[arg(required = true)]
+    pub(crate) agents: Vec<Name>,
+    #[command(flatten)]
+    pub(crate) output: OutputArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct MemberArgs {
+    /// Source, for example db1/postgres.
+    pub(crate) source: SourceRef,
+    /// Name of the agent.
+    pub(crate) agent: Name,
+    #[command(flatten)]
+    pub(crate) output: OutputArgs,
 }
 
 #[derive(Debug, Args)]

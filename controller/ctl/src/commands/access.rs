@@ -6,5 +6,6 @@ pub(crate) mod approve;
 pub(crate) mod audit;
 pub(super) mod certificates;
 pub(crate) mod key;
+mod source_members;
 pub(crate) mod token;
 pub(crate) mod user;

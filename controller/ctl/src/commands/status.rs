@@ -13,7 +13,7 @@ use crate::{
     cluster::{Cluster, Control},
     error::{Result, findings, lift},
     output::{self, Format, bytes},
-    rows::{MemberRow, Rule, SiteRow, StoreRow, StreamRow, ToleranceRow},
+    rows::{MemberRow, Rule, SiteRow, SourceMemberRow, StoreRow, StreamRow, ToleranceRow},
 };
 use alerts::Alert;
 pub(crate) use discovery::Discovery;
@@ -104,6 +104,8 @@ row! {
         recovery_times: Vec<RecoveryTime>,
         /// The sources with a stream, those with a problem first.
         pub(crate) streams: Vec<StreamRow>,
+        /// The nodes of replicated PostgreSQL sources.
+        source_members: Vec<SourceMemberRow>,
         // `oldest_at`, `tested_at` and `scrubbed_at` in Unix milliseconds, for the text output. 0 means never.
         #[serde(skip)]
         oldest_millis: u64 = oldest_at,
@@ -272,6 +274,17 @@ fn text(status: &Status, is_wide: bool) -> String {
     text.push_str(&status.rule_3_2_1_1_0.lines());
     text.extend(status.standbys.iter().map(Standby::line));
     let streams_shown = if is_wide { usize::MAX } else { STREAMS_SHOWN };
+    text.extend(
+        status
+            .source_members
+            .iter()
+            .take(streams_shown)
+            .map(SourceMemberRow::line),
+    );
+    if status.source_members.len() > streams_shown {
+        let hidden = status.source_members.len() - streams_shown;
+        text.push_str(&format!("node       and {hidden} more; see -o wide\n"));
+    }
     text.extend(status.streams.iter().take(streams_shown).map(StreamRow::line));
     if status.streams.len() > streams_shown {
         text.push_str(&format!(

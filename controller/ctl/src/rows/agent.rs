@@ -3,7 +3,7 @@
 use super::{or_dash, text};
 use crate::output::{columns, short_time};
 use holdfast_client::row;
-use holdfast_core::VaultId;
+use holdfast_core::{SourceRef, VaultId};
 use holdfast_proto::v1;
 use serde::Serialize;
 
@@ -31,11 +31,35 @@ row! {
             epoch: key_epoch,
             granted_epoch,
             has_conflict: has_key_conflict,
+            shared: shared_keys.clone(),
         },
         #[serde(skip)]
         last_seen_millis: u64 = last_seen_at,
     }
-    try_from v1::Agent { signing_key, sealing_key, keys_mac, key_epoch, granted_epoch, has_key_conflict }
+    try_from v1::Agent { signing_key, sealing_key, keys_mac, key_epoch, granted_epoch, has_key_conflict, shared_keys }
+}
+
+impl AgentRow {
+    /// The keys that the agent has received for a source in another vault.
+    pub(crate) fn keys_for(&self, source: &SourceRef) -> Option<&v1::SharedKeys> {
+        (self.keys.shared.iter()).find(|keys| keys.source == source.to_string())
+    }
+
+    /// The keys that the agent has received for the sources in another vault.
+    pub(crate) fn keys_in(&self, vault: VaultId) -> impl Iterator<Item = &v1::SharedKeys> {
+        (self.keys.shared.iter()).filter(move |keys| keys.vault == vault.as_bytes()[..])
+    }
+
+    /// The agent with the epochs that it has of a vault, if it has that vault's keys.
+    pub(crate) fn in_vault(&self, vault: VaultId) -> Option<Self> {
+        let mut row = self.clone();
+        if self.vault != vault {
+            row.keys.epoch = self.keys_in(vault).map(|keys| keys.confirmed_epoch).min()?;
+            row.keys.granted_epoch = self.keys_in(vault).map(|keys| keys.epoch).min()?;
+            row.keys.has_conflict = false;
+        }
+        Some(row)
+    }
 }
 
 /// An agent's public keys as the controller sent them, with the MAC that endorses them.
@@ -49,6 +73,8 @@ pub(crate) struct AgentKeys {
     /// The newest key epoch that was granted to the agent.
     pub(crate) granted_epoch: u32,
     pub(crate) has_conflict: bool,
+    /// The keys that it has received for sources in other vaults.
+    shared: Vec<v1::SharedKeys>,
 }
 
 columns! {

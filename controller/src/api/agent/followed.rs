@@ -11,6 +11,8 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const TEXTS_MAX: usize = 8;
 /// Maximum number of gaps kept from one report. The last ones are kept.
 const GAPS_MAX: usize = 32;
+/// Maximum number of standbys kept from one report.
+const STANDBYS_MAX: usize = 16;
 
 /// Sends the agent its list of followed sources, now and after each change. Returns when the catalog shuts down.
 pub(super) async fn deliver(catalog: &Catalog, hub: &Hub, agent: &Name) {
@@ -60,8 +62,15 @@ pub(super) fn truncate_report(report: &mut FollowerReport) {
     report.warnings.truncate(TEXTS_MAX);
     report.problems.truncate(TEXTS_MAX);
     report.gaps.drain(..report.gaps.len().saturating_sub(GAPS_MAX));
+    let node_texts = report.node.iter_mut().flat_map(|node| {
+        node.standbys.truncate(STANDBYS_MAX);
+        [&mut node.role, &mut node.name, &mut node.problem]
+            .into_iter()
+            .chain(&mut node.standbys)
+    });
     let texts = [&mut report.source, &mut report.state, &mut report.detail]
         .into_iter()
+        .chain(node_texts)
         .chain(&mut report.warnings)
         .chain(&mut report.problems)
         .chain(report.gaps.iter_mut().map(|gap| &mut gap.reason));

@@ -8,7 +8,7 @@ use crate::{
     },
     error::{Error, Result},
     fleet::CLONED_AGENT_HINT,
-    scheduling::{connected_agent, serving_agent},
+    scheduling::{backup_obstacle, connected_agent, members_of, serving_agent},
     wire::{
         Convert as _, cluster_restore_spec, id, restore_spec, source_restore_spec, test_restore_spec,
         wire_job,
@@ -29,10 +29,8 @@ impl Control {
         request: v1::RunBackupRequest,
     ) -> Result<v1::RunBackupResponse> {
         let source = self.source_for(&actor, request.source.as_ref())?;
-        let agent = match request.agent.as_str() {
-            "" => self.backup_agent(&source).await?,
-            named => self.agent_for(&actor, named)?,
-        };
+        let requested = self.member_for(&actor, &source, &request.agent)?;
+        let agent = self.backup_agent(&source, requested).await?;
         let command = new_job(JobWork::Backup, source, agent.clone());
         let control = self.on_behalf_of(&actor, &request.on_behalf_of)?;
         let mut job = control
@@ -57,14 +55,34 @@ impl Control {
         })
     }
 
-    /// Selects the agent for a backup: the source's own agent or, while that agent or its server is offline, another
-    /// member of the source.
-    async fn backup_agent(&self, name: &SourceRef) -> Result<Name> {
-        let source = self.catalog.read().await?.source(name)?;
-        let connected = source
+    /// Parses the optional agent of a request. Whoever may see a source may also name its members.
+    fn member_for(&self, actor: &Actor, source: &SourceRef, name: &str) -> Result<Option<Name>> {
+        let source = self.catalog.view().source(source)?;
+        match source
+            .iter()
+            .flat_map(|source| source.agents())
+            .find(|agent| agent.as_str() == name)
+        {
+            None if !name.is_empty() => self.agent_for(actor, name).map(Some),
+            member => Ok(member.cloned()),
+        }
+    }
+
+    /// Selects the member that takes a backup, and refuses one whose server lacks the cluster's current data.
+    pub(super) async fn backup_agent(&self, name: &SourceRef, requested: Option<Name>) -> Result<Name> {
+        let Some(source) = self.catalog.read().await?.source(name)? else {
+            return Ok(requested.unwrap_or_else(|| name.agent.clone()));
+        };
+        let agent = requested
             .as_ref()
-            .and_then(|source| serving_agent(source, &*self.fleet));
-        Ok(connected.unwrap_or(&name.agent).clone())
+            .or_else(|| serving_agent(&source, &*self.fleet))
+            .unwrap_or(&name.agent);
+        match backup_obstacle(&source, agent, &*self.fleet) {
+            Some(reason) => Err(Error::conflict(format!(
+                "agent {agent} cannot back up {name}, because {reason}; see `holdfastctl check {name}`"
+            ))),
+            None => Ok(agent.clone()),
+        }
     }
 
     /// Selects the agent for a check or test restore: the source's own agent or, while that agent is offline, a
@@ -83,11 +101,21 @@ impl Control {
         request: v1::RunCheckRequest,
     ) -> Result<v1::RunCheckResponse> {
         let source = self.source_for(&actor, request.source.as_ref())?;
-        let agent = self.agent_for_check(&source).await?;
+        let agent = match self.member_for(&actor, &source, &request.agent)? {
+            Some(agent) => agent,
+            None => self.agent_for_check(&source).await?,
+        };
+        let view = self.catalog.view();
+        let members = match view.source(&source)?.filter(|source| source.postgres.is_some()) {
+            Some(source) => members_of(&view, &source, &*self.fleet, self.catalog.now())?,
+            None => Vec::new(),
+        };
         let command = new_job(JobWork::Check, source, agent);
         let job = self.create_job(actor, &request.request_id, command).await?;
         Ok(v1::RunCheckResponse {
             job: job.id.convert(),
+            agent: job.agent.to_string(),
+            members,
         })
     }
 
@@ -192,7 +220,7 @@ impl Control {
         let host = view.agent(agent)?;
         let host =
             host.ok_or_else(|| Error::not_found(format!("there is no agent {agent}; see `get agents`")))?;
-        if host.vault == snapshot.vault {
+        if host.vault_for(&snapshot.source) == snapshot.vault {
             return Ok(());
         }
         let vault = view.vault(snapshot.vault)?.map(|vault| vault.name);

@@ -78,10 +78,15 @@ impl Control {
                     .vault(agent.vault)?
                     .map_or_else(String::new, |vault| vault.name.to_string());
                 let connected = self.fleet.is_connected(&agent.name);
-                agents.push(v1::Agent {
-                    may_protect: view.may_register(&agent)?,
-                    ..wire_agent(&agent, vault, connected, self.fleet.last_seen(&agent.name))
-                });
+                let mut row = wire_agent(&agent, vault, connected, self.fleet.last_seen(&agent.name));
+                row.may_protect = view.may_register(&agent)?;
+                row.shared_keys
+                    .retain(|keys| crate::wire::id(&keys.vault).is_ok_and(|vault| scope.has_vault(vault)));
+                for keys in &mut row.shared_keys {
+                    let epochs = self.fleet.queues(&agent.name).unwrap_or_default().shared_epochs;
+                    keys.confirmed_epoch = epochs.get(&keys.source).copied().unwrap_or(0);
+                }
+                agents.push(row);
             }
             Ok(v1::ListAgentsResponse { agents, next })
         })

@@ -93,7 +93,7 @@ impl Control {
     }
 
     /// Every change is previewed first, so that a refused one does not enter the Raft log.
-    async fn change_own_source(
+    pub(super) async fn change_own_source(
         &self,
         agent: &Name,
         change: RegistrationChange,
@@ -118,11 +118,11 @@ impl Control {
             _ => return Err(invalid("a host can start only a check or a backup")),
         };
         self.permitted_vault(agent).await?;
-        let source = own_source(agent, &request.name)?;
-        let job = match self.find_or_create_job(&source, &work).await {
+        let source = self.served_source(agent, &request.name)?;
+        let job = match self.find_or_create_job(agent, &source, &work).await {
             // The controller may have started the same backup at that moment.
             Err(Error::Refused(refusal)) if refusal.kind == ErrorKind::Conflict => {
-                self.find_or_create_job(&source, &work).await?
+                self.find_or_create_job(agent, &source, &work).await?
             }
             result => result?,
         };
@@ -132,14 +132,20 @@ impl Control {
     }
 
     /// Starts no backup if the source has one from this host with its current settings.
-    async fn find_or_create_job(&self, name: &SourceRef, work: &JobWork) -> Result<Option<JobId>> {
+    async fn find_or_create_job(
+        &self,
+        caller: &Name,
+        name: &SourceRef,
+        work: &JobWork,
+    ) -> Result<Option<JobId>> {
         let view = self.catalog.read().await?;
         let record = view.source(name)?.ok_or_else(|| no_source(name))?;
-        let active = view.active_jobs(Some(&name.agent))?;
-        if let Some(job) = active.iter().find(|job| job.source == *name && job.work == *work) {
-            return Ok(Some(job.id));
-        }
         let is_backup = *work == JobWork::Backup;
+        let active = view.active_jobs(Some(caller))?;
+        let own = active.iter().find(|job| job.source == *name && job.work == *work);
+        if let Some(job) = own.map(|job| job.id).or(record.active_job.filter(|_| is_backup)) {
+            return Ok(Some(job));
+        }
         let (newest, new_roots) = (
             newest_restorable(&view, &record)?,
             view.shortfall(name)?.new_roots,
@@ -160,7 +166,12 @@ impl Control {
         if is_backup && is_current && !has_warning {
             return Ok(None);
         }
-        let (job, source, agent) = (JobId::generate(), name.clone(), name.agent.clone());
+        let agent = if is_backup {
+            self.backup_agent(name, None).await?
+        } else {
+            caller.clone()
+        };
+        let (job, source) = (JobId::generate(), name.clone());
         let command = match view.source_plan(name)? {
             // Only the first backup is a run of the policy, because a host could otherwise displace good backups from
             // `keep.last`. Repeating the last planned time leaves the schedule unchanged.
@@ -184,7 +195,9 @@ impl Control {
     async fn get_own_job(&self, agent: &Name, request: v1::WatchJobRequest) -> Result<v1::Job> {
         self.permitted_vault(agent).await?;
         match self.catalog.view().job(id(&request.job)?)? {
-            Some(job) if job.source.agent == *agent => Ok(wire_job(&job, None)),
+            Some(job) if job.source.agent == *agent || self.serves(agent, &job.source)? => {
+                Ok(wire_job(&job, None))
+            }
             _ => Err(Error::not_found("this host has no such job")),
         }
     }
@@ -195,7 +208,8 @@ impl Control {
         request: v1::GetOwnSourceRequest,
     ) -> Result<v1::GetOwnSourceResponse> {
         let vault = self.permitted_vault(agent).await?;
-        let (view, name) = (self.catalog.view(), own_source(agent, &request.name)?);
+        let (view, name) = (self.catalog.view(), self.served_source(agent, &request.name)?);
+        let vault = view.vault_of_source(&name)?.unwrap_or(vault);
         let report = self.health.check_scope(&Scope::of_vault(&view, vault)).await?;
         let health = report.sources.get(&name).ok_or_else(|| no_source(&name))?;
         let stream = report
@@ -223,6 +237,18 @@ impl Control {
             sources.extend(served(&view, &source)?);
         }
         Ok(v1::ListOwnSourcesResponse { sources })
+    }
+
+    /// Parses the name of one of the agent's sources, or the full name of a source of which it is a member.
+    fn served_source(&self, agent: &Name, name: &str) -> Result<SourceRef> {
+        match name.parse() {
+            Ok(source) if self.serves(agent, &source)? => Ok(source),
+            _ => own_source(agent, name),
+        }
+    }
+
+    fn serves(&self, agent: &Name, source: &SourceRef) -> Result<bool> {
+        Ok((self.catalog.view().source(source)?).is_some_and(|source| source.is_served_by(agent)))
     }
 
     /// Returns the vault of an agent that may register sources, and refuses any other agent.
@@ -269,4 +295,6 @@ registration_service! {
     get_own_job: WatchJobRequest -> Job;
     get_own_source: GetOwnSourceRequest -> GetOwnSourceResponse;
     list_own_sources: ListOwnSourcesRequest -> ListOwnSourcesResponse;
+    find_cluster: FindClusterRequest -> FindClusterResponse;
+    join_cluster: JoinClusterRequest -> JoinClusterResponse;
 }

@@ -22,7 +22,7 @@ const WARNINGS_MAX: usize = 50;
 /// response well below the message limit.
 const SOURCES_MAX: usize = 5000;
 const REASON_MAX: usize = 800;
-/// Maximum number of streams in one response.
+/// Maximum number of streams, and of their members, in one response.
 const STREAMS_MAX: usize = 1000;
 /// Maximum number of recovery times in one response.
 const RECOVERY_TIMES_MAX: usize = 1000;
@@ -51,6 +51,8 @@ impl Control {
         // Sort the problems first, so that truncation drops healthy streams. The sources are sorted likewise.
         streams.sort_by_key(|stream| stream.state == "streaming");
         streams.truncate(STREAMS_MAX);
+        let mut source_members = self.source_members(sources.keys())?;
+        source_members.truncate(STREAMS_MAX);
         let mut sources: Vec<_> = sources.into_iter().collect();
         sources.sort_by_key(|(_, health)| health.state);
         let protection = sources.into_iter().take(SOURCES_MAX).map(|(source, health)| {
@@ -136,6 +138,7 @@ impl Control {
             recoverable,
             recovery_times,
             streams,
+            source_members,
             broken: concerns.iter().filter(|concern| concern.is_broken).count() as u64,
         })
     }

@@ -354,7 +354,7 @@ fn is_signed_by_known_agent(view: &CatalogView, root: &RootClear) -> Result<bool
         };
         signing_keys.extend(
             known
-                .filter(|known| known.vault == root.vault)
+                .filter(|known| known.vault_for(&root.source) == root.vault)
                 .map(|known| known.signing_key),
         );
     }

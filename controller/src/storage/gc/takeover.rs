@@ -373,6 +373,7 @@ impl<'t> TakeoverRun<'t> {
             allow: Vec::new(),
             version: String::new(),
             rotation: Default::default(),
+            shared_keys: Vec::new(),
         };
         // `plans` pairs each source with the name of its policy.
         let mut policy = backup

@@ -117,7 +117,7 @@ pub(super) async fn stream_replay(
         return Ok(None);
     };
     let source = &opened.snapshot.root().clear.source;
-    let journal = job::journal::journal(source, opened, &context.state.keys).await?;
+    let journal = job::journal::journal(source, opened, &context.state.keys_for(source)).await?;
     let streams = journal.streams();
     Ok(Some(StreamReplay { options, streams }))
 }

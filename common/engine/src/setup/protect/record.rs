@@ -56,6 +56,9 @@ pub struct Record {
     /// The set-up of a server that is reached through a URL, in the format of its driver. It may have several sources.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remote: Option<serde_json::Value>,
+    /// The source, if the other nodes of a replicated cluster may share it and its role.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shared_source: Option<SourceRef>,
 }
 
 /// The login with which `protect` changes a server.
@@ -113,6 +116,7 @@ impl Record {
             origin: None,
             is_inherited: false,
             remote: None,
+            shared_source: None,
         })
     }
 

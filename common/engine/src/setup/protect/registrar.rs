@@ -1,6 +1,8 @@
 //! The client with which `protect` registers, checks and withdraws this host's sources. It uses the agent's identity,
 //! and works while the agent is running.
 
+mod members;
+
 use crate::{
     config::Config,
     error::{AgentError, Result},
@@ -17,7 +19,11 @@ use holdfast_proto::{
     job_state,
     v1::{self, registration_service_client::RegistrationServiceClient},
 };
-use std::time::{Duration, Instant};
+use parking_lot::Mutex;
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
 
 /// The delay of `--on-change`. Continuous writes postpone a backup by ten times this, which must be below a minute.
 pub(super) const ON_CHANGE_DELAY: &str = "5s";
@@ -72,6 +78,8 @@ pub enum Registered {
 pub struct Registrar {
     agent: Name,
     client: RegistrationServiceClient<Connection>,
+    /// The sources of other hosts that local names stand for.
+    aliases: Mutex<BTreeMap<Name, SourceRef>>,
     /// The recovered data for which sources are registered, if any.
     pub recovered: Option<v1::RecoveredKey>,
 }
@@ -86,6 +94,7 @@ impl Registrar {
         Ok(Self {
             agent: state.membership.name.clone(),
             client: RegistrationServiceClient::new(connection),
+            aliases: Mutex::default(),
             recovered: None,
         })
     }
@@ -93,10 +102,14 @@ impl Registrar {
     /// The full name of one of this host's sources.
     #[must_use]
     pub fn source(&self, name: &Name) -> SourceRef {
-        SourceRef {
-            agent: self.agent.clone(),
-            source: name.clone(),
-        }
+        self.aliases
+            .lock()
+            .get(name)
+            .cloned()
+            .unwrap_or_else(|| SourceRef {
+                agent: self.agent.clone(),
+                source: name.clone(),
+            })
     }
 
     /// Registers a source. A dry run fails in the same cases, for example if the host lacks the permission.
@@ -206,7 +219,7 @@ impl Registrar {
         is_settled: impl Fn(&v1::GetOwnSourceResponse) -> bool,
     ) -> Result<v1::GetOwnSourceResponse> {
         let request = v1::GetOwnSourceRequest {
-            name: name.to_string(),
+            name: self.wire_name(name),
         };
         let mut backoff = Backoff::within(STATE_TIMEOUT).at_most(STATE_PAUSE_MAX);
         loop {
@@ -221,7 +234,7 @@ impl Registrar {
 
     async fn run_job(&self, name: &Name, kind: &str) -> Result<Option<v1::Job>> {
         let request = v1::StartOwnJobRequest {
-            name: name.to_string(),
+            name: self.wire_name(name),
             kind: kind.into(),
         };
         let started =

@@ -10,9 +10,13 @@ use super::{
 };
 use crate::error::Result;
 use holdfast_core::{ErrorKind, Name};
-use holdfast_proto::{job_state, v1::GetOwnSourceResponse};
+use holdfast_proto::{
+    job_state,
+    v1::{GetOwnSourceResponse, JoinClusterRequest},
+};
 use std::cell::Cell;
 
+const BACKUP_STEP: &str = "Take a backup, unless this set-up already has one";
 const PROTECTED: &str = "protected";
 /// The state of a source that has no schedule.
 const MANUAL: &str = "manual";
@@ -45,10 +49,57 @@ pub async fn register_all<'a>(
         if has_check {
             add_check(host, plan, name.clone(), expected);
         }
-        plan.step(
-            "Take a backup, unless this set-up already has one",
-            back_up(host, name),
-        );
+        plan.step(BACKUP_STEP, back_up(host, name));
+    }
+    Ok(())
+}
+
+/// Like [`register`], for a node of a replicated cluster, whose source may be another host's. `next` is what the user
+/// must do before the source can be backed up, if anything.
+pub async fn register_node<'a>(
+    host: &'a Host,
+    plan: &mut Plan<'a>,
+    record: &Record,
+    data: SourceData,
+    request: JoinClusterRequest,
+    next: Option<String>,
+) -> Result<()> {
+    let (registrar, expected) = (&host.registrar, data.expected_finding);
+    let source = registrar.source(&record.name);
+    let (text, needs_approval) = if record.agent.as_ref() == Some(&source.agent) {
+        add_registration(host, plan, record, data).await?;
+        (format!("Let the cluster's other nodes find {source}"), false)
+    } else if registrar.join_cluster(&request, true).await? {
+        (
+            format!("Ask for an administrator's approval to join {source}"),
+            true,
+        )
+    } else {
+        (format!("Join {source} as a member"), false)
+    };
+    let is_complete = !needs_approval && next.is_none();
+    if !is_complete {
+        plan.note("The set-up needs a step on another host, which this command prints at its end.");
+    }
+    plan.step(text, async move {
+        if registrar.join_cluster(&request, false).await? {
+            let waiting = registrar.shared_source(&source).await?.unwrap_or_default().applicants;
+            let then = next.unwrap_or_else(|| "this host needs nothing more".into());
+            return Err(refusal(
+                ErrorKind::Partial,
+                format!("not finished: an administrator must give this host the keys of {source}"),
+                format!(
+                    "run this on a controller, adding any other hosts of the cluster:\n    holdfastctl agent add-member {source} {}\nAfterwards, {then}",
+                    waiting.join(" ")
+                ),
+            ));
+        }
+        let text = format!("not finished: the primary of {source} is not set up for this host");
+        next.map_or(Ok(()), |next| Err(refusal(ErrorKind::Partial, text, next)))
+    });
+    if is_complete {
+        add_check(host, plan, record.name.clone(), expected);
+        plan.step(BACKUP_STEP, back_up(host, record.name.clone()));
     }
     Ok(())
 }

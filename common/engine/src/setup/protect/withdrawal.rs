@@ -12,9 +12,11 @@ use super::{
 use crate::{
     config::drop_in,
     error::{AgentError, Result},
+    state::member_password_file,
 };
-use holdfast_core::{ErrorKind, HasKind as _, Name};
+use holdfast_core::{ErrorKind, HasKind as _, Name, SourceRef};
 use holdfast_net::durable;
+use holdfast_proto::v1::JoinClusterRequest;
 use std::path::PathBuf;
 
 /// Starts the plan of `--undo`. After these steps, the agent no longer uses the source's server.
@@ -38,6 +40,61 @@ pub async fn plan_with<'a>(host: &'a LocalHost, record: &Record, other: &[Name])
     host.remove(&mut plan, &record.name, &["toml"]);
     host.reload(&mut plan);
     Ok(plan)
+}
+
+/// As [`plan`], for a source that several hosts may share. Also returns whether this host is known to be the last one.
+pub async fn plan_shared<'a>(
+    host: &'a LocalHost,
+    record: &'a Record,
+    source: &SourceRef,
+) -> Result<(Plan<'a>, bool)> {
+    let lookup = async {
+        let registrar = Registrar::connect(&host.config).await?;
+        Ok::<_, AgentError>((registrar.shared_source(source).await?, registrar))
+    };
+    let (found, registrar) = lookup.await.ok().unzip();
+    let (found, agent) = (found.flatten(), record.agent.as_ref().unwrap_or(&source.agent));
+    if *agent == source.agent {
+        // The controllers refuse this while the source has other members.
+        let is_withdrawn = match &registrar {
+            Some(registrar) => {
+                registrar.source(&record.name) == *source
+                    && registrar.withdraw(&record.name, true).await.is_ok()
+            }
+            None => false,
+        };
+        return Ok((plan(host, record).await?, is_withdrawn));
+    }
+    let mut plan = Plan::new(format!("Remove this host from {source}:"));
+    let is_last = found
+        .as_ref()
+        .is_some_and(|found| found.members.iter().all(|member| member.name == agent.as_str()));
+    if let Some(registrar) = registrar.filter(|_| found.is_some()) {
+        let request = JoinClusterRequest {
+            source: source.to_string(),
+            leave: true,
+            ..JoinClusterRequest::default()
+        };
+        registrar.join_cluster(&request, true).await?;
+        plan.step(format!("Leave {source}"), async move {
+            registrar.join_cluster(&request, false).await.map(drop)
+        });
+    } else {
+        plan.note(format!("If `status` still lists this host, an administrator must run: holdfastctl agent remove-member {source} {agent}"));
+    }
+    plan.note(format!(
+        "{source} is no longer protected whenever this server is the primary."
+    ));
+    host.remove(&mut plan, &record.name, &["toml"]);
+    host.reload(&mut plan);
+    let file = member_password_file(&host.config.state_dir, source);
+    if file.exists() {
+        plan.step(
+            format!("Remove {}", file.display()),
+            async move { remove_file(&file) },
+        );
+    }
+    Ok((plan, is_last))
 }
 
 /// The plan that completes a pending withdrawal, if `--name` refers to one.

@@ -1,9 +1,12 @@
 //! Plans `protect postgres` for a server on this host.
 
 mod admin;
+mod cluster;
 mod hba;
 mod location;
+mod login;
 mod obsolete;
+mod patroni;
 mod role;
 mod slot_limit;
 mod undo;
@@ -12,37 +15,33 @@ use crate::{
     KIND,
     detect::{self, PostgresServer},
     restore::programs,
-    source::{max_replay, slot_name, test_login},
+    source::{max_replay, slot_name},
 };
 use admin::Admin;
 use async_trait::async_trait;
 use clap::Args;
-use holdfast_core::{ErrorKind, HasKind as _, Size};
+use cluster::Cluster;
+use holdfast_core::Size;
 use holdfast_engine::{
-    config::{
-        drop_in::{path_list, path_text},
-        postgres::ClusterConfig,
-    },
+    config::drop_in::{path_list, path_text},
     detect::Scan,
     error::{AgentError, Result},
     setup::protect::{
         Service, conflict,
         host::{Host, LocalHost, real_path, section},
         plan::Plan,
-        record::{Record, saved_or_new_password},
+        record::{ChangedSetting, Record},
         registrar::SourceData,
         selector, source,
     },
 };
-use holdfast_net::retry::Backoff;
 use holdfast_postgres::{RESTORED_SETTING, RETURN_TO_PRODUCTION};
 use holdfast_process::RunAs;
+use login::{Login, PROTECT_PRIMARY};
 use obsolete::RestoredFrom;
+use patroni::Patroni;
 use role::{Role, Roles};
-use std::{os::unix::fs::MetadataExt as _, path::PathBuf, time::Duration};
-
-/// How long a login is retried while the server reloads `pg_hba.conf`.
-const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
+use std::{os::unix::fs::MetadataExt as _, path::PathBuf};
 
 /// The options for a server on this host.
 #[derive(Debug, Default, Args)]
@@ -80,44 +79,19 @@ async fn plan<'a>(host: &'a Host, args: &PostgresArgs) -> Result<Plan<'a>> {
     let server = select(host, args, &scan)?;
     let mut record = find_record(host, args, &scan.found, &server)?;
     let admin = Admin::connect(&server, args, Some(&record)).await?;
-    let is_standby = admin.is_true("pg_is_in_recovery()").await?;
-    if host.is_new(&record) {
-        if let Some(section) = location::section_of(host, &server) {
-            return Err(selector::already_configured(KIND, section));
-        }
-        record.is_streamed = !is_standby;
-    }
-    let system_id: String = admin
-        .value("SELECT system_identifier FROM pg_control_system()")
-        .await?;
-    if *record.system_id.get_or_insert_with(|| system_id.clone()) != system_id {
-        return Err(conflict(
-            format!(
-                "{} now holds another cluster than the one that was set up",
-                server.data_dir.display()
-            ),
-            "run this command with --undo, and then with a new --name",
-        ));
-    }
+    check_record(host, &admin, &server, &mut record).await?;
     let recorded = logins(host, &record);
-    let restored_from = RestoredFrom::read(&server.data_dir);
-    let roles = Roles::query(&admin, &[]).await?;
-    // The restored cluster shows which of its sources a rebuilt host continues.
-    let names = (restored_from.iter()).map(|backup| backup.source.source.clone());
-    let inherited = names.chain([record.name.clone()]).find(|name| {
-        roles
-            .get(&slot_name(&host.registrar.source(name)))
-            .marker
-            .is_some()
-    });
-    if let Some(name) = inherited.filter(|_| !is_standby) {
-        selector::inherit(host, &mut record, name);
-    }
+    let cluster = choose_source(host, &admin, &server, &mut record).await?;
+    let mut patroni = Patroni::detect(&admin, &server).await?;
     let source = host.registrar.source(&record.name);
     let roles = Roles::query(&admin, &[&recorded[..], &[slot_name(&source)]].concat()).await?;
     let role = roles.get(&slot_name(&source));
+    let is_member = record.agent.as_ref() != Some(&source.agent);
+    let is_replicated = is_member || cluster.is_replicated() || patroni.is_some() || role.is_shared();
+    let shared = (is_replicated && cluster.accepts_members).then_some(&cluster);
+    record.shared_source = shared.map(|_| source.clone());
     check_ownership(&role, &record, recorded.contains(&role.name))?;
-    if let Some(backup) = restored_from {
+    if let Some(backup) = RestoredFrom::read(&server.data_dir) {
         backup.note_in(&mut record, &roles);
     }
 
@@ -134,33 +108,195 @@ async fn plan<'a>(host: &'a Host, args: &PostgresArgs) -> Result<Plan<'a>> {
     }
     let mut former_dirs = std::mem::replace(&mut record.paths, vec![server.data_dir.clone()]);
     (record.port, record.admin) = (Some(server.port), admin.login.to_record());
+    add_server_notes(&mut plan, &admin, &server, &record, &role.name);
+    if is_replicated {
+        cluster.add_notes(&mut plan, &admin).await?;
+    }
+    // A standby's source starts to stream when another node joins it.
+    let (mut limit, mut max_replay_mib) = (None, 0);
+    if record.is_streamed || shared.is_some() {
+        max_replay_mib = admin.value(max_replay::DEFAULT_MIB_QUERY).await?;
+        if host.is_new(&record) && record.is_streamed && !is_member {
+            plan.note(max_replay::note(max_replay_mib));
+        }
+        let request = slot_limit::Request {
+            data_dir: &server.data_dir,
+            slot: &role.name,
+            obsolete: &obsolete,
+            requested: args.slot_limit,
+            earlier: record.setting.as_ref(),
+            uses_patroni: patroni.is_some(),
+        };
+        match slot_limit::choose(&mut plan, &admin, request).await {
+            Err(error) if !record.is_streamed && args.slot_limit.is_none() => {
+                plan.note(format!(
+                    "No slot limit is set yet; --slot-limit sets one ({error})."
+                ));
+            }
+            chosen => limit = chosen?,
+        }
+    }
+    if patroni.is_none() {
+        record.setting = limit.clone().or(record.setting);
+    }
+
+    let login = Login::choose(host, &record, &roles, &role, shared)?;
+    host.save(&mut plan, &record, login.password.clone())?;
+    // A copy on this host may share its pg_hba.conf with the original, which still needs its lines.
+    let others = (host.records.iter()).filter(|other| other.name != record.name);
+    let needed: Vec<_> = others.flat_map(|other| logins(host, other)).collect();
+    let names = (obsolete.iter().map(|role| role.name.clone())).filter(|name| !needed.contains(name));
+    hba::remove(
+        &mut plan,
+        &admin,
+        &server,
+        names.clone().collect(),
+        None,
+        patroni.as_ref(),
+    )
+    .await?;
+    obsolete::remove(&mut plan, &admin, &roles, &obsolete);
+    let next = login.establish(&mut plan, &roles, &source).await?;
+    let address = hba::admit(
+        &mut plan,
+        &admin,
+        &server,
+        &host.agent()?,
+        &role.name,
+        &record.marker,
+        patroni.as_mut(),
+    )
+    .await?;
+    if let Some(mut patroni) = patroni {
+        (patroni.edit.slot, patroni.edit.obsolete) = (Some(role.name.clone()), names.collect());
+        configure_patroni(&mut plan, &admin, patroni, &record, limit.take()).await?;
+    }
+    let connection = connection_string(&address, &server, &role.name, &admin.database);
+    let account = (server.owner.name.clone()).unwrap_or_else(|| server.owner.uid.to_string());
+    let mut settings = path_list("allow", &directories(&admin, &server).await?)?;
+    // With `source`, the section never serves as the default for another source.
+    settings.extend(section(
+        &record,
+        &[
+            ("connection", &connection),
+            ("password_file", path_text(&login.file)?),
+            ("user", &account),
+            ("source", &source.to_string()),
+        ],
+    ));
+    if next.is_none() && login.password.is_some() {
+        login.test(&mut plan, &admin, &roles, connection, record.is_streamed);
+    }
+    if let Some(limit) = &limit {
+        slot_limit::set(&mut plan, &admin, limit);
+    }
+    former_dirs.retain(|dir| *dir != server.data_dir);
+    host.reconfigure(&mut plan, &record, path_list("allow", &former_dirs)?, settings)?;
+    let data = SourceData {
+        kind: KIND,
+        is_continuous: record.is_streamed,
+        max_replay_mib,
+        // The plan has already stated that a standby's WAL is not archived.
+        expected_finding: (!record.is_streamed).then_some("socket"),
+        ..SourceData::default()
+    };
+    if shared.is_some() {
+        let next =
+            next.or_else(|| (record.is_streamed && !cluster.has_primary()).then(|| PROTECT_PRIMARY.into()));
+        source::register_node(
+            host,
+            &mut plan,
+            &record,
+            data,
+            cluster.join_request(&source),
+            next,
+        )
+        .await?;
+    } else {
+        source::register(host, &mut plan, &record, data).await?;
+    }
+    Ok(plan)
+}
+
+/// Completes a new record, and refuses one of another cluster.
+async fn check_record(
+    host: &Host,
+    admin: &Admin,
+    server: &PostgresServer,
+    record: &mut Record,
+) -> Result<()> {
+    if host.is_new(record) {
+        if let Some(section) = location::section_of(host, server) {
+            return Err(selector::already_configured(KIND, section));
+        }
+        record.is_streamed = !admin.is_true("pg_is_in_recovery()").await?;
+    }
+    let system_id: String = admin
+        .value("SELECT system_identifier FROM pg_control_system()")
+        .await?;
+    if *record.system_id.get_or_insert_with(|| system_id.clone()) != system_id {
+        return Err(conflict(
+            format!(
+                "{} now holds another cluster than the one that was set up",
+                server.data_dir.display()
+            ),
+            "run this command with --undo, and then with a new --name",
+        ));
+    }
+    Ok(())
+}
+
+/// Makes the record's name stand for the source that the server continues or shares, if there is one.
+async fn choose_source(
+    host: &Host,
+    admin: &Admin,
+    server: &PostgresServer,
+    record: &mut Record,
+) -> Result<Cluster> {
+    let roles = Roles::query(admin, &[]).await?;
+    // The restored cluster shows which of its sources a rebuilt host continues.
+    let names = RestoredFrom::read(&server.data_dir).map(|backup| backup.source.source);
+    let has_role = |name: &_| {
+        roles
+            .get(&slot_name(&host.registrar.source(name)))
+            .marker
+            .is_some()
+    };
+    let inherited = names.into_iter().chain([record.name.clone()]).find(has_role);
+    if let Some(name) = inherited.filter(|_| !roles.is_on_standby) {
+        selector::inherit(host, record, name);
+    }
+    let cluster = Cluster::find(host, admin, server, record).await?;
+    if let Some(found) = &cluster.found {
+        if record.agent.as_ref() != Some(&found.name.agent) {
+            host.registrar.alias(&record.name, &found.name);
+            record.is_streamed = true;
+        } else if found.source.members.len() > 1 {
+            selector::inherit(host, record, found.name.source.clone());
+            record.is_streamed = found.source.is_streamed;
+        }
+    }
+    Ok(cluster)
+}
+
+fn add_server_notes(
+    plan: &mut Plan<'_>,
+    admin: &Admin,
+    server: &PostgresServer,
+    record: &Record,
+    slot: &str,
+) {
     if admin.database != "postgres" {
         plan.note(format!(
             "The agent connects to the database {}. If you drop or rename it, repeat this command.",
             admin.database
         ));
     }
-    let (mut limit, mut max_replay_mib) = (None, 0);
-    if is_standby {
-        plan.note("This server is a standby, so its WAL is not streamed, and a restore reaches only the end of a backup. For point-in-time recovery, protect the primary.");
-    } else if record.is_streamed {
-        plan.note(format!("WAL is streamed asynchronously through the slot {}. Each backup starts with an immediate checkpoint.", role.name));
-        max_replay_mib = admin.value(max_replay::DEFAULT_MIB_QUERY).await?;
-        if host.is_new(&record) {
-            plan.note(max_replay::note(max_replay_mib));
-        }
-        limit = slot_limit::choose(
-            &mut plan,
-            &admin,
-            &server.data_dir,
-            &role.name,
-            &obsolete,
-            args.slot_limit,
-            record.setting.as_ref(),
-        )
-        .await?;
-    } else {
-        plan.note("This server was set up as a standby. Point-in-time recovery requires `streaming: async` in the source, which an administrator can add.");
+    match (record.is_streamed, server.is_standby) {
+        (true, false) => plan.note(format!("WAL is streamed asynchronously through the slot {slot}. Each backup starts with an immediate checkpoint.")),
+        (true, true) => plan.note(format!("This server is a standby. After a promotion, it takes the backups, and its WAL is streamed asynchronously through the slot {slot}.")),
+        (false, true) => plan.note("This server is a standby, so its WAL is not streamed, and a restore reaches only the end of a backup. For point-in-time recovery, protect the primary too."),
+        (false, false) => plan.note("This server was set up as a standby. Point-in-time recovery requires `streaming: async` in the source, which an administrator can add."),
     }
     let owner = RunAs {
         uid: server.owner.uid,
@@ -173,84 +309,38 @@ async fn plan<'a>(host: &'a Host, args: &PostgresArgs) -> Result<Plan<'a>> {
     if server.version < 15 {
         plan.note("Run this command with --undo before pg_upgrade, which fails on the role's privileges.");
     }
-    record.setting = limit.clone().or(record.setting);
-    let password_file = host.file(&record.name, "password");
-    let password = saved_or_new_password(&password_file)?;
-    host.save(&mut plan, &record, Some(password.clone()))?;
-    // A copy on this host may share its pg_hba.conf with the original, which still needs its lines.
-    let others = (host.records.iter()).filter(|other| other.name != record.name);
-    let needed: Vec<_> = others.flat_map(|other| logins(host, other)).collect();
-    let names = (obsolete.iter().map(|role| role.name.clone())).filter(|name| !needed.contains(name));
-    hba::remove(&mut plan, &admin, &server, names.collect(), None).await?;
-    obsolete::remove(&mut plan, &admin, &roles, &obsolete);
-    roles
-        .establish(&mut plan, &role, &record.marker, &password)
-        .await?;
-    let address = hba::admit(
-        &mut plan,
-        &admin,
-        &server,
-        &host.agent()?,
-        &role.name,
-        &record.marker,
-    )
-    .await?;
+}
+
+/// Adds the steps that change Patroni's configuration. A limit that an earlier run has set on this node moves there.
+async fn configure_patroni(
+    plan: &mut Plan<'_>,
+    admin: &Admin,
+    mut patroni: Patroni,
+    record: &Record,
+    limit: Option<ChangedSetting>,
+) -> Result<()> {
+    plan.note("Patroni manages this server, so its settings are changed with patronictl.");
+    let earlier = slot_limit::still_set(admin, record.setting.as_ref()).await?;
+    let limit = limit.map(|limit| limit.value).or(earlier);
+    patroni.edit.limit.clone_from(&limit);
+    patroni.apply(plan)?;
+    match limit {
+        Some(value) => slot_limit::leave_to_patroni(plan, admin, value).await,
+        None => Ok(()),
+    }
+}
+
+fn connection_string(address: &str, server: &PostgresServer, role: &str, database: &str) -> String {
     let quoted = |text: &str| format!("'{}'", text.replace('\\', r"\\").replace('\'', r"\'"));
-    let database = match admin.database.as_str() {
+    let database = match database {
         name @ "postgres" => name.to_owned(),
         name => quoted(name),
     };
-    let connection = format!(
-        "host={} port={} user={} dbname={database}",
-        quoted(&address),
-        server.port,
-        role.name
-    );
-    let account = server
-        .owner
-        .name
-        .clone()
-        .unwrap_or_else(|| server.owner.uid.to_string());
-    let mut settings = path_list("allow", &directories(&admin, &server).await?)?;
-    // With `source`, the section never serves as the default for another source.
-    settings.extend(section(
-        &record,
-        &[
-            ("connection", &connection),
-            ("password_file", path_text(&password_file)?),
-            ("user", &account),
-            ("source", &source.to_string()),
-        ],
-    ));
-    let login = ClusterConfig {
-        connection,
-        password_file: Some(password_file),
-        ..ClusterConfig::default()
-    };
-    plan.step(
-        "Test the role's login, reloading PostgreSQL if necessary",
-        log_in(admin.clone(), login, record.is_streamed),
-    );
-    if let Some(limit) = &limit {
-        slot_limit::set(&mut plan, &admin, limit);
-    }
-    former_dirs.retain(|dir| *dir != server.data_dir);
-    host.reconfigure(&mut plan, &record, path_list("allow", &former_dirs)?, settings)?;
-    source::register(
-        host,
-        &mut plan,
-        &record,
-        SourceData {
-            kind: KIND,
-            is_continuous: record.is_streamed,
-            max_replay_mib,
-            // The plan has already stated that a standby's WAL is not archived.
-            expected_finding: (!record.is_streamed).then_some("socket"),
-            ..SourceData::default()
-        },
+    format!(
+        "host={} port={} user={role} dbname={database}",
+        quoted(address),
+        server.port
     )
-    .await?;
-    Ok(plan)
 }
 
 /// The names of the roles and slots that were created for a record. If the record is too old to list them, its section
@@ -420,19 +510,4 @@ async fn directories(admin: &Admin, server: &PostgresServer) -> Result<Vec<PathB
         dirs.push(dir);
     }
     Ok(dirs)
-}
-
-async fn log_in(admin: Admin, section: ClusterConfig, is_streamed: bool) -> Result<()> {
-    let settings = section.server_settings()?;
-    let (mut backoff, mut has_reloaded) = (Backoff::within(LOGIN_TIMEOUT), false);
-    loop {
-        match test_login(&settings, is_streamed).await {
-            Err(error) if error.kind() == ErrorKind::Denied && backoff.pause().await => {}
-            result => return result,
-        }
-        // The user or an interrupted run may have changed `pg_hba.conf` without a reload.
-        if !std::mem::replace(&mut has_reloaded, true) {
-            admin.reload().await?;
-        }
-    }
 }

@@ -14,6 +14,7 @@ mod kind;
 mod local;
 mod login;
 pub mod max_replay;
+pub(crate) mod node;
 mod probe;
 pub mod remote;
 pub mod rows;

@@ -4,7 +4,7 @@
 
 mod settings;
 
-pub use settings::{Method, Options, Settings, Streaming};
+pub use settings::{Method, Options, ReadFrom, Settings, Streaming};
 
 use holdfast_kind::{
     Descriptor,

@@ -72,6 +72,9 @@ pub struct Settings {
     /// The amount of WAL since the newest snapshot that starts an extra backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_replay: Option<String>,
+    /// The member that takes the backups. Defaults to `primary`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub read_from: Option<ReadFrom>,
 }
 
 /// The settings that have no field of their own in the protocol. [`Settings`] describes them.
@@ -84,6 +87,8 @@ pub struct Options {
     full_read: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     max_replay: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    read_from: Option<ReadFrom>,
 }
 
 impl Options {
@@ -120,6 +125,17 @@ pub enum Method {
     Replication,
 }
 
+/// The member of a replicated cluster that takes the backups.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum ReadFrom {
+    /// The primary, or a standby while the primary is unavailable.
+    Primary,
+    /// The first standby that is current, or else the primary.
+    PreferReplica,
+}
+
 /// Whether commits wait until their WAL is durable on the controllers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -139,6 +155,12 @@ impl SourceSettings for Settings {
         if !self.max_replay.as_deref().is_none_or(is_valid) {
             return Err("`max_replay` must be a size of at least 1MiB, for example 512MiB".into());
         }
+        if self.read_from == Some(ReadFrom::PreferReplica) && self.streaming.is_none() {
+            return Err(
+                "`read_from: prefer-replica` requires `streaming`, which shows whether a standby is current"
+                    .into(),
+            );
+        }
         Ok(())
     }
 }
@@ -151,6 +173,7 @@ impl Settings {
             increments: self.increments,
             full_read: self.full_read.clone(),
             max_replay: self.max_replay.clone(),
+            read_from: self.read_from.filter(|member| *member != ReadFrom::Primary),
         }
     }
 
@@ -171,6 +194,7 @@ impl Settings {
             increments: self.increments.filter(|is_on| !is_on),
             full_read: self.full_read.clone(),
             max_replay: self.max_replay.clone(),
+            read_from: self.read_from.filter(|member| *member != ReadFrom::Primary),
         }
     }
 }

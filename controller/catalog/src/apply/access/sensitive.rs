@@ -6,9 +6,12 @@ use crate::{
     audit::{AuditChange, AuditQueries as _, read_operation},
     command::Command,
     error::{Error, Result},
-    model::{GroupChange, GroupSpec, JobWork, PolicyChange, ReplicaChange, Snapshot},
+    model::{
+        GroupChange, GroupSpec, JobWork, MemberAction, MemberChange, PolicyChange, ReplicaChange, Snapshot,
+    },
     primary::PrimaryChange,
     query::{Queries, groups::GroupQueries as _},
+    registration::RegistrationChange,
     reusable_tokens::TokenChange,
     split::SplitChange,
 };
@@ -77,6 +80,7 @@ pub(crate) fn operation(view: &impl Queries, command: &Command) -> Result<Option
             operation_for("approval.disable-reads", "", json!({}))
         }
         Command::Recovery(change) => crate::apply::recovery::operation_to_approve(view, change)?,
+        Command::Registration(RegistrationChange::Member(change)) => member_change_operation(view, change)?,
         Command::ResetJournal { source } => operation_for("journal.reset", source, json!({})),
         Command::GiveUpTails { source, agent, .. } => {
             operation_for("journal.give-up-tail", source, json!({"agent": agent}))
@@ -326,6 +330,22 @@ fn stored_policy(view: &impl Queries, name: &Name) -> Result<Option<EffectivePol
     let stored = view.policy(name)?;
     let stored = stored.map(|record| EffectivePolicy::of(&record.document, &record.time_zone));
     Ok(stored.or_else(|| (name.as_str() == STANDARD).then(|| EffectivePolicy::built_in(name))))
+}
+
+/// A member that has a source's keys receives their next epoch without approval.
+fn member_change_operation(view: &impl Queries, change: &MemberChange) -> Result<Option<Operation>> {
+    if let (MemberAction::Add(Some(keys)), Some(agent)) = (&change.action, view.agent(&change.agent)?)
+        && agent.vault != keys.vault
+        && agent.vault_for(&change.source) == keys.vault
+    {
+        return Ok(None);
+    }
+    let (action, _) = change.describe();
+    Ok(operation_for(
+        action,
+        &change.source,
+        json!({"agent": change.agent}),
+    ))
 }
 
 /// Returns the operation to approve if an existing source gets a weaker policy, or if the data it backs up changes.

@@ -46,6 +46,13 @@ pub(crate) fn open<R: Read>(
         ));
     };
     sessions::check_serves(&source, spool.agent)?;
+    // An agent opens its spools with the keys of its own vault.
+    if cx.txn.vault_of_source(name)? != Some(cx.existing_agent(spool.agent)?.vault) {
+        return refuse::invalid(format!(
+            "agent {} belongs to another vault than {name}, so it cannot spool its WAL; remove `spool` from agent.toml",
+            spool.agent
+        ));
+    }
     if source.postgres.is_none() {
         return refuse::invalid(format!(
             "source {name} has no WAL archive; it is not a PostgreSQL source"

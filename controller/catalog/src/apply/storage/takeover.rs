@@ -92,6 +92,7 @@ pub(crate) fn import_source<R: Read>(
         },
         // They were measured with the earlier controller, and an older member would drop them.
         timings: Vec::new(),
+        nodes: Default::default(),
         ..imported.clone()
     };
     cx.txn.put(keys::source(name), &source)?;

@@ -1,5 +1,6 @@
 //! `agent allow-protect` and `agent deny-protect`: whether a host may register its own sources.
 
+use super::source_members;
 use crate::{
     cli::AgentCommand,
     cluster::{Cluster, Control, bytes_of, request_id},
@@ -13,6 +14,9 @@ pub(crate) async fn run(cluster: &Cluster, command: AgentCommand) -> Result<()> 
     let (args, allow) = match command {
         AgentCommand::AllowProtect(args) => (args, true),
         AgentCommand::DenyProtect(args) => (args, false),
+        AgentCommand::AddMember(args) => return source_members::add(cluster, &args).await,
+        AgentCommand::RemoveMember(args) => return source_members::remove(cluster, &args).await,
+        AgentCommand::SetPrimary(args) => return source_members::set_primary(cluster, &args).await,
     };
     let name = &args.name;
     set_permission(cluster, name, allow, &[]).await?;

@@ -10,11 +10,11 @@ use crate::{
     cli::{KeyArgs, KeyCommand},
     cluster::{Cluster, Control, bytes_of, request_id, retry},
     commands::get,
-    error::{Result, conflict, denied, fault, lift, not_found},
+    error::{Result, conflict, denied, fault, lift, lift_display, not_found},
     output::{self, Format, count_of},
     rows::{AgentRow, VaultRow},
 };
-use holdfast_core::{ErrorKind, Name, message};
+use holdfast_core::{ErrorKind, Name, SourceRef, message};
 use holdfast_net::{Fault, keys::SealingRecipient, sealed};
 use holdfast_proto::v1;
 use holdfast_repo::VaultKeys;
@@ -66,7 +66,7 @@ pub(crate) async fn run(cluster: &Cluster, command: KeyCommand) -> Result<()> {
 
 /// Finds a vault and its keys. The name that the cluster reports is checked against the signed name and the locally
 /// recorded one, because the new key object will be signed with that name.
-async fn open_vault(cluster: &Cluster, name: &Name) -> Result<(VaultRow, VaultKeys)> {
+pub(super) async fn open_vault(cluster: &Cluster, name: &Name) -> Result<(VaultRow, VaultKeys)> {
     let (context, vault) = (&cluster.context, find_vault(cluster, name).await?);
     let signed_name = context
         .newest_keys(&vault)
@@ -97,9 +97,11 @@ async fn find_vault(cluster: &Cluster, name: &Name) -> Result<VaultRow> {
 }
 
 async fn agents_of(cluster: &Cluster, vault: &VaultRow) -> Result<Vec<AgentRow>> {
-    let mut agents = get::agents(cluster).await?;
-    agents.retain(|agent| agent.vault == vault.id);
-    Ok(agents)
+    let agents = get::agents(cluster).await?;
+    Ok(agents
+        .iter()
+        .filter_map(|agent| agent.in_vault(vault.id))
+        .collect())
 }
 
 /// Fails if an agent already uses a newer epoch than `keys`, because a rotation would then reuse an epoch number for a
@@ -175,7 +177,9 @@ async fn send_grants(
     keys: &VaultKeys,
 ) -> Result<BTreeMap<String, String>> {
     let mut grants = Vec::new();
-    for agent in agents_of(cluster, vault).await? {
+    let agents = agents_of(cluster, vault).await?.into_iter();
+    let (own, others): (Vec<_>, Vec<_>) = agents.partition(|agent| agent.vault == vault.id);
+    for agent in own {
         if let Some(recipient) = recipient(&agent, keys) {
             grants.push(v1::AgentGrant {
                 sealed_keys: sealed::age_seal(&keys.encode(), &[recipient])
@@ -208,7 +212,75 @@ async fn send_grants(
         let response = cluster.call(Control::distribute_keys, &request).await?;
         skipped = response.skipped_stores.into_iter().collect();
     }
+    for agent in &others {
+        for shared in agent.keys_in(vault.id) {
+            let source = &shared.source;
+            // Otherwise, a controller could have the keys sent to any host by listing it as a member.
+            if keys.endorse_shared(source, &agent.keys.sealing) == shared.approval[..] {
+                share_keys(cluster, &source.parse().map_err(lift_display)?, agent, keys).await?;
+            } else {
+                message!(
+                    "warning: no keys were sent to agent {}: no administrator has approved it, so the controller may be \
+                     compromised",
+                    agent.name
+                );
+            }
+        }
+    }
     Ok(skipped)
+}
+
+/// Makes an agent of another vault a member of a source, and encrypts the keys of the source's vault to it.
+pub(super) async fn share_keys(
+    cluster: &Cluster,
+    source: &SourceRef,
+    agent: &AgentRow,
+    keys: &VaultKeys,
+) -> Result<()> {
+    let (name, notes) = (&agent.name, cluster.context.vault_notes()?);
+    for (host, reported) in [
+        (name.as_str(), agent.vault),
+        (source.agent.as_str(), keys.vault()),
+    ] {
+        let invited = notes
+            .iter()
+            .filter(|(_, note)| note.agents.iter().any(|other| other.as_str() == host));
+        let invited: Vec<_> = invited.map(|(vault, _)| *vault).collect();
+        if !invited.is_empty() && !invited.contains(&reported) {
+            return Err(denied(format!(
+                "the cluster reports another vault for {host} than its token had"
+            ))
+            .with_hint("the controller may be compromised; inspect its host before distributing any keys"));
+        }
+    }
+    let own = cluster.vault_keys(agent.vault).await?;
+    let recipient = recipient(agent, &own).ok_or_else(|| {
+        conflict(format!("agent {name} has no public key that its vault endorses"))
+            .with_hint("start the agent, and repeat this command")
+    })?;
+    let (source, sealed_keys) = (
+        source.to_string(),
+        sealed::age_seal(&keys.encode(), &[recipient]).map_err(lift)?,
+    );
+    let request = v1::ChangeSourceMemberRequest {
+        request_id: request_id(),
+        keys: Some(v1::SharedKeys {
+            vault: bytes_of(keys.vault().as_bytes()),
+            epoch: keys.current_epoch(),
+            mac: bytes_of(own.endorse_shared(&source, &sealed_keys).as_bytes()),
+            approval: bytes_of(keys.endorse_shared(&source, &agent.keys.sealing).as_bytes()),
+            sealed_keys: sealed_keys.into(),
+            ..v1::SharedKeys::default()
+        }),
+        source,
+        agent: name.clone(),
+        action: "add".into(),
+        sealing_key: bytes_of(&agent.keys.sealing),
+    };
+    cluster
+        .call(Control::change_source_member, &request)
+        .await
+        .map(drop)
 }
 
 /// The agent's public key, if a holder of the vault's keys endorsed it. This prevents a controller from substituting
@@ -260,8 +332,8 @@ async fn status(cluster: &Cluster, name: Option<&Name>, format: Format) -> Resul
     let mut rows = Vec::new();
     for vault in &vaults {
         let epoch = vault.epoch();
-        let vault_agents = agents.iter().filter(|agent| agent.vault == vault.id);
-        rows.extend(vault_agents.map(|agent| KeyRow::new(&vault.name, epoch, agent)));
+        let vault_agents = agents.iter().filter_map(|agent| agent.in_vault(vault.id));
+        rows.extend(vault_agents.map(|agent| KeyRow::new(&vault.name, epoch, &agent)));
     }
     output::print(&output::rows(&rows, format)?)?;
     require_current_keys(&rows, ErrorKind::Findings)?;

@@ -116,7 +116,8 @@ pub(super) fn advise_undo(source: &SourceRow, agent: &Name) {
     let kind = holdfast_specs::all()
         .filter_map(|kind| kind.protect.creates_login.then_some(kind.name))
         .find(|kind| document.get(kind).is_some());
-    if let Some(kind) = kind.filter(|_| source.name.agent == *agent) {
+    let has_members = Coverage::of(&document).is_some_and(|coverage| !coverage.members().is_empty());
+    if let Some(kind) = kind.filter(|_| source.name.agent == *agent && !has_members) {
         message!(
             "note: if `protect` set up {}, remove its login and settings from the server with this command on the host: \
              holdfast-agent protect {kind} --name {} --undo",
@@ -152,6 +153,16 @@ pub(super) fn warn_of_deletion(source: &SourceRow, agent: Option<&Name>) {
             "warning: source {name}: after this deletion, ALL COMMITS ARE BLOCKED if the server still waits for the \
              agent; {RELEASE_COMMITS}"
         );
+    }
+    if let Some(agent) = agent.filter(|_| !coverage.members().is_empty()) {
+        if *agent == name.agent {
+            message!(
+                "note: source {name} continues on its other members ({}), which need its role and settings. Stop the \
+                 server on {agent}, because nothing protects it or removes its WAL any more",
+                coverage.members().join(", ")
+            );
+        }
+        return;
     }
     if agent.is_some() && source.is_followed {
         message!(

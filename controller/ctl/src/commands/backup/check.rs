@@ -4,12 +4,12 @@ use super::job;
 use crate::{
     cluster::{Cluster, Control, job_id, request_id, wire_source},
     commands::{get, status::Recoverable},
-    error::{Result, fault},
+    error::{Result, conflict, fault},
     output::{self, Format, count_of},
-    rows::CheckFinding,
+    rows::{CheckFinding, SourceMemberRow},
 };
-use holdfast_core::{ErrorKind, SourceRef, message};
-use holdfast_proto::v1;
+use holdfast_core::{ErrorKind, Name, SourceRef, message};
+use holdfast_proto::{node_role, v1};
 use serde::Serialize;
 
 #[derive(Serialize)]
@@ -17,20 +17,91 @@ struct CheckReport<'a> {
     source: &'a SourceRef,
     findings: &'a [CheckFinding],
     recoverable: Option<&'a Recoverable>,
+    members: &'a [SourceMemberRow],
 }
 
-pub(crate) async fn run(cluster: &Cluster, source: &SourceRef, format: Format) -> Result<()> {
+async fn start(cluster: &Cluster, source: &SourceRef, agent: &str) -> Result<v1::RunCheckResponse> {
     let request = v1::RunCheckRequest {
         request_id: request_id(),
         source: Some(wire_source(source)),
+        agent: agent.into(),
     };
     let response = cluster.call(Control::run_check, &request).await?;
-    let finished = job::follow(cluster, job_id(&response.job)?).await?;
+    if !agent.is_empty() && response.agent != agent {
+        return Err(conflict("the controllers cannot check a chosen member").with_hint("upgrade them"));
+    }
+    Ok(response)
+}
+
+async fn finish(cluster: &Cluster, started: &v1::RunCheckResponse) -> Result<Vec<CheckFinding>> {
+    let finished = job::follow(cluster, job_id(&started.job)?).await?;
     job::outcome(&finished)?;
-    let (notes, mut findings): (Vec<_>, Vec<_>) = finished
-        .findings
-        .into_iter()
-        .partition(|finding| finding.what == "note");
+    Ok(finished.findings)
+}
+
+/// Checks one of several members. `first` is the check that is already running on one of them.
+async fn check_member(
+    cluster: &Cluster,
+    source: &SourceRef,
+    first: &v1::RunCheckResponse,
+    member: &SourceMemberRow,
+) -> Result<Vec<CheckFinding>> {
+    let name = &member.name;
+    let finding = |why, fix: Option<String>| CheckFinding {
+        what: "member".into(),
+        why,
+        fix: fix.unwrap_or_else(|| format!("see the logs of the server and the agent on {name}")),
+    };
+    let result = if member.role == node_role::OFFLINE {
+        Ok(Vec::new())
+    } else if *name == first.agent {
+        finish(cluster, first).await
+    } else {
+        finish(cluster, &start(cluster, source, name).await?).await
+    };
+    let mut findings = match result {
+        Err(fault) if fault.kind == ErrorKind::Interrupted => return Err(fault),
+        Err(fault) => vec![finding(fault.message, fault.hint)],
+        Ok(findings) => findings,
+    };
+    if let Some(problem) = &member.problem
+        && !findings.iter().any(|found| found.why.contains(problem))
+    {
+        let remedy = member
+            .remedy
+            .clone()
+            .filter(|remedy| !remedy.contains("holdfastctl check"));
+        findings.push(finding(problem.clone(), remedy));
+    }
+    for found in &mut findings {
+        found.why = format!("on {name}, {}", found.why);
+    }
+    Ok(findings)
+}
+
+pub(crate) async fn run(
+    cluster: &Cluster,
+    source: &SourceRef,
+    agent: Option<&Name>,
+    format: Format,
+) -> Result<()> {
+    let first = start(cluster, source, agent.map_or("", Name::as_str)).await?;
+    let mut members: Vec<_> = first.members.iter().cloned().map(SourceMemberRow::from).collect();
+    let is_shared = members.iter().filter(|node| node.member).count() > 1;
+    members.retain(|node| first.members.len() > 1 && agent.is_none_or(|agent| agent.as_str() == node.name));
+    let mut all = if is_shared {
+        Vec::new()
+    } else {
+        finish(cluster, &first).await?
+    };
+    for node in &members {
+        if let (false, Some(problem), Some(remedy)) = (node.member, &node.problem, &node.remedy) {
+            message!("warning: {} is not a member: {problem}; {remedy}", node.name);
+        } else if is_shared {
+            all.extend(check_member(cluster, source, &first, node).await?);
+        }
+    }
+    let (notes, mut findings): (Vec<_>, Vec<_>) = all.into_iter().partition(|finding| finding.what == "note");
     for note in notes {
         message!("note: {}", holdfast_core::escape(&note.why));
     }
@@ -57,16 +128,18 @@ pub(crate) async fn run(cluster: &Cluster, source: &SourceRef, format: Format) -
             source,
             findings,
             recoverable,
+            members: &members,
         },
         format,
         || {
+            let nodes: String = members.iter().map(SourceMemberRow::line).collect();
             if findings.is_empty() {
-                return format!("{source}: no problems found\n");
+                return format!("{nodes}{source}: no problems found\n");
             }
             let lines = findings.iter().map(|CheckFinding { what, why, fix }| {
                 format!("FOUND {what}: {why}\n    {}\n", fix.replace('\n', "\n    "))
             });
-            lines.collect()
+            nodes + &lines.collect::<String>()
         },
     )?;
     match findings.len() {

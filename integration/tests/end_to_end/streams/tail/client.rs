@@ -80,6 +80,7 @@ impl Client {
         let request = v1::OpenJournalRequest {
             source: source(),
             system_id: 1,
+            ..Default::default()
         };
         let mut data = DataServiceClient::new(connection.clone());
         let opened = self.run(data.open_journal(request))?.into_inner();

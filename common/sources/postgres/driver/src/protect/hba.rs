@@ -1,6 +1,10 @@
 //! Chooses how the agent connects to PostgreSQL, and adds lines to `pg_hba.conf` if no existing line admits its role.
 
-use super::admin::{Admin, socket};
+use super::{
+    admin::{Admin, socket},
+    patroni::Patroni,
+    role::{admits, shared_marker},
+};
 use crate::{detect::PostgresServer, source::rows::DATABASES_MAX};
 use holdfast_core::HasKind as _;
 use holdfast_engine::{
@@ -10,7 +14,6 @@ use holdfast_engine::{
     setup::protect::{
         denied, invalid,
         plan::Plan,
-        record::MARKER_PREFIX,
         refusal,
         selector::local_address,
         server_file::{FILE_MAX, ServerFile, has_line, without_lines},
@@ -28,8 +31,12 @@ pub(super) async fn admit(
     agent: &RunningAgent,
     role: &str,
     marker: &str,
+    patroni: Option<&mut Patroni>,
 ) -> Result<String> {
     check_syntax(admin).await?;
+    let file = file(admin, server).await?;
+    let patroni = patroni.filter(|patroni| patroni.writes(&file.path));
+    let is_temporary = patroni.is_some() && Patroni::would_remove_lines(&file.path);
     // Each route has a host, and an IP address unless it is the socket.
     let mut routes = Vec::new();
     if let Some(dir) = &server.socket_dir
@@ -52,7 +59,7 @@ pub(super) async fn admit(
         for database in &databases {
             is_complete = is_complete && is_admitted(admin, role, *ip, Some(database)).await?;
         }
-        if is_complete {
+        if is_complete && !is_temporary {
             return Ok(host.clone());
         }
     }
@@ -65,7 +72,9 @@ pub(super) async fn admit(
         Some(IpAddr::V4(_)) => format!("host {database} {role} 127.0.0.1/32 scram-sha-256"),
         Some(IpAddr::V6(_)) => format!("host {database} {role} ::1/128 scram-sha-256"),
     });
-    let file = file(admin, server).await?;
+    if let Some(patroni) = patroni {
+        return patroni.add_rules(&rules, &shared_marker()).map(|()| host);
+    }
     file.read().map_err(|error| {
         let next = format!(
             "add these lines at its top, and repeat this command:\n{}",
@@ -99,8 +108,12 @@ pub(super) async fn remove(
     server: &PostgresServer,
     roles: Vec<String>,
     marker: Option<&str>,
+    patroni: Option<&Patroni>,
 ) -> Result<()> {
     let (file, marker) = (file(admin, server).await?, marker.map(str::to_owned));
+    if patroni.is_some_and(|patroni| patroni.writes(&file.path)) && !Patroni::would_remove_lines(&file.path) {
+        return Ok(());
+    }
     let is_removed = move |line: &str| {
         marker.as_ref().is_some_and(|marker| line.ends_with(marker))
             || roles.iter().any(|role| admits(line, role))
@@ -125,11 +138,6 @@ pub(super) async fn remove(
         );
     }
     Ok(())
-}
-
-/// Whether `protect` has added a line for a role, on any host.
-fn admits(line: &str, role: &str) -> bool {
-    line.contains(MARKER_PREFIX) && line.split_whitespace().nth(2) == Some(role)
 }
 
 async fn file(admin: &Admin, server: &PostgresServer) -> Result<ServerFile> {

@@ -23,6 +23,16 @@ const HAS_STANDBYS: &str = "pg_is_in_recovery() \
     OR EXISTS (SELECT FROM pg_stat_activity WHERE backend_type = 'walsender' AND datid IS NULL AND application_name !~ '^holdfast(_|$)') \
     OR EXISTS (SELECT FROM pg_replication_slots WHERE slot_type = 'physical' AND NOT temporary AND slot_name !~ '^holdfast_')";
 
+/// The comment of a role that all members of a source use.
+pub(super) fn shared_marker() -> String {
+    format!("{MARKER_PREFIX}shared)")
+}
+
+/// Whether `protect` has added a line of `pg_hba.conf` for a role, on any host.
+pub(super) fn admits(line: &str, role: &str) -> bool {
+    line.contains(MARKER_PREFIX) && line.split_whitespace().nth(2) == Some(role)
+}
+
 /// The state of one name. Neither its role nor its slot needs to exist.
 #[derive(Clone, Default)]
 pub(super) struct Role {
@@ -93,7 +103,7 @@ impl Roles {
     pub fn belongs_to(&self, role: &Role, record: &Record, recorded: &[String]) -> bool {
         let has_marker = role.marker.as_ref() == Some(&record.marker);
         if recorded.contains(&role.name) {
-            has_marker || !role.exists
+            has_marker || !role.exists || role.is_shared()
         } else {
             has_marker && (role.has_slot || !self.has_standbys)
         }
@@ -111,6 +121,20 @@ impl Roles {
         if self.is_on_standby && role.marker.as_deref() == Some(marker) {
             return Ok(());
         }
+        let (shown, sql) = self.statements(plan, role, marker, password).await?;
+        let verb = if role.exists { "Renew" } else { "Create" };
+        self.add_step(plan, verb, &role.name, &shown, sql);
+        Ok(())
+    }
+
+    /// The statements that establish a role: first as they are shown, and then with the password's hash.
+    pub async fn statements(
+        &self,
+        plan: &mut Plan<'_>,
+        role: &Role,
+        marker: &str,
+        password: &str,
+    ) -> Result<(String, String)> {
         let mut databases = self.admin.databases("true").await?;
         if databases.len() > DATABASES_MAX {
             plan.note(format!("This server has more than {DATABASES_MAX} databases, so backups do not count its rows, and an emptied database may go unnoticed."));
@@ -126,11 +150,7 @@ impl Roles {
             databases.push(self.admin.database.clone());
         }
         let databases: Vec<_> = databases.iter().map(|name| escape_identifier(name)).collect();
-        let (verb, command) = if role.exists {
-            ("Renew", "ALTER")
-        } else {
-            ("Create", "CREATE")
-        };
+        let command = if role.exists { "ALTER" } else { "CREATE" };
         let (name, functions) = (&role.name, &self.functions);
         let statements = |secret: &str| {
             format!(
@@ -143,9 +163,15 @@ impl Roles {
                 escape_literal(marker)
             )
         };
-        let sql = statements(&scram_sha_256(password.as_bytes()));
-        self.add_step(plan, verb, name, &statements("..."), sql);
-        Ok(())
+        Ok((statements("..."), statements(&scram_sha_256(password.as_bytes()))))
+    }
+
+    /// The instruction for statements that a standby cannot run.
+    pub fn advice_for_primary(&self, sql: &str) -> String {
+        format!(
+            "run this on the primary as a superuser, in the database {}, and then repeat this command:\nBEGIN;\n{sql}\nCOMMIT;",
+            self.admin.database
+        )
     }
 
     /// Adds the step that drops a role. It fails if the role has gained objects or other privileges.
@@ -187,10 +213,7 @@ impl Roles {
         }
         let verb = verb.to_lowercase();
         let text = format!("not finished: a standby cannot {verb} the role {name}");
-        let next = format!(
-            "run this on the primary as a superuser, in the database {}, and then repeat this command:\nBEGIN;\n{sql}\nCOMMIT;",
-            admin.database
-        );
+        let next = self.advice_for_primary(&sql);
         plan.step(
             format!("Stop, and print the statements with which you {verb} the role {name} on the primary"),
             async move { Err(refusal(ErrorKind::Partial, text, next)) },
@@ -199,6 +222,10 @@ impl Roles {
 }
 
 impl Role {
+    pub fn is_shared(&self) -> bool {
+        self.marker == Some(shared_marker())
+    }
+
     fn parse(row: &[String]) -> Option<Self> {
         let [
             name,

@@ -1,6 +1,7 @@
 //! Bounds the agent's replication slot with `max_slot_wal_keep_size`, which applies to all slots of a server.
 
 use super::{admin::Admin, role::Role};
+use crate::source::node::POSITION;
 use holdfast_core::{Size, format_size};
 use holdfast_engine::{
     error::{AgentError, Result},
@@ -18,17 +19,33 @@ const SEGMENTS_MIN: u64 = 4;
 const LISTED_MAX: usize = 16;
 const IS_IN_AUTO_CONF: &str = "sourcefile LIKE '%/postgresql.auto.conf'";
 
+/// What the choice of a limit depends on, besides the server's state.
+pub(super) struct Request<'a> {
+    pub data_dir: &'a Path,
+    /// The agent's slot.
+    pub slot: &'a str,
+    /// The roles whose slots are about to be dropped.
+    pub obsolete: &'a [Role],
+    pub requested: Option<Size>,
+    /// The limit that an earlier run has recorded.
+    pub earlier: Option<&'a ChangedSetting>,
+    pub uses_patroni: bool,
+}
+
 /// Returns the limit to set, or `None` if the server has a suitable one. Other slots are limited only on request.
-/// `earlier` is the limit that an earlier run recorded. The slots of `obsolete` are about to be dropped.
 pub(super) async fn choose(
     plan: &mut Plan<'_>,
     admin: &Admin,
-    data_dir: &Path,
-    slot: &str,
-    obsolete: &[Role],
-    requested: Option<Size>,
-    earlier: Option<&ChangedSetting>,
+    request: Request<'_>,
 ) -> Result<Option<ChangedSetting>> {
+    let Request {
+        data_dir,
+        slot,
+        obsolete,
+        requested,
+        earlier,
+        uses_patroni,
+    } = request;
     let current = admin.setting(SETTING).await?;
     let wal = data_dir.join("pg_wal");
     let space = rustix::fs::statvfs(&wal).map_err(AgentError::io("inspect", &wal))?;
@@ -61,7 +78,7 @@ pub(super) async fn choose(
         format!("EXISTS (SELECT FROM pg_settings WHERE name = '{SETTING}' AND {condition})")
     };
     if admin.is_true(&has("source = 'command line'")).await?
-        || admin.setting("allow_alter_system").await? == "off"
+        || (!uses_patroni && admin.setting("allow_alter_system").await? == "off")
     {
         let text = format!("{SETTING} is {current}, and ALTER SYSTEM cannot change it on this server");
         return Err(conflict(
@@ -90,7 +107,7 @@ pub(super) async fn choose(
     };
     let lagging = admin
         .list(&others(&format!(
-            "pg_current_wal_lsn() - restart_lsn > {}",
+            "{POSITION} - restart_lsn > {}",
             (mib << 20) / 2
         )))
         .await?;
@@ -128,28 +145,55 @@ pub(super) async fn choose(
 }
 
 pub(super) fn set(plan: &mut Plan<'_>, admin: &Admin, limit: &ChangedSetting) {
-    let (admin, sql) = (admin.clone(), statement(Some(&limit.value)));
-    let is_applied = format!(
-        "pg_size_bytes(current_setting('{SETTING}')) = pg_size_bytes({})",
-        escape_literal(&limit.value)
-    );
+    let sql = statement(Some(&limit.value));
     plan.step(
         format!("Limit the WAL that any replication slot retains, and reload PostgreSQL:\n{sql}"),
-        async move {
-            admin.execute(&sql).await?;
-            admin.reload().await?;
-            let problem = format!("the server has not applied {SETTING}; see its log");
-            admin.wait_for(&is_applied, &problem).await
-        },
+        put_into_effect(admin.clone(), Some(sql), limit.value.clone()),
     );
+}
+
+/// Returns the limit that an earlier run has set with `ALTER SYSTEM`, if it is still in effect.
+pub(super) async fn still_set(admin: &Admin, earlier: Option<&ChangedSetting>) -> Result<Option<String>> {
+    let current = in_auto_conf(admin).await?;
+    Ok(current.filter(|current| earlier.is_some_and(|earlier| earlier.value == *current)))
+}
+
+/// Adds the step that verifies the limit in Patroni's configuration, and removes one that would override it.
+pub(super) async fn leave_to_patroni(plan: &mut Plan<'_>, admin: &Admin, value: String) -> Result<()> {
+    let sql = in_auto_conf(admin).await?.map(|_| statement(None));
+    let text = match &sql {
+        Some(sql) => format!("Remove the limit that overrides Patroni's, and reload PostgreSQL:\n{sql}"),
+        None => format!("Check that the server has applied {SETTING}"),
+    };
+    plan.step(text, put_into_effect(admin.clone(), sql, value));
+    Ok(())
+}
+
+async fn put_into_effect(admin: Admin, sql: Option<String>, value: String) -> Result<()> {
+    if let Some(sql) = sql {
+        admin.execute(&sql).await?;
+        admin.reload().await?;
+    }
+    let is_applied = format!(
+        "pg_size_bytes(current_setting('{SETTING}')) = pg_size_bytes({})",
+        escape_literal(&value)
+    );
+    let problem = format!(
+        "the server has not applied {SETTING}; see its log, and check for a setting that overrides it"
+    );
+    admin.wait_for(&is_applied, &problem).await
+}
+
+async fn in_auto_conf(admin: &Admin) -> Result<Option<String>> {
+    let sql = format!(
+        "SELECT setting FROM pg_file_settings WHERE name = '{SETTING}' AND {IS_IN_AUTO_CONF} ORDER BY seqno"
+    );
+    Ok(admin.list(&sql).await?.pop())
 }
 
 /// Adds the step that removes the limit, unless it has been changed since.
 pub(super) async fn undo(plan: &mut Plan<'_>, admin: &Admin, limit: &ChangedSetting) -> Result<()> {
-    let sql = format!(
-        "SELECT setting FROM pg_file_settings WHERE name = '{SETTING}' AND {IS_IN_AUTO_CONF} ORDER BY seqno"
-    );
-    let current = admin.list(&sql).await?.pop();
+    let current = in_auto_conf(admin).await?;
     // An interrupted run may have restored the value without reloading.
     if current.as_ref() != Some(&limit.value) && current != limit.previous {
         plan.note(format!("{SETTING} has been changed since, and is kept."));

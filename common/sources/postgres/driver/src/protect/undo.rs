@@ -4,6 +4,7 @@ use super::{
     KIND, PostgresArgs,
     admin::Admin,
     hba, location, logins,
+    patroni::Patroni,
     role::{Role, Roles, drop_slot},
     slot_limit,
 };
@@ -53,11 +54,14 @@ pub(super) async fn plan<'a>(host: &'a LocalHost, args: &PostgresArgs) -> Result
     let Some(record) = selector::record_to_undo(host, KIND, matches)? else {
         return Ok(selector::nothing_to_undo());
     };
-    let mut plan = withdrawal::plan(host, record).await?;
+    let (mut plan, is_last) = match &record.shared_source {
+        Some(source) => withdrawal::plan_shared(host, record, source).await?,
+        None => (withdrawal::plan(host, record).await?, true),
+    };
     let names = logins(host, record);
     if let Some(server) = server_of(record) {
         let admin = Admin::connect(server, args, Some(record)).await?;
-        clean_up(&mut plan, &admin, server, record, &names).await?;
+        clean_up(&mut plan, &admin, server, record, &names, is_last).await?;
     } else if let Some(dir) = (record.paths.iter().chain(&given_dir))
         .find(|dir| !matches!(dir.join("PG_VERSION").try_exists(), Ok(false)))
     {
@@ -70,7 +74,7 @@ pub(super) async fn plan<'a>(host: &'a LocalHost, args: &PostgresArgs) -> Result
             text,
             "start it, and repeat this command",
         ));
-    } else {
+    } else if is_last {
         let statements = names.iter().map(|name| {
             format!(" SELECT pg_drop_replication_slot('{name}'); DROP OWNED BY {name}; DROP ROLE {name};")
         });
@@ -83,13 +87,16 @@ pub(super) async fn plan<'a>(host: &'a LocalHost, args: &PostgresArgs) -> Result
     Ok(plan)
 }
 
+/// Adds the steps that change the server. The role is kept unless this host `is_last` to use it.
 async fn clean_up(
     plan: &mut Plan<'_>,
     admin: &Admin,
     server: &PostgresServer,
     record: &Record,
     recorded: &[String],
+    is_last: bool,
 ) -> Result<()> {
+    let patroni = Patroni::detect(admin, server).await?;
     let roles = Roles::query(admin, recorded).await?;
     let mut own = Vec::new();
     for role in &roles.all {
@@ -107,11 +114,22 @@ async fn clean_up(
             ));
         }
         let text = format!("End the agent's sessions, and drop the replication slot {name} if it exists");
+        // Another host may have made the role shared since this one was set up.
+        let is_needed = !is_last || (role.is_shared() && record.shared_source.is_none());
         plan.step(
             text,
-            release(admin.clone(), role.clone(), is_own, roles.is_on_standby),
+            release(
+                admin.clone(),
+                role.clone(),
+                is_own,
+                roles.is_on_standby || is_needed,
+            ),
         );
-        if is_own {
+        if is_needed {
+            plan.note(format!(
+                "The role {name} and its lines in pg_hba.conf are kept, because other members may use them."
+            ));
+        } else if is_own {
             own.push(role);
         } else {
             plan.note(format!(
@@ -125,8 +143,15 @@ async fn clean_up(
     if let Some(limit) = &record.setting {
         slot_limit::undo(plan, admin, limit).await?;
     }
-    let names = own.iter().map(|role| role.name.clone()).collect();
-    hba::remove(plan, admin, server, names, Some(&record.marker)).await?;
+    let names: Vec<_> = own.iter().map(|role| role.name.clone()).collect();
+    // A rebuilt standby gets its pg_hba.conf from the primary, so the lines must remain on every node.
+    let marker = is_last.then_some(record.marker.as_str());
+    hba::remove(plan, admin, server, names.clone(), marker, patroni.as_ref()).await?;
+    if let Some(mut patroni) = patroni {
+        plan.note("Any max_slot_wal_keep_size in Patroni's configuration is kept.");
+        patroni.edit.obsolete = names;
+        patroni.apply(plan)?;
+    }
     for role in own.into_iter().filter(|role| role.exists) {
         roles.remove(plan, role);
     }
@@ -134,10 +159,10 @@ async fn clean_up(
 }
 
 /// Drops a role's slot. An own role is disconnected first, so that no agent can create the slot again.
-async fn release(admin: Admin, role: Role, is_own: bool, is_on_standby: bool) -> Result<()> {
+async fn release(admin: Admin, role: Role, is_own: bool, keeps_login: bool) -> Result<()> {
     let name = role.name;
     if is_own && role.exists {
-        if role.is_droppable && !is_on_standby {
+        if role.is_droppable && !keeps_login {
             admin.execute(&format!("ALTER ROLE {name} NOLOGIN")).await?;
         }
         let has_no_session = format!(

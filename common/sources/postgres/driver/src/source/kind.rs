@@ -4,7 +4,7 @@
 use super::{
     backup::{self, configuration, increments::Planner, replication, standby},
     hosts::{Hosts, PhysicalHost},
-    stale_standby,
+    node, stale_standby,
 };
 use crate::source::{
     self as postgres, BackupContext, BackupResources, FileCapture, Part, ServerIdentity, StoredBackup,
@@ -74,6 +74,7 @@ impl SourceKind for Postgres {
             request,
             server,
             resources: None,
+            is_streamed_member: !self.0.members.is_empty() && !self.0.streaming.is_empty(),
         }))
     }
 
@@ -195,6 +196,7 @@ struct PostgresCapture {
     /// The change that the last read found missing from earlier increments.
     warnings: Vec<String>,
     options: Options,
+    is_streamed_member: bool,
 }
 
 #[async_trait]
@@ -215,6 +217,9 @@ impl Capture for PostgresCapture {
                 writer.session.now,
             )
             .await?;
+        }
+        if self.is_streamed_member {
+            node::reject_if_superseded(&self.request.settings, &writer.connections[0], writer.source).await?;
         }
         if !self.request.fast_checkpoint {
             writer.context.set_phase(Phase::Checkpoint);

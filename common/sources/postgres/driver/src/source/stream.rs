@@ -6,6 +6,7 @@
 
 mod concerns;
 mod fork;
+mod member;
 mod receiver;
 mod segment_file;
 mod slot;
@@ -108,6 +109,10 @@ impl WalFollower {
         })
     }
 
+    fn has_members(&self) -> bool {
+        !self.spec.members.is_empty()
+    }
+
     /// Streams until the follower is stopped or something fails.
     pub async fn follow(&self, context: &FollowerContext) -> Result<()> {
         let mut run = self.prepare(context)?;
@@ -115,6 +120,13 @@ impl WalFollower {
         run.update_report();
         let host = run.hosts.follow().await?;
         run.settings = host.section.settings_for(&self.spec)?;
+        if self.has_members() || !run.settings.files.is_isolated() {
+            tokio::spawn(member::report(
+                context.clone(),
+                run.settings.clone(),
+                self.has_members(),
+            ));
+        }
         if self.is_synchronous {
             context.publish(Arc::new(SynchronousFollower(run.settings.clone())));
         }
@@ -174,6 +186,7 @@ impl WalFollower {
     fn prepare<'a>(&'a self, context: &'a FollowerContext) -> Result<FollowerRun<'a>> {
         let this_agent = &context.state.membership.name;
         let section = cluster_of(&context.config, this_agent, &context.source, &self.spec.cluster)?;
+        member::save_password(context, section)?;
         Ok(FollowerRun {
             follower: self,
             context,
@@ -356,7 +369,18 @@ impl FollowerRun<'_> {
                     .await?,
             )
         };
+        // A synchronous stream is taken over at once: commits wait for it, and it fences the former primary.
+        if self.follower.has_members() && !self.follower.is_synchronous {
+            member::await_turn(self.context, &history).await?;
+        }
         let (writer, resume) = self.open_journal(&identity, view.slot_state).await?;
+        // If `protect` ran on a standby first, the existing snapshots are older than the stream.
+        if resume.is_none()
+            && self.follower.has_members()
+            && self.settings.get_user() == Some(&self.slot_name)
+        {
+            self.context.request_backup();
+        }
         self.follower.saved_state.lock().is_refused = false;
         let slot_start = match early_slot_start {
             Some(start) => start,

@@ -139,6 +139,14 @@ async fn check_vault(cluster: &Cluster, name: &Name, vault: VaultId) -> Result<(
         .await?;
     match agents.iter().find(|agent| agent.name == name.as_str()) {
         Some(agent) if agent.vault == bytes_of(vault.as_bytes()) => Ok(()),
+        Some(agent)
+            if agent
+                .shared_keys
+                .iter()
+                .any(|keys| keys.vault == vault.as_bytes()[..]) =>
+        {
+            Ok(())
+        }
         Some(_) => Err(denied(format!("agent {name} is not in the vault of this source"))),
         None => Err(not_found(format!("agent {name} does not exist"))),
     }

@@ -281,13 +281,9 @@ impl Planner<'_> {
 
 /// Opens a snapshot of the writer's source for reading.
 pub(super) fn open_snapshot(writer: &SnapshotWriter<'_>, root: &Root) -> Result<Snapshot, RestoreError> {
-    let state = &writer.context.state;
-    let blobs = GrpcSource::new(writer.connections.to_vec(), state.membership.vault)?;
-    Ok(Snapshot::new(
-        root.clone(),
-        Arc::new(blobs),
-        Arc::clone(&state.keys),
-    ))
+    let keys = writer.context.state.keys_for(writer.source);
+    let blobs = GrpcSource::new(writer.connections.to_vec(), keys.vault())?;
+    Ok(Snapshot::new(root.clone(), Arc::new(blobs), keys))
 }
 
 /// Returns the number of the page that increments skip, so that tests can provoke a missed change.

@@ -135,7 +135,7 @@ impl Archive {
 
     /// The keys and settings with which files are compressed and encrypted.
     fn sealing(&self) -> Sealing {
-        Sealing::for_wal(Arc::clone(&self.state.keys), &self.settings.borrow())
+        Sealing::for_wal(self.state.keys_for(&self.source), &self.settings.borrow())
     }
 
     /// Archives a pushed file, together with other files that the server has ready.

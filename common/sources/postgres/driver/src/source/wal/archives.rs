@@ -166,6 +166,7 @@ impl Archives {
             standbys: Vec::new(),
             followers: Vec::new(),
             instant_restores: Vec::new(),
+            shared_epochs: self.inner.state.shared_epochs(),
             unapplied: self.inner.unapplied.lock().clone(),
         }
     }

@@ -444,8 +444,9 @@ pub(crate) async fn download_journal_file(
     let (root, _) = GrpcSource::root(connections[0].clone(), page)
         .await
         .map_err(to_agent_error)?;
-    let blobs = GrpcSource::new(connections, state.membership.vault).map_err(to_agent_error)?;
-    let opened = Snapshot::open(&root, Arc::new(blobs), Arc::clone(&state.keys)).map_err(to_agent_error)?;
+    let keys = state.keys_for(source);
+    let blobs = GrpcSource::new(connections, keys.vault()).map_err(to_agent_error)?;
+    let opened = Snapshot::open(&root, Arc::new(blobs), keys).map_err(to_agent_error)?;
     let cleartext = &opened.root().clear;
     // The journal page names its own source, so that another source's WAL cannot be substituted under this name.
     if !cleartext.is_journal || cleartext.source != *source || cleartext.snapshot != page {

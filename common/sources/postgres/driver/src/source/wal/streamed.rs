@@ -142,9 +142,8 @@ impl Streams<'_> {
             };
             files.insert(file.name, journal_file);
         }
-        let keys = &self.state.keys;
-        let blobs =
-            GrpcSource::new(self.connections.clone(), self.state.membership.vault).map_err(to_agent_error)?;
+        let keys = &self.state.keys_for(self.source);
+        let blobs = GrpcSource::new(self.connections.clone(), keys.vault()).map_err(to_agent_error)?;
         let roots = GrpcJournalRoots::new(self.connection()?, Arc::clone(keys));
         let reader = ChunkReader::new(Arc::new(blobs), Arc::clone(keys));
         Ok(Journal::new(self.source.clone(), files, Arc::new(roots), reader).with_tail(Arc::new(tail), None))

@@ -1,0 +1,112 @@
+//! The keys for sources in other vaults, of which an administrator has made this agent a member.
+
+use super::{FILE_MAX, Layout, State, parse_local_name};
+use crate::error::{AgentError, Result};
+use holdfast_core::{Name, SourceRef, limits::KEY_OBJECT_MAX};
+use holdfast_net::{durable, sealed};
+use holdfast_proto::v1;
+use holdfast_repo::{RootClear, VaultKeys};
+use std::{
+    collections::{BTreeMap, HashMap},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+use zeroize::Zeroizing;
+
+const SUFFIX: &str = ".shared";
+
+pub(super) type SharedKeys = BTreeMap<SourceRef, Arc<VaultKeys>>;
+
+/// Reads the saved keys. A damaged file is skipped, because the controllers send the keys on every connection.
+pub(super) fn read(dir: &Path, agent: &Name) -> SharedKeys {
+    let files = std::fs::read_dir(Layout(dir).identity())
+        .into_iter()
+        .flatten()
+        .flatten();
+    let entries = files.filter_map(|file| {
+        let source = parse_local_name(agent, file.file_name().to_str()?.strip_suffix(SUFFIX)?)?;
+        let bytes = Zeroizing::new(durable::read(&file.path(), FILE_MAX).ok()?);
+        Some((source, Arc::new(VaultKeys::decode(&bytes).ok()?)))
+    });
+    entries.collect()
+}
+
+/// The file in which the agent saves the password of a source's members, once it has the keys to derive it.
+#[must_use]
+pub fn member_password_file(state_dir: &Path, source: &SourceRef) -> PathBuf {
+    Layout(state_dir)
+        .identity()
+        .join(format!("{}={}.password", source.agent, source.source))
+}
+
+impl State {
+    /// The keys with which a source's data is encrypted.
+    #[must_use]
+    pub fn keys_for(&self, source: &SourceRef) -> Arc<VaultKeys> {
+        Arc::clone(self.shared_keys.lock().get(source).unwrap_or(&self.keys))
+    }
+
+    /// The keys of the source that an encoded root object names.
+    #[must_use]
+    pub fn keys_for_root(&self, root: &[u8]) -> Arc<VaultKeys> {
+        RootClear::decode(root).map_or_else(|_| Arc::clone(&self.keys), |root| self.keys_for(&root.source))
+    }
+
+    /// The password that all members of a source use for its database.
+    #[must_use]
+    pub fn member_password(&self, source: &SourceRef) -> Zeroizing<String> {
+        hex::encode(&self.keys_for(source).login_secret(&source.to_string())[..]).into()
+    }
+
+    /// The key epoch in use for each source in another vault.
+    #[must_use]
+    pub fn shared_epochs(&self) -> HashMap<String, u32> {
+        let all = self.shared_keys.lock();
+        all.iter()
+            .map(|(source, keys)| (source.to_string(), keys.current_epoch()))
+            .collect()
+    }
+
+    /// Saves and starts using the keys that are new or newer.
+    pub fn receive_shared_keys(&self, all: &[v1::SharedKeys]) {
+        for shared in all {
+            if let Err(error) = self.adopt_shared_keys(shared) {
+                tracing::error!(%error, source = shared.source, "cannot install the keys of a source");
+            }
+        }
+    }
+
+    fn adopt_shared_keys(&self, shared: &v1::SharedKeys) -> Result<()> {
+        let source: SourceRef = shared.source.parse().map_err(AgentError::invalid)?;
+        if source.agent == self.membership.name
+            || self.keys.endorse_shared(&shared.source, &shared.sealed_keys) != shared.mac[..]
+        {
+            return Err(AgentError::NotAllowed(
+                "no administrator has endorsed them".into(),
+            ));
+        }
+        let granted = VaultKeys::decode(&sealed::age_open(
+            &shared.sealed_keys,
+            &self.sealing,
+            KEY_OBJECT_MAX,
+        )?)?;
+        let known = self.shared_keys.lock().get(&source).cloned();
+        match &known {
+            Some(known) if known.extends(&granted) => return Ok(()),
+            Some(known) if !granted.extends(known) => {
+                return Err(AgentError::Invalid("they conflict with the keys in use".into()));
+            }
+            _ => {}
+        }
+        let file = Layout(&self.dir)
+            .identity()
+            .join(self.local_name(&source) + SUFFIX);
+        durable::write(&file, &granted.encode(), durable::PRIVATE_FILE)?;
+        tracing::info!(%source, epoch = granted.current_epoch(), "received the keys of a source");
+        match known {
+            Some(known) => known.adopt(&granted),
+            None => drop(self.shared_keys.lock().insert(source, Arc::new(granted))),
+        }
+        Ok(())
+    }
+}

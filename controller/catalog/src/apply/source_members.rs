@@ -1,0 +1,174 @@
+//! Adds hosts to a PostgreSQL source as members, and removes them.
+//!
+//! A host may add itself only to a source that `protect` has created, and only if it already has the keys of the
+//! source's vault. Otherwise it is an *applicant* until an administrator adds it.
+
+use super::{Context, Outcome, deleted_agents, refuse, snapshots::shortfalls, sources};
+use crate::{
+    command::Reply,
+    keys,
+    kv::Read,
+    model::{
+        ConfirmedPrimary, MemberAction, MemberChange, NewRoots, NodeIdentity, PolicyChange, SharedKeys,
+        Source, Streaming,
+    },
+    registration::{RegistrationQueries as _, not_permitted},
+};
+use holdfast_core::{Name, VaultId, limits::SOURCE_MEMBERS_MAX};
+use serde_json::{Value, json};
+
+/// Maximum number of sources in other vaults of which one agent is a member.
+const SHARED_SOURCES_MAX: usize = 16;
+
+/// The reply is `Put`, whose `created` means that the agent is an applicant.
+pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &MemberChange) -> Outcome {
+    let (name, agent) = (&change.source, &change.agent);
+    let before = cx.existing_source(name)?;
+    let (Some(spec), Some(owner)) = (&before.postgres, deleted_agents::owner_of(cx, name)?) else {
+        return refuse::invalid(format!("{name} is not an active physical PostgreSQL source"));
+    };
+    if cx.txn.registration(name)?.is_withdrawn {
+        return refuse::conflict(format!(
+            "{name} was withdrawn; repeat `protect` on {} first",
+            name.agent
+        ));
+    }
+    let mut source = before.clone();
+    source.nodes.applicants.retain(|applicant| applicant != agent);
+    let is_member = match &change.action {
+        MemberAction::Join(node) => join(cx, &mut source, owner.vault, agent, node)?,
+        MemberAction::Add(keys) => {
+            share_keys(cx, &source, owner.vault, agent, keys.as_ref())?;
+            true
+        }
+        MemberAction::Remove if *agent == name.agent => {
+            return refuse::conflict(format!(
+                "{name} is named after {agent}, which stays a member for as long as it exists; to retire that host, \
+                 run: holdfastctl delete agent {agent}"
+            ));
+        }
+        MemberAction::Remove if source.is_served_by(agent) && spec.streaming == Some(Streaming::Sync) => {
+            return refuse::conflict(format!(
+                "{name} has `streaming: sync`, so commits could wait for {agent}; an administrator must change \
+                 `members` with `holdfastctl apply`"
+            ));
+        }
+        MemberAction::Remove => false,
+        MemberAction::SetPrimary { timeline } => {
+            let (agent, timeline) = (agent.clone(), *timeline);
+            source.nodes.confirmed = Some(ConfirmedPrimary { agent, timeline });
+            source.is_served_by(&change.agent)
+        }
+    };
+    cx.txn.put(keys::source(name), &source)?;
+    let changes_members = is_member != source.is_served_by(agent);
+    if changes_members {
+        let mut members = spec.members.clone();
+        members.retain(|member| member != agent);
+        members.extend(is_member.then(|| agent.clone()));
+        set_members(cx, &source, members)?;
+    }
+    Ok(Reply::Put {
+        created: source.nodes.applicants.contains(agent),
+        changed: changes_members || source != before,
+    })
+}
+
+/// Records a host's report, and returns whether the host is to be a member.
+fn join<R: Read>(
+    cx: &Context<'_, '_, R>,
+    source: &mut Source,
+    vault: VaultId,
+    name: &Name,
+    node: &NodeIdentity,
+) -> Outcome<bool> {
+    let agent = cx.existing_agent(name)?;
+    if !cx.txn.may_register(&agent)? {
+        return refuse::denied(not_permitted(name));
+    }
+    if *name == source.source.agent {
+        source.nodes.first = Some(*node);
+        return Ok(true);
+    }
+    if source.cluster_id() != Some(node.system_id) {
+        return refuse::conflict(format!("{} belongs to another PostgreSQL cluster", source.source));
+    }
+    let is_admitted = source.is_served_by(name) || cx.txn.registration(&source.source)?.is_created_by_host;
+    if is_admitted && agent.vault_for(&source.source) == vault {
+        return Ok(true);
+    }
+    if source.nodes.applicants.len() >= SOURCE_MEMBERS_MAX {
+        return refuse::too_large(format!(
+            "{SOURCE_MEMBERS_MAX} hosts already wait to join {}",
+            source.source
+        ));
+    }
+    source.nodes.applicants.push(name.clone());
+    source.nodes.applicants.sort();
+    // A rebuilt host remains listed while it waits for the keys.
+    Ok(source.is_served_by(name))
+}
+
+/// Records the keys that an agent of another vault needs.
+fn share_keys<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    source: &Source,
+    vault: VaultId,
+    name: &Name,
+    keys: Option<&SharedKeys>,
+) -> Outcome<()> {
+    let mut agent = cx.existing_agent(name)?;
+    if agent.vault == vault {
+        return Ok(());
+    }
+    let Some(new) = keys.filter(|keys| keys.vault == vault && keys.sealing_key == agent.sealing_key) else {
+        return refuse::conflict(format!(
+            "the request lacks the keys of {} for agent {name}",
+            source.source
+        ));
+    };
+    agent.shared_keys.retain(|old| old.source != source.source);
+    if agent.shared_keys.len() >= SHARED_SOURCES_MAX {
+        return refuse::too_large(format!(
+            "agent {name} is a member of {SHARED_SOURCES_MAX} sources in other vaults"
+        ));
+    }
+    agent.shared_keys.push(new.clone());
+    Ok(cx.txn.put(keys::agent(name), &agent)?)
+}
+
+/// Changes the `members` setting. A source that `protect` has set up on a standby starts to stream when it gains its
+/// first member.
+fn set_members<R: Read>(cx: &mut Context<'_, '_, R>, source: &Source, members: Vec<Name>) -> Outcome<()> {
+    let (name, mut postgres) = (&source.source, source.postgres.clone());
+    let mut document: Value = serde_json::from_str(&source.document).unwrap_or_default();
+    let (Some(spec), Some(text)) = (
+        &mut postgres,
+        document.get_mut("postgres").and_then(Value::as_object_mut),
+    ) else {
+        return refuse::invalid(format!("the document of {name} has no `postgres` settings"));
+    };
+    if spec.members.is_empty() && spec.streaming.is_none() && source.nodes.first.is_some() {
+        spec.streaming = Some(Streaming::Async);
+        text.insert("streaming".into(), json!("async"));
+        // The stream does not continue the existing snapshots.
+        let new_roots = NewRoots {
+            sequence: source.next_sequence,
+            active_job: source.active_job,
+        };
+        shortfalls::update(cx, name, |shortfall| shortfall.new_roots = Some(new_roots))?;
+    }
+    if members.is_empty() {
+        text.remove("members");
+    } else {
+        text.insert("members".into(), json!(members));
+    }
+    spec.members = members;
+    let settings = sources::Settings {
+        files: &None,
+        postgres: &postgres,
+        spec: None,
+        limits: &source.limits,
+    };
+    sources::put(cx, name, &document.to_string(), settings, &PolicyChange::Keep).map(drop)
+}

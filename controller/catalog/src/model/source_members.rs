@@ -1,0 +1,108 @@
+//! Records of the hosts that share a source, because their servers belong to one replicated cluster.
+
+use super::Agent;
+use holdfast_core::{Name, SourceRef, VaultId};
+use serde::{Deserialize, Serialize};
+
+/// What is known about the nodes of a source's cluster, besides its `members` setting.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ClusterNodes {
+    /// The server that `protect` last found on the source's own host.
+    pub first: Option<NodeIdentity>,
+    /// The hosts that wait for an administrator to make them members.
+    pub applicants: Vec<Name>,
+    /// The server that an administrator has declared to be the primary.
+    pub confirmed: Option<ConfirmedPrimary>,
+}
+
+impl ClusterNodes {
+    pub(crate) fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// The cluster of a PostgreSQL server, and the branch of its history.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeIdentity {
+    pub system_id: u64,
+    pub timeline: u32,
+    /// The WAL position at which the timeline began.
+    pub forked_at: u64,
+}
+
+/// A member whose server is the primary for as long as it stays on one timeline.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConfirmedPrimary {
+    pub agent: Name,
+    pub timeline: u32,
+}
+
+/// The keys of a source's vault, encrypted to a member that belongs to another vault.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SharedKeys {
+    pub source: SourceRef,
+    pub vault: VaultId,
+    pub epoch: u32,
+    /// The public key to which the keys are encrypted.
+    #[serde(with = "serde_bytes")]
+    pub sealing_key: Vec<u8>,
+    /// The encrypted keys, as an age file.
+    #[serde(with = "serde_bytes")]
+    pub sealed_keys: Vec<u8>,
+    /// Proves to the member that a holder of its own vault's keys has sent them.
+    #[serde(with = "serde_bytes")]
+    pub mac: Vec<u8>,
+    /// Proves to the administrator who rotates the keys that one of their holders has approved the member.
+    #[serde(with = "serde_bytes")]
+    pub approval: Vec<u8>,
+}
+
+/// A change to one agent's membership of a source.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberChange {
+    pub source: SourceRef,
+    pub agent: Name,
+    pub action: MemberAction,
+}
+
+/// The kinds of [`MemberChange`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MemberAction {
+    /// The host reports that its server belongs to the source's cluster.
+    Join(NodeIdentity),
+    /// An administrator makes the host a member, or sends it newer keys.
+    Add(Option<SharedKeys>),
+    /// The host or an administrator ends the membership or the application.
+    Remove,
+    /// An administrator declares the host's server to be the primary.
+    SetPrimary { timeline: u32 },
+}
+
+impl MemberChange {
+    /// The action and object of the audit record.
+    pub(crate) fn describe(&self) -> (&'static str, String) {
+        let action = match self.action {
+            MemberAction::Join(_) => "source.join",
+            MemberAction::Add(_) => "source.add-member",
+            MemberAction::Remove => "source.remove-member",
+            MemberAction::SetPrimary { .. } => "source.set-primary",
+        };
+        (action, format!("{} (agent {})", self.source, self.agent))
+    }
+}
+
+impl Agent {
+    /// The vault whose keys the agent uses for a source.
+    #[must_use]
+    pub fn vault_for(&self, source: &SourceRef) -> VaultId {
+        let shared = self.shared_keys.iter().find(|keys| keys.source == *source);
+        shared.map_or(self.vault, |keys| keys.vault)
+    }
+
+    /// Whether the agent has the keys of a vault.
+    #[must_use]
+    pub fn has_vault(&self, vault: VaultId) -> bool {
+        self.vault == vault || self.shared_keys.iter().any(|keys| keys.vault == vault)
+    }
+}

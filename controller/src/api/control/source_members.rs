@@ -1,0 +1,235 @@
+//! The calls with which the nodes of a replicated PostgreSQL cluster come to share one source.
+
+use super::{Control, name_of};
+use crate::{
+    catalog::{
+        Actor, CatalogView, Command, Queries as _, Reply,
+        apply::CONCURRENT_ROTATION,
+        level,
+        model::{MemberAction, MemberChange, NodeIdentity, SharedKeys, Source},
+        paged,
+        registration::{RegistrationChange, RegistrationQueries as _},
+    },
+    error::{Error, Result},
+    scheduling::{Observed, members_of},
+    storage::key_epoch,
+    wire::{Convert as _, id, invalid},
+};
+use holdfast_core::{Name, SourceRef, limits};
+use holdfast_proto::{node_role, v1};
+use parking_lot::Mutex;
+use std::{collections::BTreeMap, time::Duration};
+use tokio::time::Instant;
+
+/// How long other nodes wait for a host that is about to register their cluster's source.
+const RESERVATION_TIME: Duration = Duration::from_secs(90);
+/// Maximum number of sources that are listed for one system identifier.
+const FOUND_MAX: usize = 64;
+const MAC_LEN: usize = 32;
+
+/// The cluster for which each host is registering a source. Without this, concurrent runs of `protect` would each
+/// create one.
+#[derive(Default)]
+pub(super) struct Reservations(Mutex<BTreeMap<Name, Reservation>>);
+
+struct Reservation {
+    system_id: u64,
+    since: Instant,
+}
+
+impl Reservations {
+    /// Returns the other host that has reserved a cluster, or else reserves it.
+    fn acquire(&self, agent: &Name, system_id: u64) -> Option<Name> {
+        let mut all = self.0.lock();
+        all.retain(|holder, held| holder != agent && held.since.elapsed() < RESERVATION_TIME);
+        if let Some((holder, _)) = all.iter().find(|(_, held)| held.system_id == system_id) {
+            return Some(holder.clone());
+        }
+        let since = Instant::now();
+        all.insert(agent.clone(), Reservation { system_id, since });
+        None
+    }
+}
+
+impl Control {
+    /// The nodes of those sources that have several.
+    pub(super) fn source_members<'a>(
+        &self,
+        names: impl Iterator<Item = &'a SourceRef>,
+    ) -> Result<Vec<v1::SourceMember>> {
+        let (view, mut all) = (self.catalog.view(), Vec::new());
+        for name in names {
+            if let Some(source) = view.source(name)?.filter(|source| source.postgres.is_some()) {
+                let members = members_of(&view, &source, &*self.fleet, self.catalog.now())?;
+                if members.len() > 1 {
+                    all.extend(members);
+                }
+            }
+        }
+        Ok(all)
+    }
+
+    pub(super) async fn find_cluster(
+        &self,
+        agent: &Name,
+        request: v1::FindClusterRequest,
+    ) -> Result<v1::FindClusterResponse> {
+        let view = self.catalog.read().await?;
+        let mut response = v1::FindClusterResponse {
+            accepts_members: level::in_force(&view)? >= level::SOURCE_MEMBERS,
+            ..v1::FindClusterResponse::default()
+        };
+        if !request.source.is_empty() {
+            let source = view.source(&parse_source(&request.source)?)?;
+            let source =
+                source.filter(|found| found.is_served_by(agent) || found.nodes.applicants.contains(agent));
+            response.sources.extend(
+                source
+                    .map(|found| self.cluster_source(&view, &found, agent))
+                    .transpose()?,
+            );
+            return Ok(response);
+        }
+        self.permitted_vault(agent).await?;
+        for source in paged(|after, limit| view.sources(after, limit)) {
+            let source = source?;
+            if source.cluster_id() == Some(request.system_id)
+                && source
+                    .postgres
+                    .as_ref()
+                    .is_some_and(|spec| spec.method.is_local())
+                && !view.registration(&source.source)?.is_withdrawn
+                && !view.is_retired(&source)?
+                && response.sources.len() < FOUND_MAX
+            {
+                response.sources.push(self.cluster_source(&view, &source, agent)?);
+            }
+        }
+        if request.reserve && response.accepts_members && response.sources.is_empty() {
+            let holder = self.reservations.acquire(agent, request.system_id);
+            response.reserved_by = holder.map(|holder| holder.to_string()).unwrap_or_default();
+        }
+        Ok(response)
+    }
+
+    fn cluster_source(
+        &self,
+        view: &CatalogView,
+        source: &Source,
+        caller: &Name,
+    ) -> Result<v1::ClusterSource> {
+        let mut members = members_of(view, source, &*self.fleet, self.catalog.now())?;
+        members.retain(|member| member.is_member);
+        // The caller may belong to another vault, and needs only roles and positions.
+        for member in &mut members {
+            (member.problem, member.remedy) = Default::default();
+            if let Some(node) = &mut member.node {
+                (node.problem, node.name, node.standbys) = Default::default();
+            }
+        }
+        let nodes = &source.nodes;
+        let confirmed = nodes
+            .confirmed
+            .as_ref()
+            .filter(|confirmed| confirmed.agent == *caller);
+        Ok(v1::ClusterSource {
+            source: source.source.to_string(),
+            vault: view
+                .vault_of_source(&source.source)?
+                .map(|vault| vault.convert())
+                .unwrap_or_default(),
+            members,
+            applicants: nodes.applicants.iter().map(ToString::to_string).collect(),
+            is_streamed: source.streaming().is_some(),
+            timeline: nodes.first.map_or(0, |node| node.timeline),
+            forked_at: nodes.first.map_or(0, |node| node.forked_at),
+            confirmed_timeline: confirmed.map_or(0, |confirmed| confirmed.timeline),
+        })
+    }
+
+    pub(super) async fn join_cluster(
+        &self,
+        agent: &Name,
+        request: v1::JoinClusterRequest,
+    ) -> Result<v1::JoinClusterResponse> {
+        let node = NodeIdentity {
+            system_id: request.system_id,
+            timeline: request.timeline,
+            forked_at: request.forked_at,
+        };
+        let change = RegistrationChange::Member(Box::new(MemberChange {
+            source: parse_source(&request.source)?,
+            agent: agent.clone(),
+            action: if request.leave {
+                MemberAction::Remove
+            } else {
+                MemberAction::Join(node)
+            },
+        }));
+        let reply = self.change_own_source(agent, change, request.dry_run).await?;
+        Ok(v1::JoinClusterResponse {
+            needs_approval: matches!(reply, Reply::Put { created: true, .. }),
+        })
+    }
+
+    pub(super) async fn change_source_member(
+        &self,
+        actor: Actor,
+        request: v1::ChangeSourceMemberRequest,
+    ) -> Result<v1::ChangeSourceMemberResponse> {
+        let (source, agent) = (parse_source(&request.source)?, name_of(&request.agent)?);
+        let action = match (request.action.as_str(), request.keys) {
+            ("add", None) => MemberAction::Add(None),
+            ("add", Some(keys)) => {
+                let (vault, view) = (id(&keys.vault)?, self.catalog.read().await?);
+                if keys.sealed_keys.len().max(request.sealing_key.len()) > limits::KEY_OBJECT_MAX
+                    || [keys.mac.len(), keys.approval.len()] != [MAC_LEN; 2]
+                {
+                    return Err(invalid("the keys have invalid lengths"));
+                }
+                if key_epoch::current(&view, vault)? != keys.epoch {
+                    return Err(Error::conflict(CONCURRENT_ROTATION));
+                }
+                self.store_rotated_keys(Some(vault)).await?;
+                MemberAction::Add(Some(SharedKeys {
+                    source: source.clone(),
+                    vault,
+                    epoch: keys.epoch,
+                    sealing_key: request.sealing_key.into(),
+                    sealed_keys: keys.sealed_keys.into(),
+                    mac: keys.mac.into(),
+                    approval: keys.approval.into(),
+                }))
+            }
+            ("remove", None) => MemberAction::Remove,
+            ("set-primary", None) => match Observed::of(&source, &agent, &*self.fleet).node {
+                Some(node) if node.role == node_role::COPY => MemberAction::SetPrimary {
+                    timeline: node.timeline,
+                },
+                _ => {
+                    return Err(Error::conflict(format!(
+                        "agent {agent} reports no promoted copy of {source}; `holdfastctl status` shows the members' roles"
+                    )));
+                }
+            },
+            _ => {
+                return Err(invalid(
+                    "the action must be add, remove or set-primary, and only add has keys",
+                ));
+            }
+        };
+        let change = RegistrationChange::Member(Box::new(MemberChange {
+            source,
+            agent,
+            action,
+        }));
+        self.propose(actor, &request.request_id, Command::Registration(change))
+            .await?;
+        Ok(v1::ChangeSourceMemberResponse {})
+    }
+}
+
+fn parse_source(text: &str) -> Result<SourceRef> {
+    text.parse()
+        .map_err(|_| invalid("the source must be written as AGENT/NAME"))
+}

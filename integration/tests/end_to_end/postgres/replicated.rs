@@ -1,0 +1,8 @@
+//! A replicated cluster as one source: its set-up with `protect`, its failovers and its rebuild.
+
+mod failovers;
+mod hosts;
+mod ledger;
+mod patroni;
+mod runbook;
+mod setup;

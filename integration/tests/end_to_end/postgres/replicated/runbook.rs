@@ -1,0 +1,145 @@
+//! Runs the commands of the Patroni runbook on two nodes.
+
+use super::{
+    hosts::{Hosts, SLOTS, UNFINISHED},
+    ledger::{DIGEST, Ledger},
+    patroni::{Node, Patroni},
+};
+use holdfast_integration::{harness::Output, wait};
+use rustix::process::{Pid, Signal, geteuid, kill_process};
+use std::path::Path;
+
+const RUNBOOK: &str = include_str!("../../../../../docs/runbooks/patroni.md");
+const SOURCE: &str = "db1/postgres";
+const STARTED_AT: &str = "SELECT pg_postmaster_start_time()";
+
+/// Runs the runbook's block that contains `text` on a node, with the test's paths. Returns the last output.
+fn run(hosts: &Hosts, node: &mut Node, text: &str, time: &str) -> Option<Output> {
+    let mut blocks = RUNBOOK
+        .split("```sh\n")
+        .skip(1)
+        .map(|rest| rest.split("```").next().unwrap());
+    let (dir, host) = (
+        node.dir.display().to_string(),
+        hosts.dir(node.name).display().to_string(),
+    );
+    let binaries = hosts.cluster.binaries();
+    let protect = format!(
+        "{} protect postgres --config {host}/agent.toml --user postgres --data-dir {dir}/data --yes",
+        binaries.agent().display()
+    );
+    let block = (blocks.find(|block| block.contains(text)).unwrap())
+        .replace("\\\n", "")
+        .replace(" db3", "")
+        .replace("10GiB", "1GiB")
+        .replace("--agent db2", &format!("--agent {}", node.name))
+        .replace("2027-03-01 09:30 UTC", time)
+        .replace("/var/lib/postgresql", &dir)
+        .replace("/etc/patroni", &dir)
+        .replace("/etc/holdfast", &host)
+        .replace("patronictl", "printf 'shop\\nYes I am aware\\n' | patronictl")
+        .replace("holdfastctl", binaries.ctl().to_str().unwrap())
+        .replace("holdfast-agent protect postgres", &protect);
+    let mut last: Option<Output> = None;
+    for line in block.trim().lines().map(str::trim) {
+        let _ = last.take().map(Output::ok);
+        match line {
+            "systemctl stop patroni" => node.stop(),
+            "systemctl start patroni" => node.start(),
+            "systemctl reload holdfast-agent" => {
+                let agent = &hosts.agents[node.name];
+                let mark = agent.mark();
+                kill_process(Pid::from_raw(agent.pid().cast_signed()).unwrap(), Signal::HUP).unwrap();
+                agent
+                    .wait_for_line(mark, wait::TIMEOUT, |line| {
+                        line.contains("connected to the controllers")
+                    })
+                    .unwrap();
+            }
+            _ => {
+                let as_self = line
+                    .strip_prefix("runuser -u postgres -- ")
+                    .filter(|_| !geteuid().is_root());
+                let mut shell = hosts.cluster.command(Path::new("sh"));
+                shell.args(["-c", as_self.unwrap_or(line)]);
+                let output = last.insert(Output::of(shell));
+                println!("{}$ {line}\n{}{}", node.name, output.text(), output.stderr);
+            }
+        }
+    }
+    last
+}
+
+/// Returns the cluster to `time`, with the node `first` as its primary.
+fn rebuild(hosts: &Hosts, patroni: &mut Patroni, first: usize, time: &str) {
+    let leader = patroni.leader();
+    for (node, block) in [
+        (1 - leader, "stop patroni"),
+        (leader, "stop patroni"),
+        (first, "remove shop"),
+        (first, "--in-place"),
+        (first, "pg_ctl"),
+    ] {
+        let _ = run(hosts, &mut patroni.nodes[node], block, time).map(Output::ok);
+    }
+    assert_eq!(patroni.leader(), first);
+    for block in ["mv ", "backup run"] {
+        let _ = run(hosts, &mut patroni.nodes[1 - first], block, time).map(Output::ok);
+        patroni.await_healthy();
+    }
+    hosts.await_protected(SOURCE, patroni.nodes[first].name);
+}
+
+#[test]
+fn patroni_is_protected_switched_over_without_holdfast_and_rebuilt_twice() {
+    let mut patroni = Patroni::start(2);
+    let mut hosts = Hosts::start(&["db1", "db2"]);
+    let ledger = Ledger::start(patroni.connection());
+    let started_at = patroni.nodes[0].query(STARTED_AT);
+    for (node, block, code) in [
+        (0, "protect", 0),
+        (1, "protect", UNFINISHED),
+        (0, "add-member", 0),
+    ] {
+        let _ = run(&hosts, &mut patroni.nodes[node], block, "")
+            .unwrap()
+            .expect_code(code);
+    }
+    assert_eq!(hosts.sources(), [SOURCE]);
+    assert_eq!(patroni.nodes[0].query(STARTED_AT), started_at);
+    hosts.await_node("db2", "ready", true);
+
+    let before = ledger.next();
+    hosts.cluster.kill_controller();
+    patroni.switch_over(1);
+    let after = ledger.next();
+    patroni.await_healthy();
+    hosts.cluster.start_controller(None);
+    hosts.cluster.wait_ready();
+    ledger.next();
+    drop(ledger);
+    hosts.await_protected(SOURCE, "db2");
+    hosts.await_node("db1", "ready", true);
+    let _ = run(&hosts, &mut patroni.nodes[0], "check", "").unwrap().ok();
+    wait::until("the slot to be dropped", || {
+        patroni.nodes[0].query(SLOTS).filter(|count| count == "0")
+    });
+
+    for (first, mark) in [(1, after), (0, before)] {
+        rebuild(&hosts, &mut patroni, first, &mark.at.to_string());
+        for node in &patroni.nodes {
+            assert_eq!(node.query(DIGEST).unwrap(), mark.digest);
+            assert_eq!(node.query("SHOW listen_addresses").unwrap(), node.address);
+            assert_eq!(node.query("SHOW max_slot_wal_keep_size").unwrap(), "1GB");
+            let overrides =
+                "SELECT string_agg(name, ' ') FROM pg_file_settings WHERE sourcefile LIKE '%auto.conf'";
+            assert_eq!(node.query(overrides).unwrap(), "");
+        }
+        assert_eq!(hosts.query_copy(SOURCE, DIGEST), mark.digest);
+    }
+    for node in patroni.nodes.iter().rev() {
+        assert!(patroni.ctl("show-config").text().contains("holdfast"));
+        let _ = hosts.protect(node.name, &node.data(), "--undo").ok();
+    }
+    assert!(!patroni.ctl("show-config").ok().text().contains("holdfast"));
+}

@@ -1,0 +1,250 @@
+//! `protect postgres` on the nodes of a cluster that has no failover manager.
+
+use super::hosts::{CONFLICT, FINDINGS, Hosts, SLOTS, UNFINISHED};
+use holdfast_integration::{harness::Server, wait};
+use std::{fs, io::Write as _, path::Path};
+
+const SOURCE: &str = "db1/postgres";
+const NOTES: &str = "SELECT string_agg(note, ' ' ORDER BY id) FROM notes";
+const ROLES: &str = "SELECT count(*) FROM pg_roles WHERE rolname LIKE 'holdfast%'";
+
+fn append(server: &Server, file: &str, text: &str) {
+    let mut file = fs::File::options()
+        .append(true)
+        .open(server.data().join(file))
+        .unwrap();
+    writeln!(file, "{text}").unwrap();
+}
+
+/// Starts a primary that admits no role but `postgres`.
+fn primary(base: &Path) -> Server {
+    let mut server = Server::init_small(base, "db1");
+    append(&server, "postgresql.conf", "wal_keep_size = 64MB");
+    let rules = "local all postgres trust\nlocal replication postgres trust\n";
+    fs::write(server.data().join("pg_hba.conf"), rules).unwrap();
+    server.start();
+    server.execute("CREATE TABLE notes (id serial, note text)");
+    server
+}
+
+fn standby(primary: &Server, name: &str) -> Server {
+    let mut server = primary.standby(primary.data().parent().unwrap(), name);
+    server.set_option(&format!("cluster_name={name}"));
+    server.start();
+    await_true(
+        &server,
+        "SELECT count(*) = 1 FROM pg_stat_wal_receiver WHERE status = 'streaming'",
+    );
+    server
+}
+
+fn await_true(server: &Server, query: &str) {
+    wait::until(query, || (server.query(query) == "t").then_some(()));
+}
+
+fn note(server: &Server, text: &str) {
+    server.execute(&format!("INSERT INTO notes (note) VALUES ('{text}')"));
+}
+
+/// Starts a stopped server as a standby.
+fn follow(server: &mut Server, primary: &Server) {
+    let setting = format!(
+        "primary_conninfo = 'host={} user=postgres'",
+        primary.socket_dir().display()
+    );
+    append(server, "postgresql.auto.conf", &setting);
+    fs::write(server.data().join("standby.signal"), "").unwrap();
+    Server::chown_all(server.data());
+    server.start();
+}
+
+fn switch(from: &mut Server, to: &Server) {
+    from.stop();
+    to.execute("SELECT pg_promote()");
+    follow(from, to);
+}
+
+/// Protects a pair whose hosts share a vault. Both commands run at the same time as far as possible.
+fn protect_pair(first: &Server, second: &Server) -> Hosts {
+    let hosts = Hosts::start(&["db1", "db2 --vault db1"]);
+    std::thread::scope(|scope| {
+        scope.spawn(|| hosts.protect("db1", first.data(), "").ok());
+        wait::until("the first change", || {
+            hosts.dir("db1").join("agent.d").exists().then_some(())
+        });
+        let _ = hosts.protect("db2", second.data(), "").ok();
+    });
+    assert_eq!(hosts.sources(), [SOURCE]);
+    hosts
+}
+
+#[test]
+fn a_host_with_its_own_backups_is_approved_receives_new_keys_and_leaves() {
+    let base = Server::base();
+    let mut db1 = primary(base.path());
+    let mut db2 = standby(&db1, "db2");
+    let hosts = Hosts::start(&["db1", "db2"]);
+    fs::create_dir(hosts.dir("etc")).unwrap();
+    fs::write(hosts.dir("etc").join("file"), "content").unwrap();
+    let _ = hosts.agent("db2", "protect files etc --yes").ok();
+    let _ = hosts.protect("db1", db1.data(), "").ok();
+    let row = hosts.await_node("db2", "member", false);
+    assert!(row["problem"].as_str().unwrap().contains("no agent"), "{row}");
+
+    let request = hosts.protect("db2", db2.data(), "").expect_code(UNFINISHED);
+    let test_restore = format!("verify {SOURCE} --test-restore --agent db2 --wait");
+    assert!(hosts.ctl(&test_restore).stderr.contains("does not have the keys"));
+    hosts.follow_advice(&request.stderr);
+    hosts.await_node("db2", "ready", true);
+    assert!(
+        hosts
+            .ctl(&format!("check {SOURCE}"))
+            .ok()
+            .text()
+            .contains("db2: standby on timeline 1, ready")
+    );
+    assert!(hosts.ctl("key rotate db1").ok().text().contains("db2"));
+    note(&db1, "before");
+    switch(&mut db1, &db2);
+    note(&db2, "after");
+    hosts.await_protected(SOURCE, "db2");
+    assert_eq!(hosts.query_copy(SOURCE, NOTES), "before after");
+    assert_eq!(hosts.back_up(SOURCE), "db2");
+    assert_eq!(
+        hosts.query_copy(&format!("{SOURCE}@latest --immediate"), NOTES),
+        "before after"
+    );
+    let _ = hosts.ctl(&test_restore).ok();
+    await_true(&db1, &format!("SELECT ({SLOTS}) = 0"));
+    // The member's own sources stay in its own vault.
+    assert_eq!(hosts.back_up("db2/files"), "db2");
+    let refusal = hosts.ctl("verify db2/files --test-restore --agent db1 --wait");
+    assert!(refusal.stderr.contains("does not have the keys"));
+
+    // Repeating the set-up changes no password, and the role is kept until the last host leaves.
+    let _ = hosts.protect("db1", db1.data(), "").ok();
+    let _ = hosts.protect("db2", db2.data(), "").ok();
+    let _ = hosts.protect("db1", db1.data(), "--undo").expect_code(CONFLICT);
+    let _ = hosts.protect("db2", db2.data(), "--undo").ok();
+    assert_eq!((db2.number(ROLES), db2.number(SLOTS)), (1, 0));
+    assert!(hosts.ctl(&test_restore).stderr.contains("does not have the keys"));
+    switch(&mut db2, &db1);
+    hosts.await_protected(SOURCE, "db1");
+    let _ = hosts.protect("db1", db1.data(), "--undo").ok();
+    assert_eq!((db1.number(ROLES), db1.number(SLOTS)), (0, 0));
+}
+
+#[test]
+fn the_standbys_can_be_protected_before_their_primary() {
+    let base = Server::base();
+    let mut db1 = primary(base.path());
+    let (db2, db3) = (standby(&db1, "db2"), standby(&db1, "db3"));
+    let hosts = Hosts::start(&["db1", "db2", "db3"]);
+    let _ = hosts.protect("db2", db2.data(), "").expect_code(UNFINISHED);
+    let _ = hosts.protect("db3", db3.data(), "").expect_code(UNFINISHED);
+    hosts.follow_advice(
+        &hosts
+            .protect("db1", db1.data(), "")
+            .expect_code(UNFINISHED)
+            .stderr,
+    );
+    let _ = hosts.protect("db1", db1.data(), "").ok();
+    assert_eq!(hosts.sources(), ["db2/postgres"]);
+    hosts.await_node("db2", "ready", true);
+    note(&db1, "before");
+    switch(&mut db1, &db3);
+    note(&db3, "after");
+    hosts.await_protected("db2/postgres", "db3");
+    assert_eq!(hosts.query_copy("db2/postgres", NOTES), "before after");
+}
+
+#[test]
+fn neither_a_clone_nor_a_promoted_test_copy_captures_the_source() {
+    let base = Server::base();
+    let mut db1 = primary(base.path());
+    let db2 = standby(&db1, "db2");
+    let mut hosts = protect_pair(&db1, &db2);
+    let clone = standby(&db1, "clone");
+    clone.execute("SELECT pg_promote()");
+    hosts.join("clone --vault db1");
+    let plan = hosts.protect("clone", clone.data(), "--dry-run").ok().text();
+    assert!(plan.contains("as clone/postgres:"));
+
+    db2.execute("SELECT pg_promote()");
+    note(&db2, "test");
+    note(&db1, "real");
+    hosts.await_node("db2", "role", "copy");
+    let _ = hosts.ctl("status --check").expect_code(FINDINGS);
+    assert_eq!(hosts.back_up(SOURCE), "db1");
+    let _ = hosts
+        .ctl(&format!("backup run {SOURCE} --agent db2"))
+        .expect_code(CONFLICT);
+    // The copy remains one while the primary is down, even after its agent has restarted.
+    db1.stop();
+    hosts.await_node("db1", "role", "down");
+    hosts.agents.remove("db2");
+    hosts.start_agent("db2");
+    let is_refusal = |line: &str| line.contains("set-primary");
+    let refusal = hosts.agents["db2"]
+        .wait_for_line(0, wait::TIMEOUT, is_refusal)
+        .unwrap();
+    hosts.await_node("db2", "role", "copy");
+    assert_eq!(hosts.query_copy(SOURCE, NOTES), "real");
+
+    hosts.follow_advice(&refusal);
+    hosts.await_status("db2 to stream", |status| {
+        status["streams"][0]["state"] == "streaming"
+    });
+    assert_eq!(hosts.back_up(SOURCE), "db2");
+    assert_eq!(hosts.query_copy(SOURCE, NOTES), "test");
+
+    // The former primary returns without a rewind, and is the only member that is connected.
+    follow(&mut db1, &db2);
+    assert_eq!(hosts.await_node("db1", "role", "standby")["ready"], false);
+    hosts.agents.remove("db2");
+    hosts.await_node("db2", "role", "offline");
+    let backup = hosts
+        .ctl(&format!("backup run {SOURCE} --wait"))
+        .expect_code(CONFLICT);
+    assert!(
+        backup.stderr.contains("continued on a later one"),
+        "{}",
+        backup.stderr
+    );
+}
+
+#[test]
+fn a_standby_takes_the_backups_only_while_it_is_current() {
+    let base = Server::base();
+    let db1 = primary(base.path());
+    let db2 = standby(&db1, "db2");
+    let hosts = protect_pair(&db1, &db2);
+    hosts.cluster.apply(&format!(
+        "kind: Source\nname: {SOURCE}\n\
+         postgres: {{fast_checkpoint: true, members: [db2], streaming: async, read_from: prefer-replica}}\n"
+    ));
+    hosts.await_protected(SOURCE, "db1");
+    hosts.await_node("db2", "current", true);
+    assert_eq!(hosts.back_up(SOURCE), "db2");
+    db2.execute("SELECT pg_wal_replay_pause()");
+    await_true(&db2, "SELECT pg_get_wal_replay_pause_state() = 'paused'");
+    note(&db1, "later");
+    hosts.await_node("db2", "current", false);
+    assert_eq!(hosts.back_up(SOURCE), "db1");
+    let _ = hosts
+        .ctl(&format!("backup run {SOURCE} --agent db2"))
+        .expect_code(CONFLICT);
+
+    // A member that could not stream after a promotion is reported beforehand.
+    fs::write(db2.data().join("pg_hba.conf"), "local all all trust\n").unwrap();
+    db2.execute("SELECT pg_reload_conf()");
+    hosts.await_node("db2", "ready", false);
+    let report = hosts.ctl(&format!("check {SOURCE}")).expect_code(FINDINGS).text();
+    assert!(
+        report.contains("FOUND replication connection: on db2"),
+        "{report}"
+    );
+    let _ = hosts.ctl(&format!("check {SOURCE} --agent db1")).ok();
+    let advice = hosts.ctl("delete agent db1").ok().stderr;
+    assert!(advice.contains("db2") && !advice.contains("--undo"), "{advice}");
+}
