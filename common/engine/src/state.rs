@@ -10,6 +10,7 @@ mod shared_keys;
 
 pub use published::Published;
 pub use shared_keys::member_password_file;
+pub(crate) use shared_keys::shared_keys_file;
 
 use crate::error::{AgentError, Result};
 use clock::ControllerClock;

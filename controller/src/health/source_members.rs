@@ -7,7 +7,7 @@ use crate::{
     scheduling::{Observed, members_of},
 };
 use holdfast_core::UnixMillis;
-use holdfast_proto::node_role;
+use holdfast_proto::{node_role, v1::SourceMember};
 
 impl Health {
     pub(super) fn check_source_members(
@@ -21,19 +21,27 @@ impl Health {
         if members.len() < 2 {
             return Ok(());
         }
-        let primary = members.iter().find(|member| member.role == node_role::PRIMARY);
-        // Standbys show which of two primaries is the real one.
-        let lone_primary = primary.filter(|primary| primary.node.iter().all(|node| node.standbys.is_empty()));
+        let observe = |member: &SourceMember| {
+            let agent = source.agents().find(|agent| agent.as_str() == member.name);
+            agent
+                .map(|agent| Observed::of(name, agent, &*self.fleet))
+                .unwrap_or_default()
+        };
+        let primary = members.iter().find(|member| observe(member).is_streaming);
         for member in members.iter().filter(|member| !member.problem.is_empty()) {
             let concern = |text: String| {
                 let key = format!("member {name} {}", member.name);
                 Concern::new(kinds::node_not_ready(name), key, name.to_string(), text)
                     .with_remedy(&member.remedy)
             };
-            let agent = source.agents().find(|agent| agent.as_str() == member.name);
-            let is_reported =
-                agent.is_some_and(|agent| Observed::of(name, agent, &*self.fleet).failure.is_some());
-            if let Some(primary) = lone_primary.filter(|_| member.role == node_role::COPY) {
+            let is_reported = observe(member).failure.is_some();
+            let is_rival = |primary: &&SourceMember| match member.role.as_str() {
+                node_role::PRIMARY => is_reported,
+                // Standbys show that the streamed primary is the real one.
+                node_role::COPY => primary.node.iter().all(|node| node.standbys.is_empty()),
+                _ => false,
+            };
+            if let Some(primary) = primary.filter(is_rival) {
                 let text = format!(
                     "{0} and {1} are both primaries, and only {0} is backed up",
                     primary.name, member.name

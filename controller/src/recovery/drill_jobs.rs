@@ -100,12 +100,20 @@ fn store_contents(view: &impl Queries, name: &Name, step: &RestoreStep) -> Resul
         ))
     })?;
     let mut before = UnixMillis::MAX;
-    for agent in step.targets().into_iter().filter_map(|target| target.agent) {
-        // An agent can restore only from its own vault.
-        let Some(agent) = view.agent(&agent)? else {
+    for target in step.targets() {
+        let Some(agent) = target
+            .agent
+            .map(|agent| view.agent(&agent))
+            .transpose()?
+            .flatten()
+        else {
             continue;
         };
-        let watermark = store.marks.get(&agent.vault).ok_or_else(|| {
+        let vault = target
+            .source
+            .as_ref()
+            .map_or(agent.vault, |source| agent.vault_for(source));
+        let watermark = store.marks.get(&vault).ok_or_else(|| {
             missing(format!(
                 "store {name} has no complete copy of the vault of agent {}; check `sites` in the policy, and see \
                  `holdfastctl get stores`",

@@ -53,13 +53,19 @@ pub(crate) fn backup_obstacle(source: &Source, agent: &Name, fleet: &dyn Fleet) 
     if member.role() == node_role::COPY {
         return Some("its server is a copy that the source does not follow");
     }
-    let primary = source
-        .agents()
-        .map(observe)
-        .find(|member| member.is_streaming)?
-        .node?;
+    let all: Vec<_> = source.agents().map(observe).collect();
+    if is_contested(&member, &all) {
+        return Some("another member is a primary too");
+    }
+    let primary = all.into_iter().find(|member| member.is_streaming)?.node?;
     let is_behind = member.role() == node_role::STANDBY && member.node?.position < primary.earlier_position;
     is_behind.then_some("its server is a standby that has not replayed the primary's recent WAL")
+}
+
+/// Whether a member of a streamed source is one of several primaries, and not the one that the journal has accepted.
+fn is_contested(member: &Observed, all: &[Observed]) -> bool {
+    let is_primary = |member: &Observed| member.node.is_some() && member.role() == node_role::PRIMARY;
+    is_primary(member) && !member.is_streaming && all.iter().filter(|other| is_primary(other)).count() > 1
 }
 
 /// The agent to which a waiting backup should be reassigned, if any. A scheduled backup can always move. A manual one
@@ -95,7 +101,7 @@ fn choose(members: &[Observed], prefers_standby: bool) -> Option<usize> {
     let standby = members.iter().position(|other| other.is_current(member));
     standby
         .filter(|_| prefers_standby && member.is_streaming)
-        .or(Some(best))
+        .or(Some(best).filter(|_| !is_contested(member, members)))
 }
 
 fn timeline_of(member: &Observed) -> u32 {

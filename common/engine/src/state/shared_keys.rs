@@ -39,6 +39,13 @@ pub fn member_password_file(state_dir: &Path, source: &SourceRef) -> PathBuf {
         .join(format!("{}={}.password", source.agent, source.source))
 }
 
+/// The file with the keys of another host's source.
+pub(crate) fn shared_keys_file(state_dir: &Path, source: &SourceRef) -> PathBuf {
+    Layout(state_dir)
+        .identity()
+        .join(format!("{}={}{SUFFIX}", source.agent, source.source))
+}
+
 impl State {
     /// The keys with which a source's data is encrypted.
     #[must_use]
@@ -91,16 +98,14 @@ impl State {
             KEY_OBJECT_MAX,
         )?)?;
         let known = self.shared_keys.lock().get(&source).cloned();
+        let file = shared_keys_file(&self.dir, &source);
         match &known {
-            Some(known) if known.extends(&granted) => return Ok(()),
+            Some(known) if known.extends(&granted) && file.exists() => return Ok(()),
             Some(known) if !granted.extends(known) => {
                 return Err(AgentError::Invalid("they conflict with the keys in use".into()));
             }
             _ => {}
         }
-        let file = Layout(&self.dir)
-            .identity()
-            .join(self.local_name(&source) + SUFFIX);
         durable::write(&file, &granted.encode(), durable::PRIVATE_FILE)?;
         tracing::info!(%source, epoch = granted.current_epoch(), "received the keys of a source");
         match known {

@@ -87,7 +87,7 @@ fn join<R: Read>(
         return refuse::denied(not_permitted(name));
     }
     if *name == source.source.agent {
-        source.nodes.first = Some(*node);
+        source.nodes.first = Some(node.clone());
         return Ok(true);
     }
     if source.cluster_id() != Some(node.system_id) {

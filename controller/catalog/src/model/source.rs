@@ -138,7 +138,8 @@ impl Source {
     /// The system identifier of its PostgreSQL cluster, according to its backups or else to its host.
     #[must_use]
     pub fn cluster_id(&self) -> Option<u64> {
-        self.system_id.or(self.nodes.first.map(|node| node.system_id))
+        self.system_id
+            .or(self.nodes.first.as_ref().map(|node| node.system_id))
     }
 
     /// The name of its kind, which is the key of its settings in its document.

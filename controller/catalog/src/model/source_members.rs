@@ -23,12 +23,14 @@ impl ClusterNodes {
 }
 
 /// The cluster of a PostgreSQL server, and the branch of its history.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeIdentity {
     pub system_id: u64,
     pub timeline: u32,
     /// The WAL position at which the timeline began.
     pub forked_at: u64,
+    /// The address from which a standby receives WAL.
+    pub upstream: String,
 }
 
 /// A member whose server is the primary for as long as it stays on one timeline.

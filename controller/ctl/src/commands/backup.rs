@@ -73,11 +73,7 @@ pub(crate) async fn run(cluster: &Cluster, target: &BackupTarget, wait: bool, fo
     let job = job_id(&response.job)?;
     // Controllers that predate sources with several members do not report the agent.
     if agent.is_none() && !response.agent.is_empty() && response.agent != source.agent.as_str() {
-        message!(
-            "note: agent {} is not connected, or its server is down; member {} is backing up {source} instead",
-            source.agent,
-            response.agent
-        );
+        message!("note: member {} is backing up {source}", response.agent);
     }
     if wait {
         let finished = job::follow(cluster, job).await?;

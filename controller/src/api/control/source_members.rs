@@ -25,6 +25,8 @@ use tokio::time::Instant;
 const RESERVATION_TIME: Duration = Duration::from_secs(90);
 /// Maximum number of sources that are listed for one system identifier.
 const FOUND_MAX: usize = 64;
+/// Maximum length of the address of a standby's primary.
+const UPSTREAM_MAX: usize = 300;
 const MAC_LEN: usize = 32;
 
 /// The cluster for which each host is registering a source. Without this, concurrent runs of `protect` would each
@@ -128,6 +130,7 @@ impl Control {
             }
         }
         let nodes = &source.nodes;
+        let first = nodes.first.clone().unwrap_or_default();
         let confirmed = nodes
             .confirmed
             .as_ref()
@@ -141,8 +144,9 @@ impl Control {
             members,
             applicants: nodes.applicants.iter().map(ToString::to_string).collect(),
             is_streamed: source.streaming().is_some(),
-            timeline: nodes.first.map_or(0, |node| node.timeline),
-            forked_at: nodes.first.map_or(0, |node| node.forked_at),
+            timeline: first.timeline,
+            forked_at: first.forked_at,
+            upstream: first.upstream,
             confirmed_timeline: confirmed.map_or(0, |confirmed| confirmed.timeline),
         })
     }
@@ -156,6 +160,7 @@ impl Control {
             system_id: request.system_id,
             timeline: request.timeline,
             forked_at: request.forked_at,
+            upstream: request.upstream.chars().take(UPSTREAM_MAX).collect(),
         };
         let change = RegistrationChange::Member(Box::new(MemberChange {
             source: parse_source(&request.source)?,

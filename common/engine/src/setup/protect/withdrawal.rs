@@ -12,7 +12,7 @@ use super::{
 use crate::{
     config::drop_in,
     error::{AgentError, Result},
-    state::member_password_file,
+    state::{member_password_file, shared_keys_file},
 };
 use holdfast_core::{ErrorKind, HasKind as _, Name, SourceRef};
 use holdfast_net::durable;
@@ -87,8 +87,8 @@ pub async fn plan_shared<'a>(
     ));
     host.remove(&mut plan, &record.name, &["toml"]);
     host.reload(&mut plan);
-    let file = member_password_file(&host.config.state_dir, source);
-    if file.exists() {
+    let files = [member_password_file, shared_keys_file].map(|file| file(&host.config.state_dir, source));
+    for file in files.into_iter().filter(|file| file.exists()) {
         plan.step(
             format!("Remove {}", file.display()),
             async move { remove_file(&file) },

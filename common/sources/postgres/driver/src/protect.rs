@@ -127,7 +127,14 @@ async fn plan<'a>(host: &'a Host, args: &PostgresArgs) -> Result<Plan<'a>> {
             earlier: record.setting.as_ref(),
             uses_patroni: patroni.is_some(),
         };
-        match slot_limit::choose(&mut plan, &admin, request).await {
+        // Patroni applies a limit to all nodes, and only the primary knows the slots that it would invalidate.
+        let chosen = if patroni.is_some() && roles.is_on_standby {
+            plan.note("The slot limit is set only by the run on the primary.");
+            Ok(None)
+        } else {
+            slot_limit::choose(&mut plan, &admin, request).await
+        };
+        match chosen {
             Err(error) if !record.is_streamed && args.slot_limit.is_none() => {
                 plan.note(format!(
                     "No slot limit is set yet; --slot-limit sets one ({error})."
@@ -321,7 +328,8 @@ async fn configure_patroni(
 ) -> Result<()> {
     plan.note("Patroni manages this server, so its settings are changed with patronictl.");
     let earlier = slot_limit::still_set(admin, record.setting.as_ref()).await?;
-    let limit = limit.map(|limit| limit.value).or(earlier);
+    let is_primary = !admin.is_true("pg_is_in_recovery()").await?;
+    let limit = limit.map(|limit| limit.value).or(earlier.filter(|_| is_primary));
     patroni.edit.limit.clone_from(&limit);
     patroni.apply(plan)?;
     match limit {

@@ -59,12 +59,15 @@ async fn check_member(
     } else {
         finish(cluster, &start(cluster, source, name).await?).await
     };
+    // The controller's report can be a minute old.
+    let is_outdated = result.is_ok() && [node_role::DOWN, node_role::UNKNOWN].contains(&member.role.as_str());
     let mut findings = match result {
         Err(fault) if fault.kind == ErrorKind::Interrupted => return Err(fault),
         Err(fault) => vec![finding(fault.message, fault.hint)],
         Ok(findings) => findings,
     };
     if let Some(problem) = &member.problem
+        && !is_outdated
         && !findings.iter().any(|found| found.why.contains(problem))
     {
         let remedy = member

@@ -150,7 +150,7 @@ impl Hosts {
 
     /// Waits until `agent` streams the source, everything is protected, and the present moment is recoverable.
     pub fn await_protected(&self, source: &str, agent: &str) {
-        let now = jiff::Timestamp::now();
+        let now = jiff::Timestamp::try_from(holdfast_core::now()).unwrap();
         self.await_status(&format!("{agent} to protect {source}"), |status| {
             let mut streams = status["streams"].as_array().unwrap().iter();
             let mut states = status["protection"].as_array().unwrap().iter();

@@ -37,7 +37,13 @@ impl Ledger {
                 let Some(marks) = shared.upgrade() else { return };
                 let insert = format!("INSERT INTO ledger VALUES ({id}, repeat(md5('{id}'), 50))");
                 if let Some(digest) = psql(&connection, &[&insert, DIGEST]) {
-                    let at = Timestamp::from_millisecond(Timestamp::now().as_millisecond() + 1).unwrap();
+                    let at = Timestamp::from_millisecond(
+                        Timestamp::try_from(holdfast_core::now())
+                            .unwrap()
+                            .as_millisecond()
+                            + 1,
+                    )
+                    .unwrap();
                     marks.lock().unwrap().push(Mark { id, at, digest });
                 }
                 wait::pause_for(PAUSE);

@@ -95,6 +95,12 @@ fn patroni_is_protected_switched_over_without_holdfast_and_rebuilt_twice() {
     let mut patroni = Patroni::start(2);
     let mut hosts = Hosts::start(&["db1", "db2"]);
     let ledger = Ledger::start(patroni.connection());
+    // A standby cannot see the slots that a limit would invalidate.
+    let plan = hosts
+        .protect("db2", &patroni.nodes[1].data(), "--slot-limit 64MiB --dry-run")
+        .ok()
+        .text();
+    assert!(plan.contains("add to ignore_slots") && !plan.contains("64MB"));
     let started_at = patroni.nodes[0].query(STARTED_AT);
     for (node, block, code) in [
         (0, "protect", 0),

@@ -58,6 +58,13 @@ fn follow(server: &mut Server, primary: &Server) {
     server.start();
 }
 
+/// Makes a standby accept writes without a promotion.
+fn detach(server: &mut Server) {
+    server.stop();
+    fs::remove_file(server.data().join("standby.signal")).unwrap();
+    server.start();
+}
+
 fn switch(from: &mut Server, to: &Server) {
     from.stop();
     to.execute("SELECT pg_promote()");
@@ -141,6 +148,19 @@ fn the_standbys_can_be_protected_before_their_primary() {
     let (db2, db3) = (standby(&db1, "db2"), standby(&db1, "db3"));
     let hosts = Hosts::start(&["db1", "db2", "db3"]);
     let _ = hosts.protect("db2", db2.data(), "").expect_code(UNFINISHED);
+    // A clone with a standby of its own has the same timeline.
+    let mut clone = standby(&db1, "clone");
+    detach(&mut clone);
+    let clone_standby = standby(&clone, "clone2");
+    for server in &[clone, clone_standby] {
+        assert!(
+            hosts
+                .protect("db3", server.data(), "--dry-run")
+                .ok()
+                .text()
+                .contains("as db3/postgres:")
+        );
+    }
     let _ = hosts.protect("db3", db3.data(), "").expect_code(UNFINISHED);
     hosts.follow_advice(
         &hosts
@@ -217,10 +237,10 @@ fn neither_a_clone_nor_a_promoted_test_copy_captures_the_source() {
 fn a_standby_takes_the_backups_only_while_it_is_current() {
     let base = Server::base();
     let db1 = primary(base.path());
-    let db2 = standby(&db1, "db2");
+    let mut db2 = standby(&db1, "db2");
     let hosts = protect_pair(&db1, &db2);
     hosts.cluster.apply(&format!(
-        "kind: Source\nname: {SOURCE}\n\
+        "kind: Source\nname: {SOURCE}\npolicy: standard\n\
          postgres: {{fast_checkpoint: true, members: [db2], streaming: async, read_from: prefer-replica}}\n"
     ));
     hosts.await_protected(SOURCE, "db1");
@@ -245,6 +265,9 @@ fn a_standby_takes_the_backups_only_while_it_is_current() {
         "{report}"
     );
     let _ = hosts.ctl(&format!("check {SOURCE} --agent db1")).ok();
+    append(&db2, "pg_hba.conf", "local replication all trust");
+    detach(&mut db2);
+    hosts.await_node("db2", "role", "copy");
     let advice = hosts.ctl("delete agent db1").ok().stderr;
     assert!(advice.contains("db2") && !advice.contains("--undo"), "{advice}");
 }

@@ -220,12 +220,13 @@ fn two_clusters_and_a_standby_share_a_host() {
     let mut standby = first.standby(base, "standby");
     fs::write(standby.data().join("pg_hba.conf"), local_rules()).unwrap();
     standby.start();
-    for (option, roles) in [("", 1), ("--undo", 0)] {
+    // The standby gets a role and a slot limit.
+    for (option, changes) in [("", 2), ("--undo", 0)] {
         let line = format!("{} --name standby {option}", selector(&standby));
         let stopped = host.protect(&line).expect_code(3).stderr;
         first.execute(&stopped[stopped.find("BEGIN;").unwrap()..]);
         wait::until("the standby to replay the change", || {
-            (standby.number(LEFTOVERS) == roles).then_some(())
+            (standby.number(LEFTOVERS) == changes).then_some(())
         });
         let _ = host.protect(&line).ok();
     }

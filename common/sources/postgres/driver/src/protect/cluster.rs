@@ -27,7 +27,7 @@ use holdfast_proto::{
     node_role,
     v1::{ClusterSource, DatabaseNode, FindClusterRequest, FindClusterResponse, JoinClusterRequest},
 };
-use std::time::Duration;
+use std::{net::UdpSocket, path::Path, time::Duration};
 use tokio::time::{Instant, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -39,9 +39,15 @@ const TIMELINE: &str = "CASE WHEN pg_is_in_recovery() THEN (SELECT greatest(time
     (SELECT received_tli FROM pg_stat_wal_receiver)) FROM pg_control_checkpoint(), pg_control_recovery()) \
     ELSE ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int END";
 
+const ADMITS_REMOTE_REPLICATION: &str = "EXISTS (SELECT FROM pg_hba_file_rules WHERE 'replication' = ANY (database) \
+    AND 'all' = ANY (user_name) AND address !~ '^(127[.]|::1$|localhost$|samehost$)' AND auth_method <> 'reject')";
+
 /// A server's relation to the existing sources.
 pub(super) struct Cluster {
     node: DatabaseNode,
+    server: PostgresServer,
+    /// The address from which a standby receives WAL.
+    upstream: String,
     system_id: u64,
     /// Whether the controllers let hosts join a source.
     pub accepts_members: bool,
@@ -66,6 +72,10 @@ impl Cluster {
         let mut this = Self {
             node: observe(admin, server).await?,
             system_id: system_id.cast_unsigned(),
+            server: server.clone(),
+            upstream: admin
+                .value("SELECT sender_host || ':' || sender_port FROM pg_stat_wal_receiver")
+                .await?,
             accepts_members: false,
             found: None,
             unrelated: None,
@@ -141,6 +151,9 @@ impl Cluster {
         if let Some(other) = &self.unrelated {
             plan.note(format!("{other} is a separate source with the same system identifier. If it protects this very cluster, keep only one of them: run this command with --undo on the other one's host, and then without."));
         }
+        if admin.is_true(ADMITS_REMOTE_REPLICATION).await? {
+            plan.note("pg_hba.conf lets every role replicate from other hosts. Anyone who has had the vault's keys can derive the password of the agents' role, so limit those lines to your replication user.");
+        }
         if admin.setting("wal_keep_size").await? == "0" {
             plan.note("wal_keep_size is 0. If a failover happens while Holdfast is down, the stream can have a gap until the backup that then starts. Setting it on every node prevents that.");
         }
@@ -153,6 +166,7 @@ impl Cluster {
             system_id: self.system_id,
             timeline: self.node.timeline,
             forked_at: self.node.forked_at,
+            upstream: self.upstream.clone(),
             ..JoinClusterRequest::default()
         }
     }
@@ -199,9 +213,12 @@ impl Cluster {
         if !own.is_receiving && (own.standbys.is_empty() || has_primary(source)) {
             return false;
         }
-        if !source.is_streamed {
-            // Its only member is a standby that reports no positions.
-            return (source.timeline, source.forked_at) == (own.timeline, own.forked_at);
+        // A source that began on a standby has no positions until the primary has created its role.
+        if !has_primary(source)
+            && (source.timeline, source.forked_at) == (own.timeline, own.forked_at)
+            && self.is_or_follows(&source.upstream)
+        {
+            return true;
         }
         let mut nodes = source.members.iter().filter_map(|member| member.node.as_ref());
         nodes.any(|node| {
@@ -209,6 +226,18 @@ impl Cluster {
                 && node.has_timeline_of(own)
                 && (own.position..=reached.0).contains(&node.position)
         })
+    }
+
+    /// Whether the server has this address, or receives its WAL from it.
+    fn is_or_follows(&self, address: &str) -> bool {
+        let Some((host, port)) = address.rsplit_once(':') else {
+            return false;
+        };
+        // A socket can be bound only to an address of this host.
+        let is_local = || {
+            self.server.socket_dir.as_deref() == Some(Path::new(host)) || UdpSocket::bind((host, 0)).is_ok()
+        };
+        address == self.upstream || (port.parse() == Ok(self.server.port) && is_local())
     }
 
     /// Refuses to create a second source for a standby, unless the first one's primary is on another timeline.

@@ -28,7 +28,7 @@ const SLOTS: &str = "/ignore_slots";
 const RULES: &str = "/postgresql/pg_hba";
 const LIMIT: &str = "/postgresql/parameters/max_slot_wal_keep_size";
 /// How long Patroni may take to apply a change. It checks for one every `loop_wait` seconds, by default 10.
-const APPLY_TIMEOUT: Duration = Duration::from_secs(90);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Patroni passes this setting as an argument. A copy of its data directory has its files, but not this.
 const IS_STARTED_BY_PATRONI: &str =
@@ -59,18 +59,22 @@ pub(super) struct Edit {
 impl Patroni {
     pub async fn detect(admin: &Admin, server: &PostgresServer) -> Result<Option<Self>> {
         let cache = server.data_dir.join(CACHE_FILE);
-        let ctl = match Ctl::of(server) {
+        let (ctl, config) = match Ctl::of(server) {
             Some(ctl) => match ctl.show_config().await {
-                // `protect` may just have changed the configuration on another node.
-                Ok(config) => wait_until_applied(&cache, &config).await.map(|()| Ok(ctl))?,
-                Err(error) => Err(error.to_string()),
+                Ok(config) => {
+                    // `protect` may just have changed the configuration on another node. A timeout is no error,
+                    // because a node that was created from a backup keeps an old file until the next change.
+                    let _ = wait_until_applied(&cache, &config).await;
+                    (Ok(ctl), config)
+                }
+                Err(error) => (Err(error.to_string()), read(&cache)),
             },
             None if cache.exists() && admin.is_true(IS_STARTED_BY_PATRONI).await? => {
-                Err("its process was not found".into())
+                (Err("its process was not found".into()), read(&cache))
             }
             None => return Ok(None),
         };
-        let (config, edit) = (read(&cache), Edit::default());
+        let edit = Edit::default();
         Ok(Some(Self {
             ctl,
             cache,

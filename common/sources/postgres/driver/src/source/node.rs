@@ -122,8 +122,8 @@ pub(super) async fn reject_if_superseded(
         return Ok(());
     }
     let text = format!(
-        "it is on timeline {timeline}, but its cluster has continued on a later one. Let it follow the primary, if \
-         necessary with pg_rewind, or back up another member"
+        "it is on timeline {timeline}, but its cluster has continued on a later one. Back up another member or, if \
+         this is the real primary, stop the other one and run `holdfastctl journal reset {source}`"
     );
     Err(AgentError::server(
         ErrorKind::Conflict,

@@ -29,8 +29,10 @@ const FENCING_MS: u64 = 10_000;
 /// How long a promoted server waits for evidence that the former primary still runs.
 const EVIDENCE_MS: u64 = 25_000;
 const DECISION_POLL: Duration = Duration::from_secs(1);
-/// The file that holds the timeline on which the server is a copy.
+/// The file that holds the timeline on which the server is not the primary.
 const COPY_MARKER: &str = "copy";
+/// The file that records whether the server had standbys of its own while it was a standby.
+const CASCADE_MARKER: &str = "cascade";
 const SMALL_FILE_MAX: usize = 256;
 
 /// Saves the members' password, if `protect` ran before this host had the keys from which it is derived.
@@ -69,12 +71,47 @@ pub(super) async fn report(context: FollowerContext, settings: ServerSettings, h
         if node.role == node_role::PRIMARY && is_marked(&context, &node) {
             node.role = node_role::COPY.into();
         }
-        context.report_node(node);
+        context.report_node(node.clone());
+        if has_members && let Err(error) = remember_standby(&context, &settings, &node).await {
+            tracing::warn!(source = %context.source, %error, "cannot record that the server is a standby");
+        }
         tokio::select! {
             () = context.stop.cancelled() => return,
             () = sleep(if has_members { MEMBER_POLL } else { SINGLE_POLL }) => {}
         }
     }
+}
+
+/// Records what a later promotion is judged by. A standby that accepts writes without starting a timeline is a copy.
+async fn remember_standby(
+    context: &FollowerContext,
+    settings: &ServerSettings,
+    node: &DatabaseNode,
+) -> Result<()> {
+    let has_standbys = !node.standbys.is_empty();
+    let is_recorded = is_marked(context, node) && had_standbys(context) == has_standbys;
+    // The timeline was read after the role, so make sure that the server was not promoted in between.
+    if node.is_receiving
+        && node.timeline != 0
+        && !is_recorded
+        && node::observe(settings, true).await.is_receiving
+    {
+        durable::write(
+            &context.dir.join(CASCADE_MARKER),
+            has_standbys.to_string().as_bytes(),
+            durable::PRIVATE_FILE,
+        )?;
+        durable::write(
+            &context.dir.join(COPY_MARKER),
+            &marker_of(node),
+            durable::PRIVATE_FILE,
+        )?;
+    }
+    Ok(())
+}
+
+fn had_standbys(context: &FollowerContext) -> bool {
+    durable::read(&context.dir.join(CASCADE_MARKER), SMALL_FILE_MAX).is_ok_and(|text| text == b"true")
 }
 
 fn marker_of(node: &DatabaseNode) -> Vec<u8> {
@@ -114,6 +151,7 @@ pub(super) async fn await_turn(context: &FollowerContext, history: &TimelineHist
             own,
             journal,
             is_marked,
+            had_standbys: had_standbys(context),
         };
         match evidence.verdict(context.now()) {
             Verdict::Undecided => sleep(DECISION_POLL).await,
@@ -123,8 +161,9 @@ pub(super) async fn await_turn(context: &FollowerContext, history: &TimelineHist
                     mark(&marker_of(&evidence.own))?;
                 }
                 let text = format!(
-                    "the server was promoted while the primary kept running, so it is not backed up. If it has replaced \
-                     the primary, run `holdfastctl agent set-primary {source} {agent}`; otherwise, make it a standby again"
+                    "the server was promoted beside a running primary or without a new timeline, so it is not backed up. If it \
+                     has replaced the primary, run `holdfastctl agent set-primary {source} {agent}`; otherwise, \
+                     make it a standby again"
                 );
                 return Err(failure(ErrorKind::Conflict, text));
             }
@@ -140,6 +179,8 @@ struct Evidence {
     others: Vec<Option<DatabaseNode>>,
     journal: Option<StreamRange>,
     is_marked: bool,
+    /// Whether standbys were attached before the promotion. That they follow the server then proves nothing.
+    had_standbys: bool,
     /// Whether an administrator has declared the server to be the primary.
     is_confirmed: bool,
     /// When the agent first reached the controllers after the promotion.
@@ -164,10 +205,12 @@ impl Evidence {
                 && (node.timeline == 0 || u64::from(node.timeline) == journal_timeline)
                 && !node.has_timeline_of(own)
         });
-        let followers = nodes.filter(|node| is_follower(node) && node.has_timeline_of(own));
-        if self.is_confirmed
-            || (!own.standbys.is_empty() && followers.count() > rivals.clone().filter(is_follower).count())
-        {
+        let followers = nodes
+            .filter(|node| is_follower(node) && node.has_timeline_of(own))
+            .count();
+        let is_elected = followers == self.others.len()
+            || (!self.had_standbys && followers > rivals.clone().filter(is_follower).count());
+        if self.is_confirmed || (is_elected && !own.standbys.is_empty()) {
             return Verdict::Primary;
         }
         let signs_of_life = rivals.clone().map(|node| match node.role.as_str() {
@@ -250,6 +293,16 @@ mod tests {
                 evidence.others
             );
         }
+    }
+
+    #[test]
+    fn cascaded_standbys_do_not_outvote_the_primary() {
+        let cascade = |former| Evidence {
+            had_standbys: true,
+            ..evidence(vec![former, node("standby", 2, FORK, 0)])
+        };
+        assert_eq!(cascade(node("primary", 1, FORK, LATE)).verdict(LATE), Copy);
+        assert_eq!(cascade(node("down", 1, 0, 0)).verdict(0), Primary);
     }
 
     #[test]
