@@ -230,9 +230,10 @@ pub(crate) fn find(
         .copied()
         .filter(is_only_in_old_wal)
         .collect();
-    let missing = check_reachable(&plan, recover_to, wal, lookup)?;
+    let failover = streamed::failover_note(&plan, &available, recover_to);
+    let missing = check_reachable(&plan, recover_to, wal, lookup, failover.is_some())?;
     if let TargetLocation::NotFound(last) = lookup.location {
-        notes.push(open_end_note(last));
+        notes.push(failover.unwrap_or_else(|| open_end_note(last)));
     }
     if recover_to.recovery.mode == RecoveryMode::Standby && timeline != TargetTimeline::Latest {
         notes.push(Note {
@@ -441,6 +442,7 @@ fn check_reachable(
     recover_to: &RecoverTo,
     wal: WalSource<'_>,
     lookup: TargetLookup,
+    is_in_failover: bool,
 ) -> Result<Option<String>> {
     let target = &recover_to.recovery.target;
     let missing = || format_missing(&plan.missing, plan);
@@ -488,7 +490,7 @@ fn check_reachable(
         };
     }
     // A target time after the end of the WAL is refused. `None` is less than any time, so other kinds of target pass.
-    if target_time > written_at {
+    if target_time > written_at && !is_in_failover {
         let newest = written_at.and_then(holdfast_restore_core::timestamp);
         return Err(PostgresError::NotThatFar { newest }.into());
     }

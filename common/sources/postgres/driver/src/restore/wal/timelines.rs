@@ -14,6 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Maximum number of segments at the end of a timeline that are searched for its last commit. If none has a commit, the
 /// next older segment is assumed to contain one.
 const SEARCHED_MAX: usize = 32;
+/// Maximum number of segments that are searched for the first commit. A timeline can begin at the end of a segment.
+const FIRST_SEARCHED_MAX: usize = 4;
 
 /// The history of the timeline that a recovery follows, assuming that `backup` is the newest one before the target.
 /// `None` if the recovery is set to stay on the backup's timeline, or if the history is not archived.
@@ -219,10 +221,8 @@ impl TimelineActivity for CommitReader<'_> {
         // The timeline began at the earliest of three times: the arrival of its first file, its first commit, and its
         // promotion. The first commit may precede the arrival, because a restored server archives only once archiving
         // is enabled again.
-        let commits = files
-            .segments
-            .first()
-            .and_then(|first| self.commits(*first, None));
+        let mut segments = files.segments.iter().take(FIRST_SEARCHED_MAX);
+        let commits = segments.find_map(|segment| self.commits(*segment, None));
         // The history file was written at the promotion, possibly long before the first commit.
         let promoted_at = self
             .wal
