@@ -487,8 +487,8 @@ async fn check_server(admin: &Admin, record: &Record, role: &Role, obsolete: &[R
     }
     if record.is_streamed && admin.may_wait_for(name).await? {
         return refuse(
-            "synchronous_standby_names would match the agent, so it could delay commits or take the place of a standby",
-            "list the standbys by name in that setting, without *",
+            "synchronous_standby_names lists the agent, which confirms no commits, so they could wait indefinitely",
+            "list only the standbys in that setting",
         );
     }
     Ok(())

@@ -238,6 +238,7 @@ fn a_standby_takes_the_backups_only_while_it_is_current() {
     let base = Server::base();
     let db1 = primary(base.path());
     let mut db2 = standby(&db1, "db2");
+    db1.set("synchronous_standby_names", "*");
     let hosts = protect_pair(&db1, &db2);
     hosts.cluster.apply(&format!(
         "kind: Source\nname: {SOURCE}\npolicy: standard\n\

@@ -189,7 +189,7 @@ fn two_clusters_and_a_standby_share_a_host() {
         first.execute(&remove);
     }
     // The setting counts although it has not been reloaded.
-    first.execute("ALTER SYSTEM SET synchronous_standby_names = '*'");
+    first.execute(&format!("ALTER SYSTEM SET synchronous_standby_names = '{name}'"));
     host.assert_refused(&line, 11, "synchronous_standby_names");
     first.set("synchronous_standby_names", "");
     first.execute("SELECT pg_create_physical_replication_slot('other', true)");
@@ -205,7 +205,7 @@ fn two_clusters_and_a_standby_share_a_host() {
             .contains("db1/postgres-5432 is protected")
     );
     assert_ne!(second.query("SHOW max_slot_wal_keep_size"), "1000TB");
-    first.set("synchronous_standby_names", "*");
+    first.set("synchronous_standby_names", name);
     host.assert_refused(&format!("{line} --undo"), 11, "could wait indefinitely");
     first.set("synchronous_standby_names", "");
     first.set("max_slot_wal_keep_size", "300MB");

@@ -198,7 +198,8 @@ impl Admin {
         Ok(self.list(&sql).await?.pop())
     }
 
-    /// Whether commits may wait for a connection of this name, now or after a reload.
+    /// Whether commits may wait for an agent of this name, now or after a reload. A `*` does not count, because an
+    /// asynchronous agent is never a candidate.
     pub async fn may_wait_for(&self, name: &str) -> Result<bool> {
         const SETTING: &str = "synchronous_standby_names";
         let values = [
@@ -208,7 +209,7 @@ impl Admin {
         Ok(values
             .iter()
             .flatten()
-            .any(|value| StandbyNames::parse(value).matches(name)))
+            .any(|value| StandbyNames::parse(value).lists(name)))
     }
 
     pub async fn reload(&self) -> Result<()> {

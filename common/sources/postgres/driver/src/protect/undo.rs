@@ -106,11 +106,10 @@ async fn clean_up(
             continue;
         }
         if !roles.is_on_standby && admin.may_wait_for(name).await? {
-            let text =
-                format!("synchronous_standby_names matches {name}, so commits could wait indefinitely");
+            let text = format!("synchronous_standby_names lists {name}, so commits could wait indefinitely");
             return Err(conflict(
                 text,
-                "list only the standbys in that setting, without *, and reload",
+                "list only the standbys in that setting, and reload",
             ));
         }
         let text = format!("End the agent's sessions, and drop the replication slot {name} if it exists");
