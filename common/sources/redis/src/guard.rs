@@ -26,6 +26,8 @@ const REPLICA_DELAY_MAX: Duration = Duration::from_secs(10);
 pub enum Payload {
     /// The command stream.
     Commands,
+    /// The command stream of a server that may need the link for `min-replicas-to-write`.
+    CountedCommands,
     /// An RDB that the server saves first.
     SavedRdb,
     /// An RDB from a fork that lasts as long as the transfer.

@@ -90,7 +90,7 @@ impl Upstream {
                 None => "protect a replica or the Sentinel group instead",
             };
             return Err(unavailable(format!(
-                "the agent does not follow the primary {}, because it would count for min-replicas-to-write; {remedy}",
+                "the agent must not follow the primary {}, because it would count for min-replicas-to-write; {remedy}",
                 self.connection.address()
             )));
         }
@@ -244,7 +244,7 @@ pub fn warnings(address: &Address, info: &Info) -> Vec<Warning> {
                 "the agent counts as a replica for min-replicas-to-write on {address} (other replicas: {replicas}), so the \
                  server can accept writes with one replica too few"
             ),
-            remedy: "follow a replica instead",
+            remedy: "lower min-replicas-to-write if you raised it for the agent, and then follow a replica instead",
         });
     }
     if backlog < BACKLOG_MIN {

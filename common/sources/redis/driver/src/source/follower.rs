@@ -10,6 +10,8 @@
 //! If a restore could not replay a command, the stream is ended before it. The controllers then see a gap and start a
 //! backup.
 
+mod selection;
+
 use super::{
     attachment::{Attachment, Event},
     bases::Bases,
@@ -227,9 +229,16 @@ impl FollowerRun<'_> {
             has_unreplayable_command: self.has_unreplayable_command,
         });
         let backoff = (self.history.as_ref()).map_or(0, |history| history.backoff(self.writer.now()));
+        let dir = self.context.dir.clone();
         blocking(move || {
             let client = Client::new(&instance, cancel)?;
-            Ok(attach_blocking(client, read_from, end.as_ref(), backoff > 0)?)
+            Ok(attach_blocking(
+                client,
+                read_from,
+                end.as_ref(),
+                backoff > 0,
+                &dir,
+            )?)
         })
         .await
     }
@@ -492,31 +501,6 @@ impl ServerWatch {
     }
 }
 
-/// Selects the server to read from. If the preferred replica cannot continue the stream at `end`, the primary is tried,
-/// because its backlog may reach further back.
-fn select_server(
-    client: &Client,
-    read_from: ReadFrom,
-    end: Option<&StreamEnd>,
-) -> Result<Upstream, RedisError> {
-    let continues =
-        |upstream: &Upstream| end.is_some_and(|end| end.reason_not_to_continue(upstream).is_none());
-    let upstream = Upstream::select(client, read_from)?;
-    upstream.check_fallback()?;
-    if read_from == ReadFrom::PreferReplica
-        && end.is_some()
-        && !continues(&upstream)
-        && upstream.primary.is_some()
-        && upstream.info.is_replica()
-        && let Ok(primary) = Upstream::select(client, ReadFrom::Primary)
-        && continues(&primary)
-        && primary.check_fallback().is_ok()
-    {
-        return Ok(primary);
-    }
-    Ok(upstream)
-}
-
 /// Selects a server and continues the stream at `end`. If that is impossible, begins a new stream at the server's
 /// current offset, or fails if `is_backing_off`.
 fn attach_blocking(
@@ -524,9 +508,15 @@ fn attach_blocking(
     read_from: ReadFrom,
     end: Option<&StreamEnd>,
     is_backing_off: bool,
+    dir: &std::path::Path,
 ) -> Result<Attached, RedisError> {
     let unavailable = |message: String| RedisError::new(ErrorKind::Unavailable, message);
-    let mut upstream = select_server(&client, read_from, end)?;
+    let mut upstream = selection::select_server(&client, read_from, end, dir)?;
+    let payload = if upstream::requires_replicas(&upstream.info) {
+        Payload::CountedCommands
+    } else {
+        Payload::Commands
+    };
     let address = upstream.connection.address().clone();
     let obstacle = end.and_then(|end| end.reason_not_to_continue(&upstream));
     let (id, offset, is_new) = match (end, &obstacle) {
@@ -568,7 +558,7 @@ fn attach_blocking(
         if upstream.primary.is_some() {
             sentinel::hide(&mut upstream.connection)?;
         }
-        let guard = LinkGuard::start(&client, &upstream.connection, Payload::Commands)?;
+        let guard = LinkGuard::start(&client, &upstream.connection, payload)?;
         let link = Link::attach(upstream.connection, &id, offset)?;
         let refused = || unavailable(format!("{address} refused a partial resynchronisation"));
         Some((link.ok_or_else(refused)?, guard))

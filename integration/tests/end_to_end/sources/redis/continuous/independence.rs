@@ -37,6 +37,14 @@ fn min_replicas_holds_after_a_promotion_and_after_a_change() {
     server.run("CONFIG SET min-replicas-max-lag 3600 repl-timeout 3600 min-replicas-to-write 1");
     server.wait_for("connected_slaves", "0");
     assert_refuses_writes(&server);
+
+    // A stream of version 0.3.0 has no marker. It continues, because the setting may have been raised for it.
+    cluster.controller().resume();
+    let (agent, name) = SOURCE.split_once('/').unwrap();
+    let marker = format!("followers/{name}/data/uncounted");
+    std::fs::remove_file(cluster.agent(agent).state_dir.join(marker)).unwrap();
+    wait_status(&cluster, "if you raised it for the agent");
+    server.run("SET key third");
 }
 
 #[test]
