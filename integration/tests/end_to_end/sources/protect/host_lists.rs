@@ -106,7 +106,7 @@ fn physical_backups_follow_the_primary_and_ignore_a_former_one() {
 #[test]
 fn a_silent_host_and_a_test_promotion_do_not_move_the_stream() {
     let host = Host::join("");
-    let (one, two) = pair(&host);
+    let (mut one, two) = pair(&host);
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let rest = format!(",{}?connect_timeout=4", silent.local_addr().unwrap());
     let done = host.protect(&command([&two, &one], &rest)).ok().text();
@@ -114,6 +114,26 @@ fn a_silent_host_and_a_test_promotion_do_not_move_the_stream() {
     promote(&two);
     wait_for_status(&host, "two primaries", true);
     assert_eq!((one.number(SLOTS), two.number(SLOTS)), (1, 0));
+    wait::until("the copy to be recorded", || {
+        host.path("state/holdfast_db1_postgres.copies")
+            .exists()
+            .then_some(())
+    });
+    one.stop_with("fast");
+    let refusal = check(&host, "db1/postgres");
+    assert_eq!(two.number(SLOTS), 0);
+    let advice = refusal
+        .split('`')
+        .find(|part| part.starts_with("rm "))
+        .expect(&refusal);
+    assert!(
+        Command::new("sh")
+            .args(["-c", advice])
+            .status()
+            .unwrap()
+            .success()
+    );
+    wait_for_slots(&two, 1);
 }
 
 #[test]

@@ -12,7 +12,7 @@ pub use records::Records;
 use super::{Finding, slot_name};
 use async_trait::async_trait;
 use futures::future::join_all;
-use holdfast_core::{HasKind as _, SourceRef};
+use holdfast_core::{ErrorKind, HasKind as _, SourceRef};
 use holdfast_dump::{
     DumpError,
     hosts::{Answer, HostState, choose},
@@ -76,7 +76,7 @@ impl<H: Host> Hosts<H> {
         }
         let answers = self.survey().await;
         let chosen = self.choose(&answers);
-        let primary = chosen.as_ref().ok().map(|(_, state)| *state);
+        let primary = chosen.as_ref().ok().map(|(_, state)| state);
         for (host, answer) in self.all.iter().zip(&answers) {
             let Ok(state) = &answer.state else { continue };
             let supersedes = |primary: &HostState| {
@@ -159,12 +159,12 @@ impl<H: Host> Hosts<H> {
         let (chosen, primary) = self.choose(&answers)?;
         for (host, answer) in self.all.iter().zip(&answers) {
             let result = match &answer.state {
-                Ok(state) if state.is_same_primary(primary) => continue,
+                Ok(state) if state.is_same_primary(&primary) => continue,
                 Ok(state) if state.timeline.is_none() && state.system_id == primary.system_id => host
                     .check_standby(&self.source)
                     .await
                     .map_err(|error| error.to_string()),
-                Ok(state) => Err(state.describe(Some(primary))),
+                Ok(state) => Err(state.describe(Some(&primary))),
                 Err(error) => Err(error.to_string()),
             };
             let fix =
@@ -192,8 +192,30 @@ impl<H: Host> Hosts<H> {
         }))
     }
 
-    fn choose<'a>(&self, answers: &'a [Answer]) -> Result<(&H, &'a HostState)> {
-        let (index, primary) = choose(answers, self.records.primary().as_ref())?;
+    /// Replaces the answers of test copies by errors, so that none takes over while the primary restarts. A server is no
+    /// longer a copy once all others are standbys.
+    fn without_copies(&self, answers: &[Answer]) -> Vec<Answer> {
+        let is_standby = |answer: &&Answer| answer.state.as_ref().is_ok_and(|state| state.timeline.is_none());
+        let is_settled = answers.iter().filter(is_standby).count() + 1 == answers.len();
+        Vec::from_iter(answers.iter().map(|answer| {
+            let host = answer.host.clone();
+            if is_standby(&answer) || (is_settled && answer.state.is_ok()) {
+                self.records.set_copy(&host, None);
+            }
+            let state = match &answer.state {
+                Ok(state) => (self.records.copy_refusal(&host, state)).map_or_else(
+                    || Ok(state.clone()),
+                    |text| Err(DumpError::new(ErrorKind::Unavailable, text)),
+                ),
+                Err(error) => Err(DumpError::new(error.kind(), error.to_string())),
+            };
+            Answer { host, state }
+        }))
+    }
+
+    fn choose(&self, answers: &[Answer]) -> Result<(&H, HostState)> {
+        let eligible = self.without_copies(answers);
+        let (index, primary) = choose(&eligible, self.records.primary().as_ref())?;
         self.records.set_primary(primary);
         let is_rival = |state: &HostState| {
             state.is_primary()
@@ -204,12 +226,21 @@ impl<H: Host> Hosts<H> {
         let rivals = answers
             .iter()
             .filter(|answer| answer.state.as_ref().is_ok_and(is_rival));
+        // In a failover, the former primary may still answer once.
+        if !self.rivals().is_empty() {
+            for rival in rivals.clone() {
+                self.records.set_copy(
+                    &rival.host,
+                    rival.state.as_ref().ok().and_then(|state| state.timeline),
+                );
+            }
+        }
         *self.rivals.lock() = Vec::from_iter(rivals.map(|rival| {
             format!(
                 "the cluster has two primaries: {} is backed up, but {} is not; stop the wrong one",
                 answers[index].host, rival.host
             )
         }));
-        Ok((&self.all[index], primary))
+        Ok((&self.all[index], primary.clone()))
     }
 }

@@ -104,10 +104,10 @@ async fn stream_obstacles(session: Session, slot: &str) -> Result<Vec<Finding>> 
              max_slot_wal_keep_size = '10GB'; SELECT pg_reload_conf();",
         ),
         (
-            StandbyNames::parse(column(&row, 3)?).matches(slot),
+            StandbyNames::parse(column(&row, 3)?).lists(slot),
             "synchronous_standby_names",
-            "it would match the agent, which could delay commits or take the place of a standby",
-            "list the standbys by name in that setting, without *",
+            "it lists the agent, which confirms no commits, so they could wait indefinitely",
+            "list only the standbys in that setting",
         ),
         (
             column(&row, 4)?,

@@ -8,12 +8,16 @@ use holdfast_core::{SourceRef, shell};
 use holdfast_dump::hosts::HostState;
 use holdfast_net::durable;
 use serde::{Serialize, de::DeserializeOwned};
-use std::path::{Path, PathBuf};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
 
 /// The extensions of the files.
 const PRIMARY: &str = "primary";
 const SLOT_HOLDER: &str = "slot-holder";
 const ABANDONED: &str = "abandoned-slots";
+const COPIES: &str = "copies";
 const FILE_MAX: usize = 16 << 10;
 /// Maximum number of servers with an abandoned slot that are named.
 const ABANDONED_MAX: usize = 8;
@@ -59,6 +63,25 @@ impl Records {
 
     pub(super) fn set_primary(&self, state: &HostState) {
         self.update(PRIMARY, |saved| *saved = Some(state.clone()));
+    }
+
+    /// Records that a server was promoted beside the running primary or, without a timeline, that it is no such copy.
+    pub(super) fn set_copy(&self, host: &str, timeline: Option<u32>) {
+        self.update(COPIES, |copies: &mut BTreeMap<String, u32>| {
+            copies.remove(host);
+            copies.extend(timeline.map(|timeline| (host.into(), timeline)));
+        });
+    }
+
+    /// Why a server must not be used, if it is such a copy.
+    pub(super) fn copy_refusal(&self, host: &str, state: &HostState) -> Option<String> {
+        let (copies, file): (BTreeMap<String, u32>, _) = (self.load(COPIES)?, self.path(COPIES)?);
+        (*copies.get(host)? == state.timeline?).then(|| {
+            format!(
+                "it was promoted beside the running primary (if it has replaced that one, run `rm {}` on the agent's host)",
+                shell::word(&file.to_string_lossy())
+            )
+        })
     }
 
     pub(super) fn slot_moves_to(&self, host: &str, mut new: HostState) {
