@@ -249,3 +249,32 @@ fn a_logical_stream_releases_no_commit_and_blocks_no_shutdown() {
     world.cluster.agent_process(AGENT).suspend();
     world.db.stop_with("fast");
 }
+
+#[test]
+fn a_standby_that_starts_during_an_outage_does_not_replay_past_a_fork() {
+    let mut fixture = start_archiving();
+    let mut follower = fetching_standby(&fixture, "follower", "");
+    follower.set_option("primary_conninfo=");
+    follower.set_option("wal_retrieve_retry_interval=10s");
+    let mut promoted = fixture.server.standby(fixture.base.path(), "promoted");
+    promoted.set_option("primary_conninfo=");
+    promoted.start();
+    let archive_word = |server: &Server, word: &str| {
+        server.execute(&format!("INSERT INTO t VALUES ('{word}')"));
+        let segment = switch_segment(server);
+        wait_for(
+            server,
+            &format!("last_archived_wal >= '{segment}' FROM pg_stat_archiver"),
+        );
+    };
+    archive_word(&fixture.server, "abandoned");
+    fixture.server.kill();
+    promoted.execute("SELECT pg_promote()");
+    archive_word(&promoted, "new");
+
+    Outage::AgentDown.begin(&mut fixture.cluster);
+    follower.start();
+    Outage::AgentDown.end(&mut fixture.cluster);
+    wait_for(&follower, "count(*) > 0 FROM t");
+    assert_eq!(follower.query("SELECT word FROM t"), "new");
+}

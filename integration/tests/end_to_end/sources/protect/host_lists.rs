@@ -76,6 +76,7 @@ fn physical_backups_follow_the_primary_and_ignore_a_former_one() {
     wait_for_slots(&one, 0);
     wait_for_status(&host, "may still retain WAL", false);
     assert!(check(&host, "db1/postgres").contains("superseded"));
+    wait_for_status(&host, "two primaries", true);
 
     let _ = host.cluster.backup("db1/postgres").ok();
     let mut copy = Server::at(

@@ -70,6 +70,9 @@ pub(super) async fn plan<'a>(
     )
     .join(" and ");
     let mut plan = Plan::new(format!("Protect PostgreSQL at {servers}, with {method}:"));
+    if addresses.len() > 1 {
+        plan.note("If Patroni manages these servers, list each slot of this plan in `ignore_slots` with `patronictl edit-config`, as {name: SLOT}. Patroni otherwise drops it during any interruption.");
+    }
     let coverage = Coverage::new(&wanted, &choice, &remote);
     explain(host, &mut plan, &record, &wanted, &choice);
     for note in coverage.check(host).await? {

@@ -45,7 +45,7 @@ pub struct Hosts<H> {
     all: Vec<H>,
     source: SourceRef,
     records: Records,
-    /// The primaries that may be more current than the chosen one.
+    /// The cluster's primaries other than the chosen one.
     rivals: Mutex<Vec<String>>,
 }
 
@@ -218,10 +218,7 @@ impl<H: Host> Hosts<H> {
         let (index, primary) = choose(&eligible, self.records.primary().as_ref())?;
         self.records.set_primary(primary);
         let is_rival = |state: &HostState| {
-            state.is_primary()
-                && state.system_id == primary.system_id
-                && state.timeline >= primary.timeline
-                && !state.is_same_primary(primary)
+            state.is_primary() && state.system_id == primary.system_id && !state.is_same_primary(primary)
         };
         let rivals = answers
             .iter()
@@ -229,10 +226,10 @@ impl<H: Host> Hosts<H> {
         // In a failover, the former primary may still answer once.
         if !self.rivals().is_empty() {
             for rival in rivals.clone() {
-                self.records.set_copy(
-                    &rival.host,
-                    rival.state.as_ref().ok().and_then(|state| state.timeline),
-                );
+                let timeline = rival.state.as_ref().ok().and_then(|state| state.timeline);
+                if timeline >= primary.timeline {
+                    self.records.set_copy(&rival.host, timeline);
+                }
             }
         }
         *self.rivals.lock() = Vec::from_iter(rivals.map(|rival| {

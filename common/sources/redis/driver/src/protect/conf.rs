@@ -43,6 +43,33 @@ pub(super) fn is_included(file: &Path) -> bool {
         })
 }
 
+/// Whether a file includes another that defines a user or loads a module. `CONFIG REWRITE` would repeat that directive,
+/// and the server would then refuse to start. A wildcard is assumed to match its whole directory.
+pub(super) fn breaks_on_rewrite(file: &Path) -> bool {
+    let text = Zeroizing::new(detect::small_text(file));
+    let patterns = text
+        .lines()
+        .filter_map(|line| unquoted(argument(line, "include")?));
+    let files = patterns.flat_map(|pattern| {
+        let path = file.with_file_name("").join(pattern.as_str());
+        let dir = path.parent().filter(|_| pattern.contains(['*', '?', '[']));
+        let entries = dir
+            .and_then(|dir| dir.read_dir().ok())
+            .into_iter()
+            .flatten()
+            .flatten();
+        entries.map(|entry| entry.path()).chain([path])
+    });
+    files
+        .filter(|included| included != file)
+        .take(FILES_MAX)
+        .any(|included| {
+            ["user", "loadmodule"]
+                .iter()
+                .any(|name| search(&included, name, &mut { FILES_MAX }).is_some())
+        })
+}
+
 fn search(file: &Path, name: &str, budget: &mut usize) -> Option<Zeroizing<String>> {
     *budget = budget
         .checked_sub(1)
@@ -99,6 +126,27 @@ fn unquoted(text: &str) -> Option<Zeroizing<String>> {
 mod tests {
     use super::*;
     use proptest::{prelude::*, test_runner::RngSeed};
+
+    #[test]
+    fn only_included_users_and_modules_prevent_a_rewrite() {
+        let dir = tempfile::tempdir().unwrap();
+        let main = dir.path().join("redis.conf");
+        for (included, is_broken) in [
+            ("maxmemory 1gb", false),
+            ("user app on", true),
+            ("loadmodule /a.so", true),
+        ] {
+            std::fs::write(dir.path().join("more.conf"), included).unwrap();
+            for pattern in ["more.conf", "m*.conf"] {
+                std::fs::write(
+                    &main,
+                    format!("user own on\ninclude {}/{pattern}", dir.path().display()),
+                )
+                .unwrap();
+                assert_eq!(breaks_on_rewrite(&main), is_broken, "{included} in {pattern}");
+            }
+        }
+    }
 
     proptest! {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]

@@ -28,7 +28,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The extension of the file with the Sentinels' password.
 const SENTINEL_PASSWORD: &str = "sentinel-password";
-const SAVE_NOTE: &str = "CONFIG REWRITE, which Sentinel also runs in a failover, and ACL SAVE store a server's current settings. They overwrite edits that it has not loaded.";
+const SAVE_NOTE: &str = "CONFIG REWRITE, which Sentinel also runs in a failover, and ACL SAVE store a server's current settings. They overwrite edits that it has not loaded. A server whose included files define users or load modules does not start after CONFIG REWRITE; only the files on this host were checked.";
 
 /// The content of [`Record::remote`].
 #[derive(Default, Serialize, Deserialize)]

@@ -35,7 +35,7 @@ const PUSH_TIMEOUT: Duration = Duration::from_secs(180);
 const STANDBY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same for a rewind, which does not retry.
 const REWIND_TIMEOUT: Duration = Duration::from_secs(6);
-/// How long archiving may delay a shutdown. The server keeps the remaining files for its next start.
+/// How long archiving may delay a shutdown. The remaining files stay in `pg_wal`.
 const SHUTDOWN_DELAY_MAX: Duration = Duration::from_secs(5);
 const SHUTDOWN_POLL: Duration = Duration::from_millis(100);
 /// The exit code that aborts a recovery or terminates the archiver.
@@ -135,16 +135,24 @@ pub async fn fetch(fetch: Fetch) -> u8 {
         (Some(Purpose::Rewind), true) => (REWIND_TIMEOUT, 1),
         (Some(Purpose::Rewind), false) => (REWIND_TIMEOUT, ABORT),
     };
-    let error = tokio::select! {
+    let standby = server.as_ref().filter(|_| purpose == Some(Purpose::Standby));
+    let is_history = fetch.name.ends_with(".history");
+    if !is_history && standby.and_then(LocalServer::missed_history).is_some() {
+        return 1;
+    }
+    let result = tokio::select! {
         biased;
-        () = wait_until_frozen(&fetch.socket, server.as_ref(), limit) => failure(FROZEN),
-        result = try_fetch(&fetch, fetch.patience, Some(limit)) => match result {
-            Ok(is_found) => return u8::from(!is_found),
-            Err(FetchError { error, .. }) => error,
-        },
-        () = tokio::time::sleep(fetch.patience + RESPONSE_GRACE) => failure("the request timed out"),
+        () = wait_until_frozen(&fetch.socket, server.as_ref(), limit) => Err(failure(FROZEN)),
+        result = try_fetch(&fetch, fetch.patience, Some(limit)) => result.map_err(|failed| failed.error),
+        () = tokio::time::sleep(fetch.patience + RESPONSE_GRACE) => Err(failure("the request timed out")),
     };
-    report_error(&error, failure_code)
+    if let Some(standby) = standby.filter(|_| is_history) {
+        standby.record_history(&fetch.name, result.is_ok());
+    }
+    result.map_or_else(
+        |error| report_error(&error, failure_code),
+        |is_found| u8::from(!is_found),
+    )
 }
 
 /// Fetches a file for a recovery, which waits for an outage to end and is otherwise aborted.

@@ -16,6 +16,9 @@ const TARGET_SETTINGS: [&str; 5] = [
     "recovery_target_xid",
 ];
 
+/// A file in the data directory that names a history file whose fetch has failed. Backups skip files with this prefix.
+const MISSED_HISTORY: &str = "pgsql_tmp.holdfast-missed-history";
+
 /// Why a file is fetched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
@@ -57,6 +60,25 @@ impl LocalServer {
             (true, _) | (_, true) => Some(Purpose::Recovery),
             // A promotion removes the signal files, and then requests a history file that it already has.
             (false, false) => is_history.then_some(Purpose::Standby),
+        }
+    }
+
+    /// The history file that the running standby has taken for absent only because of an outage. Until it asks again,
+    /// further segments could lead it past the fork of a newer timeline.
+    pub fn missed_history(&self) -> Option<String> {
+        let marker = self.data_dir.join(MISSED_HISTORY);
+        let is_current = file_age(&marker)? <= file_age(&self.data_dir.join("postmaster.opts"))?;
+        fs::read_to_string(marker).ok().filter(|_| is_current)
+    }
+
+    /// Records whether a request for a history file got a definite answer.
+    pub fn record_history(&self, name: &str, is_answered: bool) {
+        let marker = self.data_dir.join(MISSED_HISTORY);
+        // Without the marker, the standby behaves as with any other restore_command that fails.
+        if !is_answered && !self.has(&format!("pg_wal/{name}")) {
+            let _ = fs::write(marker, name);
+        } else if is_answered && self.missed_history().is_none_or(|missed| *missed <= *name) {
+            let _ = fs::remove_file(marker);
         }
     }
 

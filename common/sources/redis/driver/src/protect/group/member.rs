@@ -4,14 +4,14 @@ use super::selection::Selected;
 use crate::protect::{
     MANUAL_SETUP, RedisArgs,
     admin::Admin,
-    backlog,
+    backlog, conf,
     user::{self, Hash},
 };
 use holdfast_core::{ErrorKind, HasKind as _};
 use holdfast_engine::{
     error::{AgentError, Result},
     setup::protect::{
-        denied,
+        conflict, denied,
         plan::Plan,
         record::{AdminLogin, Record},
         refusal,
@@ -116,6 +116,16 @@ impl Member {
 
     /// Adds the steps that create or repair the agent's user, and delete those of the agent's former names.
     pub fn create_user(&self, plan: &mut Plan<'_>, name: &str, hash: &Hash, is_recorded: bool) -> Result<()> {
+        // The servers on other hosts usually have the same files as this one.
+        let file = self.info.text("config_file");
+        if conf::breaks_on_rewrite(file.as_ref()) {
+            return Err(conflict(
+                format!(
+                    "{file} includes a file with `user` or `loadmodule`, so Redis would not start after a CONFIG REWRITE, which this command and every failover run"
+                ),
+                format!("move those directives into that file on every server, or {MANUAL_SETUP}"),
+            ));
+        }
         self.delete_users(plan, hash, Some(name));
         let address = &self.admin.address;
         if let Some(line) = self.users.lines().find(|line| user::name_in(line) == Some(name)) {
