@@ -17,6 +17,8 @@ const PING_PERIOD_DEFAULT: u64 = 10;
 const PING_DELAY_MAX: u64 = 2;
 /// Minimum recommended backlog size. A smaller backlog rarely outlasts a restart of the agent on a busy server.
 const BACKLOG_MIN: u64 = 16 << 20;
+/// How long a replica of a Sentinel group is followed while it is disconnected from a running primary.
+const LINK_DOWN_SECONDS_MAX: u64 = 5;
 /// Maximum number of replicas that are counted.
 const REPLICAS_MAX: u64 = 1024;
 
@@ -140,10 +142,19 @@ impl Monitor {
     /// Takes a sample.
     ///
     /// # Errors
-    /// If the followed server does not answer.
+    /// If the followed server does not answer, or is a replica that has lost the primary of its Sentinel group.
     pub fn sample(&mut self, client: &Client) -> Result<Sample> {
         let info = self.server.info(client)?;
         let current = self.current_offset(client, &info);
+        // Sentinel does not replace a replica that cannot reach a healthy primary, so the follower must move itself.
+        if info.number("master_link_down_since_seconds") >= LINK_DOWN_SECONDS_MAX
+            && (self.primary.as_mut()).is_some_and(|primary| primary.info(client).is_ok())
+        {
+            return Err(unavailable(format!(
+                "the replica {} has lost its primary",
+                self.server.address
+            )));
+        }
         Ok(Sample { info, current })
     }
 

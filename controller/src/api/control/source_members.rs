@@ -213,7 +213,8 @@ impl Control {
                 },
                 _ => {
                     return Err(Error::conflict(format!(
-                        "agent {agent} reports no promoted copy of {source}; `holdfastctl status` shows the members' roles"
+                        "agent {agent} reports no promoted copy of {source}; to return to a primary on an earlier \
+                         timeline, stop the other one and run: holdfastctl journal reset {source}"
                     )));
                 }
             },

@@ -59,6 +59,9 @@ pub struct Record {
     /// The source, if the other nodes of a replicated cluster may share it and its role.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shared_source: Option<SourceRef>,
+    /// Whether `wal_keep_size` was set.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_wal: bool,
 }
 
 /// The login with which `protect` changes a server.
@@ -117,6 +120,7 @@ impl Record {
             is_inherited: false,
             remote: None,
             shared_source: None,
+            keeps_wal: false,
         })
     }
 

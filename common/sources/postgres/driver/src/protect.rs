@@ -10,6 +10,7 @@ mod patroni;
 mod role;
 mod slot_limit;
 mod undo;
+mod wal_keep;
 
 use crate::{
     KIND,
@@ -146,6 +147,10 @@ async fn plan<'a>(host: &'a Host, args: &PostgresArgs) -> Result<Plan<'a>> {
     if patroni.is_none() {
         record.setting = limit.clone().or(record.setting);
     }
+    let keeps_wal = shared.is_some()
+        && patroni.is_none()
+        && wal_keep::is_needed(&mut plan, &admin, &server.data_dir).await?;
+    record.keeps_wal |= keeps_wal;
 
     let login = Login::choose(host, &record, &roles, &role, shared)?;
     host.save(&mut plan, &record, login.password.clone())?;
@@ -197,6 +202,9 @@ async fn plan<'a>(host: &'a Host, args: &PostgresArgs) -> Result<Plan<'a>> {
     if let Some(limit) = &limit {
         slot_limit::set(&mut plan, &admin, limit);
     }
+    if keeps_wal {
+        wal_keep::set(&mut plan, &admin);
+    }
     former_dirs.retain(|dir| *dir != server.data_dir);
     host.reconfigure(&mut plan, &record, path_list("allow", &former_dirs)?, settings)?;
     let data = SourceData {
@@ -241,7 +249,8 @@ async fn check_record(
     let system_id: String = admin
         .value("SELECT system_identifier FROM pg_control_system()")
         .await?;
-    if *record.system_id.get_or_insert_with(|| system_id.clone()) != system_id {
+    let recorded = record.system_id.replace(system_id.clone());
+    if recorded.is_some_and(|id| id != system_id) && !cluster::has_moved_to(host, record, &system_id).await? {
         return Err(conflict(
             format!(
                 "{} now holds another cluster than the one that was set up",

@@ -7,7 +7,7 @@ use super::{
 };
 use holdfast_integration::{harness::Output, wait};
 use rustix::process::{Pid, Signal, geteuid, kill_process};
-use std::path::Path;
+use std::{fs, path::Path};
 
 const RUNBOOK: &str = include_str!("../../../../../docs/runbooks/patroni.md");
 const SOURCE: &str = "db1/postgres";
@@ -80,6 +80,14 @@ fn rebuild(hosts: &Hosts, patroni: &mut Patroni, first: usize, time: &str) {
         (first, "--in-place"),
         (first, "pg_ctl"),
     ] {
+        if block == "--in-place" {
+            // As if the cluster had been stopped in maintenance mode.
+            let file = patroni.nodes[node].data().join("patroni.dynamic.json");
+            let paused = fs::read_to_string(&file)
+                .unwrap()
+                .replacen('{', r#"{"pause": true, "#, 1);
+            fs::write(file, paused).unwrap();
+        }
         let _ = run(hosts, &mut patroni.nodes[node], block, time).map(Output::ok);
     }
     assert_eq!(patroni.leader(), first);
@@ -131,12 +139,20 @@ fn patroni_is_protected_switched_over_without_holdfast_and_rebuilt_twice() {
         patroni.nodes[0].query(SLOTS).filter(|count| count == "0")
     });
 
+    // The rebuilds keep a setting that is newer than the backup.
+    let _ = patroni
+        .ctl("edit-config --force --quiet -p work_mem=5MB -s ignore_slots=null")
+        .ok();
+    hosts.await_status("a warning", |status| status.to_string().contains("ignore_slots"));
+    let _ = run(&hosts, &mut patroni.nodes[1], "protect", "").unwrap().ok();
+
     for (first, mark) in [(1, after), (0, before)] {
         rebuild(&hosts, &mut patroni, first, &mark.at.to_string());
         for node in &patroni.nodes {
             assert_eq!(node.query(DIGEST).unwrap(), mark.digest);
             assert_eq!(node.query("SHOW listen_addresses").unwrap(), node.address);
             assert_eq!(node.query("SHOW max_slot_wal_keep_size").unwrap(), "1GB");
+            assert_eq!(node.query("SHOW work_mem").unwrap(), "5MB");
             let overrides =
                 "SELECT string_agg(name, ' ') FROM pg_file_settings WHERE sourcefile LIKE '%auto.conf'";
             assert_eq!(node.query(overrides).unwrap(), "");

@@ -19,7 +19,6 @@ fn append(server: &Server, file: &str, text: &str) {
 /// Starts a primary that admits no role but `postgres`.
 fn primary(base: &Path) -> Server {
     let mut server = Server::init_small(base, "db1");
-    append(&server, "postgresql.conf", "wal_keep_size = 64MB");
     let rules = "local all postgres trust\nlocal replication postgres trust\n";
     fs::write(server.data().join("pg_hba.conf"), rules).unwrap();
     server.start();
@@ -112,9 +111,17 @@ fn a_host_with_its_own_backups_is_approved_receives_new_keys_and_leaves() {
     );
     assert!(hosts.ctl("key rotate db1").ok().text().contains("db2"));
     note(&db1, "before");
+    hosts.agents["db2"].suspend();
     switch(&mut db1, &db2);
     note(&db2, "after");
+    // Until its agent creates the slot, only the setting that `protect` has made retains this WAL.
+    for _ in 0..3 {
+        db2.execute("SELECT pg_switch_wal()");
+        db2.execute("CHECKPOINT");
+    }
+    hosts.agents["db2"].resume();
     hosts.await_protected(SOURCE, "db2");
+    assert_eq!(hosts.cluster.snapshots(SOURCE).len(), 1);
     assert_eq!(hosts.query_copy(SOURCE, NOTES), "before after");
     assert_eq!(hosts.back_up(SOURCE), "db2");
     assert_eq!(
@@ -139,6 +146,7 @@ fn a_host_with_its_own_backups_is_approved_receives_new_keys_and_leaves() {
     hosts.await_protected(SOURCE, "db1");
     let _ = hosts.protect("db1", db1.data(), "--undo").ok();
     assert_eq!((db1.number(ROLES), db1.number(SLOTS)), (0, 0));
+    await_true(&db1, "SELECT current_setting('wal_keep_size') = '0'");
 }
 
 #[test]

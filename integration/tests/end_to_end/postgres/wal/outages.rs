@@ -257,6 +257,7 @@ fn a_standby_that_starts_during_an_outage_does_not_replay_past_a_fork() {
     follower.set_option("primary_conninfo=");
     follower.set_option("wal_retrieve_retry_interval=10s");
     let mut promoted = fixture.server.standby(fixture.base.path(), "promoted");
+    fixture.reconfigure(|text| text.replace("allow = [", &format!("allow = [{:?}, ", promoted.data())));
     promoted.set_option("primary_conninfo=");
     promoted.start();
     let archive_word = |server: &Server, word: &str| {

@@ -149,13 +149,10 @@ impl Cluster {
         }
         plan.note("Run this command on every node of the cluster, so that the source follows the primary.");
         if let Some(other) = &self.unrelated {
-            plan.note(format!("{other} is a separate source with the same system identifier. If it protects this very cluster, keep only one of them: run this command with --undo on the other one's host, and then without."));
+            plan.note(format!("{other} is a separate source with the same system identifier. If it protects this very cluster, keep only the one that streams: run this command with --undo on the other source's host, and then again without."));
         }
         if admin.is_true(ADMITS_REMOTE_REPLICATION).await? {
             plan.note("pg_hba.conf lets every role replicate from other hosts. Anyone who has had the vault's keys can derive the password of the agents' role, so limit those lines to your replication user.");
-        }
-        if admin.setting("wal_keep_size").await? == "0" {
-            plan.note("wal_keep_size is 0. If a failover happens while Holdfast is down, the stream can have a gap until the backup that then starts. Setting it on every node prevents that.");
         }
         Ok(())
     }
@@ -274,6 +271,19 @@ impl Candidate {
             .chain(&self.source.applicants)
             .any(|name| name == agent.as_str())
     }
+}
+
+/// Whether a record's source has moved to this cluster, as it does after `pg_upgrade` and a reset of its journal.
+pub(super) async fn has_moved_to(host: &Host, record: &Record, system_id: &str) -> Result<bool> {
+    let (Some(source), Ok(system_id)) = (&record.shared_source, system_id.parse::<i64>()) else {
+        return Ok(false);
+    };
+    let request = FindClusterRequest {
+        system_id: system_id.cast_unsigned(),
+        ..FindClusterRequest::default()
+    };
+    let found = host.registrar.find_cluster(&request).await?.sources;
+    Ok(found.iter().any(|found| found.source == source.to_string()))
 }
 
 fn has_primary(source: &ClusterSource) -> bool {

@@ -6,7 +6,7 @@ use super::{
     hba, location, logins,
     patroni::Patroni,
     role::{Role, Roles, drop_slot},
-    slot_limit,
+    slot_limit, wal_keep,
 };
 use crate::detect::PostgresServer;
 use holdfast_core::ErrorKind;
@@ -142,6 +142,7 @@ async fn clean_up(
     if let Some(limit) = &record.setting {
         slot_limit::undo(plan, admin, limit).await?;
     }
+    wal_keep::undo(plan, admin, record).await?;
     let names: Vec<_> = own.iter().map(|role| role.name.clone()).collect();
     // A rebuilt standby gets its pg_hba.conf from the primary, so the lines must remain on every node.
     let marker = is_last.then_some(record.marker.as_str());

@@ -11,10 +11,13 @@ use super::{
 use holdfast_postgres::{ConfigFiles as _, ConfigSyntax, FlatConfig, SettingsFile};
 use holdfast_restore_core::Result;
 use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
 use std::{collections::BTreeMap, os::fd::BorrowedFd, path::Path};
 
 /// The file that holds the settings during a restore.
 pub(super) const FILE: &str = ".holdfast-node";
+/// The file from which Patroni takes the configuration of a cluster whose state was removed.
+pub(super) const PATRONI_FILE: &str = "patroni.dynamic.json";
 pub(super) const LISTEN_ADDRESSES: &str = "listen_addresses";
 pub(super) const SOCKET_DIRECTORIES: &str = "unix_socket_directories";
 const ADDRESSES: [&str; 3] = [LISTEN_ADDRESSES, "port", SOCKET_DIRECTORIES];
@@ -30,6 +33,8 @@ pub(super) struct NodeSettings {
     pub main: Values,
     /// From `postgresql.auto.conf`.
     pub auto: Values,
+    /// Patroni's dynamic configuration, which is newer than the snapshot's.
+    pub patroni: Option<Map<String, Value>>,
 }
 
 impl NodeSettings {
@@ -61,6 +66,8 @@ impl NodeSettings {
         Self {
             main: main.map(values).unwrap_or_default(),
             auto: auto.map(values).unwrap_or_default(),
+            patroni: (view.read(&dir.join(PATRONI_FILE)).ok())
+                .and_then(|text| serde_json::from_slice(&text).ok()),
         }
     }
 

@@ -91,6 +91,13 @@ impl ConfigWriter<'_> {
                     "finish the recovery first, as --start does, because Patroni would ignore the target; then stop the \
                      server, and start Patroni",
                 );
+                self.prepare_for_patroni()?;
+            } else if config.auto.get("primary_conninfo").is_some() {
+                self.note(
+                    "postgresql.auto.conf clears primary_conninfo and the other settings of a standby, and new standbys \
+                     inherit that file",
+                    "create them with pg_basebackup -R, and use ALTER SYSTEM for their restore_command and delay",
+                );
             }
             self.note_production(adjustments.stops_archiving && config.auto.get("archive_mode").is_some());
         }

@@ -41,7 +41,7 @@ use holdfast_postgres::{Lsn, ServerIdentity, StandbyNames};
 use holdfast_proto::v1::PostgresSpec;
 use parking_lot::Mutex;
 use slot::{ServerView, SlotState};
-use slot_guard::{is_excessive, track_limit};
+use slot_guard::{is_excessive, patroni_finding, track_limit};
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
@@ -311,6 +311,7 @@ impl FollowerRun<'_> {
     fn report_server_state(&self, view: &ServerView) {
         let mut found = streaming_findings(view, &self.slot_name, self.follower.is_synchronous);
         track_limit(&self.context.dir, view, &mut found.warnings);
+        found.warnings.extend(patroni_finding(view, &self.slot_name));
         self.record_findings(found, view.retained_bytes);
     }
 
@@ -554,6 +555,7 @@ pub(super) async fn check(
     } = streaming_findings(&view, &slot, streaming == "sync");
     problems.extend(warnings);
     problems.extend(settings_findings(&view));
+    problems.extend(patroni_finding(&view, &slot));
     match ReplicationConnection::connect(settings, AUXILIARY_NAME).await {
         Ok(mut connection) => connection.close().await,
         Err(error) => {

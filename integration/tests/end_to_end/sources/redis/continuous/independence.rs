@@ -43,7 +43,7 @@ fn min_replicas_holds_after_a_promotion_and_after_a_change() {
     let (agent, name) = SOURCE.split_once('/').unwrap();
     let marker = format!("followers/{name}/data/uncounted");
     std::fs::remove_file(cluster.agent(agent).state_dir.join(marker)).unwrap();
-    wait_status(&cluster, "if you raised it for the agent");
+    wait_status(&cluster, "the agent counts as a replica");
     server.run("SET key third");
 }
 

@@ -136,3 +136,20 @@ fn ambiguous_groups_wrong_passwords_and_unsaved_users_are_refused() {
     let _ = group.protect(&cluster, "--undo").ok();
     assert!(group.servers.iter().all(|server| server.users() == ["default"]));
 }
+
+#[test]
+fn the_stream_leaves_a_replica_that_has_lost_its_primary() {
+    let mut cluster = Cluster::start();
+    let group = Group::start(&mut cluster, 2, "");
+    let _ = group.protect(&cluster, "--name main").ok();
+    let (primary, replica) = (&group.servers[0].client, &group.servers[1].client);
+    primary.run("SET key first");
+    replica.wait_for("connected_slaves", "1");
+    replica.run("CONFIG SET masterauth wrong; CLIENT KILL TYPE master");
+    primary.run("SET key second");
+    wait_stored(&cluster);
+    assert_eq!(
+        restore(&cluster, "").1.try_query::<String>("GET key").unwrap(),
+        "second"
+    );
+}

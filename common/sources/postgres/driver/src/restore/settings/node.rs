@@ -6,7 +6,7 @@
 use super::{ConfigWriter, invalid_settings, is_same_path};
 use crate::restore::{
     files,
-    node_settings::{LISTEN_ADDRESSES, SOCKET_DIRECTORIES, Values},
+    node_settings::{LISTEN_ADDRESSES, PATRONI_FILE, SOCKET_DIRECTORIES, Values},
     plan::{owner_view::OwnerView, prerequisites::list_entries},
     saved_config::{FILE_SETTINGS, MAIN_CONF},
 };
@@ -86,6 +86,33 @@ impl ConfigWriter<'_> {
             );
         }
         Ok(())
+    }
+
+    /// Keeps the replaced node's dynamic configuration of Patroni. It ends maintenance mode, in which Patroni would never
+    /// start the server.
+    pub(super) fn prepare_for_patroni(&mut self) -> Result<()> {
+        let text = files::read(self.dir, PATRONI_FILE.as_bytes(), PG_SETTINGS_MAX)?;
+        let restored = text.and_then(|text| serde_json::from_slice(&text).ok());
+        let Some(mut config) = self.node.patroni.clone().or_else(|| restored.clone()) else {
+            return Ok(());
+        };
+        config.remove("pause");
+        let origin = if self.node.patroni.is_some() {
+            "the replaced server"
+        } else {
+            "the backup"
+        };
+        self.note(
+            format!("Patroni will use the dynamic configuration of {origin}, without maintenance mode"),
+            "check it with patronictl show-config",
+        );
+        if restored.as_ref() == Some(&config) {
+            return Ok(());
+        }
+        self.replace(
+            PATRONI_FILE,
+            serde_json::Value::from(config).to_string().as_bytes(),
+        )
     }
 
     /// Makes the server use its own copies of the files that the settings name in the original data directory.

@@ -1,11 +1,14 @@
-//! Keeps the slot bounded if `max_slot_wal_keep_size` is removed, or is missing on the server after a failover.
+//! Watches the settings that the slot depends on: `max_slot_wal_keep_size`, which can be removed or be missing after a
+//! failover, and Patroni's `ignore_slots`.
 
 use super::{
     concerns::{alter_system, finding, is_filling_disk},
     slot::ServerView,
 };
 use crate::source::Finding;
+use holdfast_engine::detect::small_text;
 use holdfast_net::durable;
+use serde_json::Value;
 use std::path::Path;
 
 /// The file in the follower's directory that holds the server's last limit, in bytes.
@@ -32,6 +35,38 @@ pub(super) fn track_limit(dir: &Path, view: &ServerView, warnings: &mut Vec<Find
         )),
         _ => {}
     }
+}
+
+/// A finding if Patroni manages the server, and drops the slot whenever it is not in use.
+pub(super) fn patroni_finding(view: &ServerView, slot: &str) -> Option<Finding> {
+    let dir = view.data_directory.as_ref()?;
+    let config: Value = serde_json::from_str(&small_text(dir.join("patroni.dynamic.json"))).ok()?;
+    let matches = |entry: &Value| {
+        let wanted = [
+            ("name", slot),
+            ("type", "physical"),
+            ("database", ""),
+            ("plugin", ""),
+        ];
+        wanted
+            .iter()
+            .all(|(key, value)| entry[key].is_null() || entry[key] == *value)
+    };
+    let is_kept = config["ignore_slots"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .any(matches)
+        || config["slots"].get(slot).is_some()
+        || config["postgresql"]["use_slots"] == false;
+    // A copy of the data directory has Patroni's file, but is not started with its arguments.
+    (!is_kept && small_text(dir.join("postmaster.opts")).contains("--cluster_name=")).then(|| {
+        finding(
+            "ignore_slots",
+            "Patroni drops the agent's slot during any interruption, which can leave a gap in the stream",
+            format!("add {{name: {slot}}} to that list with `patronictl edit-config`"),
+        )
+    })
 }
 
 /// Whether the slot endangers the server. If the agent cannot see the free space, the server's last limit applies.
