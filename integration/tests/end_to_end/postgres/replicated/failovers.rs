@@ -142,7 +142,7 @@ fn replace_host(patroni: &mut Patroni, hosts: &mut Hosts, index: usize) {
 }
 
 #[test]
-#[ignore = "takes half an hour"]
+#[ignore = "takes 20 minutes"]
 fn every_failover_completes_and_every_recoverable_time_is_exact() {
     let mut rng = Rng::new(seed::of_run("patroni"));
     let mut patroni = Patroni::start(3);

@@ -488,7 +488,8 @@ impl ServerWatch {
         }
         if sample.info.text("master_replid") != self.replication_id {
             Some("the server's replication ID has changed")
-        } else if upstream::requires_replicas(&sample.info) {
+        } else if !self.has_link && upstream::requires_replicas(&sample.info) {
+            // A link has its own guard.
             Some("the server has set min-replicas-to-write")
         } else if !is_behind {
             // Detach, or the server would wait for this link's acknowledgement until `shutdown-timeout`.
@@ -550,7 +551,9 @@ fn attach_blocking(
             )
         }
     };
-    upstream.check_fallback()?;
+    if payload == Payload::Commands {
+        upstream.check_fallback()?;
+    }
     let (monitor, info) = (Monitor::new(&upstream), upstream.info);
     // Do not attach to a primary at offset 0. `FAILOVER` promotes a replica whose acknowledged offset equals the
     // primary's. The agent always acknowledges 0, so it could be chosen.
