@@ -154,6 +154,7 @@ mod tests {
                     ..Queue::default()
                 })
                 .into(),
+            shared_epochs: Default::default(),
         };
         let files = |agent: &str, source: &str| {
             queue_of(Some(&report), &agent.parse().unwrap(), &source.parse().unwrap())
