@@ -259,7 +259,6 @@ mod tests {
                 stream: StreamId(1),
                 start: 0,
                 end: FORK,
-                first_time: 0,
                 last_time: 0,
             }),
             ..Evidence::default()
