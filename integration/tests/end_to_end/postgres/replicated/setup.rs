@@ -258,7 +258,15 @@ fn a_standby_takes_the_backups_only_while_it_is_current() {
     db2.execute("SELECT pg_wal_replay_pause()");
     await_true(&db2, "SELECT pg_get_wal_replay_pause_state() = 'paused'");
     note(&db1, "later");
-    hosts.await_node("db2", "current", false);
+    // No standby is current while the primary's stream restarts, so wait until the lag itself is the reason.
+    wait::until("the standby to fall behind", || {
+        hosts.await_node("db2", "current", false);
+        let output = hosts.ctl(&format!("backup run {SOURCE} --agent db2 --wait"));
+        output
+            .stderr
+            .contains("has not replayed the primary's recent WAL")
+            .then_some(())
+    });
     assert_eq!(hosts.back_up(SOURCE), "db1");
     let _ = hosts
         .ctl(&format!("backup run {SOURCE} --agent db2"))
