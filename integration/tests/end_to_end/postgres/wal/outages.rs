@@ -201,6 +201,12 @@ fn the_commands_of_a_rewind_work_in_any_directory_and_do_not_wait() {
         let _ = run(&fixture, &["wal", "push"]).expect_code(1);
         let _ = run(&fixture, &["wal", "fetch", &name]).expect_code(126);
         outage.end(&mut fixture.cluster);
+        // The stalled fetch continues in the background, and its file would be delivered during the next outage.
+        fs::remove_file(&path).unwrap();
+        wait::until("the fetch to succeed", || {
+            (run(&fixture, &["wal", "fetch", &name]).code == 0).then_some(())
+        });
+        assert!(fs::read(&path).unwrap() == original);
     }
 }
 
