@@ -376,6 +376,10 @@ fn a_promoted_member_takes_over_at_its_fork_and_both_branches_are_kept() {
     fixture.wait_streamed();
     standby.execute("SELECT pg_promote()");
     insert_word(&standby, "b");
+    // The old primary is still running, so an administrator must confirm the new one.
+    wait::until("the promoted server to be reported as a copy", || {
+        (fixture.cluster.ctl(["agent", "set-primary", SOURCE, "db2"]).code == 0).then_some(())
+    });
     standby.wait_streamed();
     wait_for_no_slot(&fixture.server);
     assert_nothing_confirmed(&fixture.server);
