@@ -151,6 +151,11 @@ impl FollowerContext {
         self.shared.saved.update(|saved| saved.add_gap(gap));
     }
 
+    /// Saves a period whose changes are stored, but not with the times of their execution. Blocks during the write.
+    pub fn report_uncertain(&self, period: Gap) {
+        self.shared.saved.update(|saved| saved.add_uncertain(period));
+    }
+
     /// Asks the controllers for a backup that starts after now. Blocks while the request is saved.
     pub fn request_backup(&self) {
         let now = self.now();
@@ -294,17 +299,15 @@ impl SharedFollower {
     pub fn report(&self) -> v1::FollowerReport {
         let writer = self.writer.lock().as_ref().map(StreamWriter::status);
         let (saved, now) = (self.saved.get(), self.journal.state.clock.now());
-        let gaps = saved
-            .gaps
-            .into_iter()
-            .map(|Gap { from, to, reason }| v1::FollowerGap {
-                since: from,
-                until: to,
-                reason,
-            });
+        let to_wire = |Gap { from, to, reason }| v1::FollowerGap {
+            since: from,
+            until: to,
+            reason,
+        };
         v1::FollowerReport {
             source: self.journal.source.to_string(),
-            gaps: gaps.collect(),
+            gaps: saved.gaps.into_iter().map(to_wire).collect(),
+            uncertain: saved.uncertain.into_iter().map(to_wire).collect(),
             node: self.node.lock().clone(),
             needs_backup_since: saved.needs_backup_since,
             ..self.status.lock().report(writer, now)

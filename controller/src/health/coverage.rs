@@ -136,6 +136,25 @@ impl Coverage {
             is_unconfirmed: false,
         }
     }
+
+    /// Cuts periods with uncertain times out of the recoverable ones, and returns the parts that were cut.
+    pub fn remove_uncertain(&mut self, reported: &[Gap]) -> Vec<Gap> {
+        let mut removed = Vec::new();
+        for uncertain in reported.iter().filter(|period| period.from < period.to) {
+            let overlaps = self.periods.iter().map(|period| Gap {
+                from: period.from.max(uncertain.from),
+                to: period.to.min(uncertain.to),
+                reason: uncertain.reason.clone(),
+            });
+            removed.extend(overlaps.filter(|overlap| overlap.from < overlap.to));
+            self.periods = self
+                .periods
+                .iter()
+                .flat_map(|period| period.without(uncertain))
+                .collect();
+        }
+        removed
+    }
 }
 
 impl Period {

@@ -183,7 +183,7 @@ impl Health {
         if !source.is_followed() && !source.has_stream_journal() {
             return Ok(None);
         }
-        let streams = self.stream_state(&self.catalog.view(), source)?;
+        let mut streams = self.stream_state(&self.catalog.view(), source)?;
         let until = if source.postgres.is_some() {
             until
         } else {
@@ -192,19 +192,22 @@ impl Health {
         let stream = source
             .is_followed()
             .then(|| summary(source, &streams, until, self.catalog.now()));
+        let uncertain = reported_periods(&streams.followers.agents, |report| &report.uncertain);
+        let uncertain = streams.coverage.remove_uncertain(&uncertain);
         let Coverage { periods, gaps, .. } = streams.coverage;
         let periods = periods.into_iter().map(|period| v1::CoveredPeriod {
             since: period.from,
             until: period.to,
         });
-        let gaps = gaps.into_iter().map(|Gap { from, to, reason }| v1::CoverageGap {
+        let to_wire = |Gap { from, to, reason }| v1::CoverageGap {
             since: from,
             until: to,
             reason,
-        });
+        };
         Ok(Some(v1::JournalCoverage {
             periods: periods.collect(),
-            gaps: gaps.collect(),
+            gaps: gaps.into_iter().map(to_wire).collect(),
+            uncertain: uncertain.into_iter().map(to_wire).collect(),
             stream,
             tail_bytes: streams.tail_bytes,
         }))
@@ -315,15 +318,7 @@ impl Health {
             // Returning true ends the search. For PostgreSQL, the newest snapshot is enough.
             source.postgres.is_some()
         })?;
-        let reports = agents.iter().filter_map(|(_, report)| report.as_ref());
-        let reported: Vec<Gap> = reports
-            .flat_map(|report| &report.gaps)
-            .map(|gap| Gap {
-                from: gap.since,
-                to: gap.until,
-                reason: gap.reason.clone(),
-            })
-            .collect();
+        let reported = reported_periods(&agents, |report| &report.gaps);
         let is_delayed = holdfast_specs::snapshots(source.kind()).has_delayed_stream;
         let coverage = if is_delayed {
             Coverage::of_delayed(&spans, &bases, &reported)
@@ -355,6 +350,20 @@ impl Health {
         let mut reports = self.fleet.queues(agent)?.followers.into_iter();
         reports.find(|report| report.source == name && report.state != "removing")
     }
+}
+
+/// Collects one list of periods from the reports of all agents.
+fn reported_periods(
+    agents: &[(Name, Option<v1::FollowerReport>)],
+    list: fn(&v1::FollowerReport) -> &[v1::FollowerGap],
+) -> Vec<Gap> {
+    let reports = agents.iter().filter_map(|(_, report)| report.as_ref());
+    let periods = reports.flat_map(list).map(|gap| Gap {
+        from: gap.since,
+        to: gap.until,
+        reason: gap.reason.clone(),
+    });
+    periods.collect()
 }
 
 /// The problems and warnings of each follower. If the stream has stopped, the problem that caused it is omitted,

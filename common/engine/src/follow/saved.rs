@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 const FILE: &str = "report.json";
 /// Maximum size of the file that is read.
 const FILE_MAX: usize = 1 << 20;
-/// How many of the most recent gaps are kept.
+/// How many of the most recent gaps, and of the uncertain periods, are kept.
 const GAPS_MAX: usize = 32;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,6 +20,8 @@ pub(crate) struct SavedReport {
     /// The journal generation to which the other fields apply.
     pub generation: u64,
     pub gaps: Vec<Gap>,
+    /// The periods whose changes arrived too late to be dated.
+    pub uncertain: Vec<Gap>,
     /// When the follower task requested a backup; 0 if it has not.
     pub needs_backup_since: UnixMillis,
     /// The system ID of the last writer. It is needed to seal the stream tail while the server is down.
@@ -34,6 +36,12 @@ impl SavedReport {
             .retain(|known| known.from != gap.from || known.reason != reason);
         self.gaps.push(Gap { reason, ..gap });
         self.gaps.drain(..self.gaps.len().saturating_sub(GAPS_MAX));
+    }
+
+    pub(super) fn add_uncertain(&mut self, period: Gap) {
+        self.uncertain.push(period);
+        self.uncertain
+            .drain(..self.uncertain.len().saturating_sub(GAPS_MAX));
     }
 }
 

@@ -50,11 +50,11 @@ impl StreamRow {
 /// A period in which a stream is complete, or a gap in it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct PeriodRow {
-    /// `recoverable` or `gap`.
+    /// `recoverable`, `gap` or `uncertain`.
     state: &'static str,
     from: Option<String>,
     to: Option<String>,
-    /// Why there is a gap.
+    /// Why the period is not recoverable.
     reason: Option<String>,
     #[serde(skip)]
     millis: (u64, u64),
@@ -74,11 +74,13 @@ impl PeriodRow {
             .periods
             .iter()
             .map(|period| row("recoverable", period.since, period.until, None));
-        let gaps = coverage
-            .gaps
-            .iter()
-            .map(|gap| row("gap", gap.since, gap.until, Some(gap.reason.clone())));
-        let mut rows: Vec<Self> = periods.chain(gaps).collect();
+        let mut rows: Vec<Self> = periods.collect();
+        for (state, gaps) in [("gap", &coverage.gaps), ("uncertain", &coverage.uncertain)] {
+            rows.extend(
+                gaps.iter()
+                    .map(|gap| row(state, gap.since, gap.until, Some(gap.reason.clone()))),
+            );
+        }
         rows.sort_by_key(|row| row.millis);
         rows
     }

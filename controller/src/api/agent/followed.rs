@@ -61,7 +61,9 @@ async fn send(
 pub(super) fn truncate_report(report: &mut FollowerReport) {
     report.warnings.truncate(TEXTS_MAX);
     report.problems.truncate(TEXTS_MAX);
-    report.gaps.drain(..report.gaps.len().saturating_sub(GAPS_MAX));
+    for periods in [&mut report.gaps, &mut report.uncertain] {
+        periods.drain(..periods.len().saturating_sub(GAPS_MAX));
+    }
     let node_texts = report.node.iter_mut().flat_map(|node| {
         node.standbys.truncate(STANDBYS_MAX);
         [&mut node.role, &mut node.name, &mut node.problem]
@@ -73,7 +75,8 @@ pub(super) fn truncate_report(report: &mut FollowerReport) {
         .chain(node_texts)
         .chain(&mut report.warnings)
         .chain(&mut report.problems)
-        .chain(report.gaps.iter_mut().map(|gap| &mut gap.reason));
+        .chain(report.gaps.iter_mut().map(|gap| &mut gap.reason))
+        .chain(report.uncertain.iter_mut().map(|period| &mut period.reason));
     for text in texts {
         *text = text.chars().take(PROBLEM_TEXT_MAX).collect();
     }

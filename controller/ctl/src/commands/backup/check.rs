@@ -9,6 +9,7 @@ use crate::{
     rows::{CheckFinding, SourceMemberRow},
 };
 use holdfast_core::{ErrorKind, Name, SourceRef, message};
+use holdfast_policy::format_duration;
 use holdfast_proto::{node_role, v1};
 use serde::Serialize;
 
@@ -82,6 +83,24 @@ async fn check_member(
     Ok(findings)
 }
 
+/// Reports a stream that the controller does not consider current.
+fn stall(stream: &v1::SourceStream) -> Option<CheckFinding> {
+    let problem = match stream.state.as_str() {
+        "lagging" => "is behind",
+        "failed" => "has stopped",
+        _ => return None,
+    };
+    Some(CheckFinding {
+        what: "stream".into(),
+        why: format!(
+            "the stream {problem}, and its last stored record is {} old",
+            format_duration(stream.lag_ms)
+        ),
+        fix: "`holdfastctl status` shows the cause; if you have just fixed it, wait for the agent to retry"
+            .into(),
+    })
+}
+
 pub(crate) async fn run(
     cluster: &Cluster,
     source: &SourceRef,
@@ -108,10 +127,12 @@ pub(crate) async fn run(
     for note in notes {
         message!("note: {}", holdfast_core::escape(&note.why));
     }
-    let recoverable = get::journal_summary(cluster, source)
-        .await?
-        .recoverable
-        .map(Recoverable::from);
+    let journal = get::journal_summary(cluster, source).await?;
+    let recoverable = journal.recoverable.map(Recoverable::from);
+    // A finding of the agent usually names the cause of a stalled stream.
+    if findings.is_empty() && recoverable.is_none() {
+        findings.extend(journal.coverage.and_then(|coverage| stall(&coverage.stream?)));
+    }
     // Also report problems with the period to which the journal can restore the source.
     if let Some(window) = &recoverable {
         match &window.remedy {
@@ -151,5 +172,23 @@ pub(crate) async fn run(
             ErrorKind::Findings,
             format!("{source}: {} to fix", count_of(count, "problem")),
         )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stream_that_stores_nothing_is_a_finding() {
+        let check = |state: &str| {
+            stall(&v1::SourceStream {
+                state: state.into(),
+                ..v1::SourceStream::default()
+            })
+        };
+        assert!(check("streaming").is_none() && check("starting").is_none());
+        assert!(check("lagging").unwrap().why.contains("is behind"));
+        assert!(check("failed").unwrap().why.contains("has stopped"));
     }
 }

@@ -43,6 +43,16 @@ fn parse_time(time: &str) -> u64 {
     date([time, "+%s%3N"]).parse().unwrap()
 }
 
+/// The states of the periods in `describe journal` that contain this time.
+fn listed_states(cluster: &Cluster, time: u64) -> Vec<String> {
+    let journal = cluster.ctl(["describe", "journal", SOURCE, "-o", "json"]).json();
+    let bound = |period: &serde_json::Value, key: &str| parse_time(period[key].as_str().unwrap());
+    (journal["periods"].as_array().unwrap().iter())
+        .filter(|period| (bound(period, "from")..bound(period, "to")).contains(&time))
+        .map(|period| period["state"].as_str().unwrap().to_owned())
+        .collect()
+}
+
 /// Declares a continuous source, and waits for the base snapshot that its agent requests.
 fn start_following(cluster: &mut Cluster, server: &Server) {
     cluster.add_redis_agent(&format!("[redis.main]\nurl = '{}'", server.url));
@@ -314,6 +324,9 @@ fn an_outage_of_the_agent_is_bridged_by_the_backlog_or_refused_as_a_gap() {
         .map(|at| restored_value(&cluster, &format!("--at {}", format_time(at))))
         .collect();
     assert_eq!(values, ["first", "later"]);
+    wait::until("the journal to list the uncertain period", || {
+        (listed_states(&cluster, parse_time(&during_outage)) == ["uncertain"]).then_some(())
+    });
     assert_eq!(
         restored_value(&cluster, &format!("--at {during_outage} --accept-loss")),
         "first"

@@ -100,6 +100,10 @@ async fn follow(context: &FollowerContext, instance: &InstanceConfig, read_from:
         replayable_commands: CommandNames::default(),
         has_unreplayable_command: false,
         offset: resume.as_ref().map_or(0, |resume| resume.position.offset),
+        // The time of the previous run's last heartbeat is not stored.
+        confirmed_at: (resume.as_ref())
+            .map_or(0, |resume| resume.time.saturating_sub(HEARTBEAT_DISTANCE_MAX)),
+        has_unconfirmed_writes: false,
         last_record_time: resume.map_or(0, |resume| resume.time),
         uncertain_until: 0,
     };
@@ -128,6 +132,9 @@ struct FollowerRun<'r> {
     /// The offset at which the stream currently ends.
     offset: u64,
     last_record_time: UnixMillis,
+    /// The time of the last heartbeat, and whether writes have arrived since.
+    confirmed_at: UnixMillis,
+    has_unconfirmed_writes: bool,
     /// No heartbeat is written up to this time, so that restores treat the period before it as uncertain.
     uncertain_until: UnixMillis,
 }
@@ -261,6 +268,7 @@ impl FollowerRun<'_> {
                 let mut history = History::begin(previous.as_ref(), now, id, offset);
                 history.server = Some(version);
                 self.splitter = Splitter::default();
+                self.confirmed_at = now;
                 self.has_unreplayable_command = false;
                 let start = StreamPosition {
                     stream: history.stream,
@@ -410,6 +418,7 @@ impl FollowerRun<'_> {
             };
             self.replayable_commands.merge(names);
         }
+        self.has_unconfirmed_writes |= splitter.complete().writes != self.splitter.complete().writes;
         self.splitter = splitter;
         Ok(())
     }
@@ -424,11 +433,24 @@ impl FollowerRun<'_> {
                 // before it.
                 self.last_record_time = sample.time.max(self.last_record_time + 1);
                 self.writer.heartbeat_at(self.last_record_time);
+                self.report_late_writes();
                 watch.last_heartbeat = Instant::now();
                 if self.bases.take_backup_request() {
                     self.context.request_backup();
                 }
             }
+        }
+    }
+
+    /// Reports the period before the new heartbeat, if restores treat its times as uncertain.
+    fn report_late_writes(&mut self) {
+        let to = self.last_record_time;
+        let from = std::mem::replace(&mut self.confirmed_at, to);
+        if std::mem::take(&mut self.has_unconfirmed_writes)
+            && to.saturating_sub(from) > HEARTBEAT_DISTANCE_MAX
+        {
+            let reason = "its writes arrived late; later times include them".into();
+            self.context.report_uncertain(Gap { from, to, reason });
         }
     }
 
