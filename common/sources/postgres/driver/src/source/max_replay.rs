@@ -35,7 +35,7 @@ pub async fn default_for_replication(section: &ClusterConfig) -> Result<u32> {
 #[must_use]
 pub fn note(mib: u32) -> String {
     format!(
-        "From cluster level 9, a new source also gets an increment after every {mib} MiB of WAL (`max_replay`), which \
-         keeps recoveries short."
+        "An extra increment is taken after every {mib} MiB of WAL (`max_replay`), which keeps recoveries short. \
+         Controllers before version 0.3.0 omit this setting."
     )
 }

@@ -97,7 +97,7 @@ pub(super) fn failover_note(
     })?;
     (target > ended_at).then(|| Note {
         text: format!(
-            "the target time lies in a failover, so this recovery ends with the last stored commit of timeline {}",
+            "the target time is within a failover, so this recovery ends with the last stored commit of timeline {}",
             plan.timeline
         ),
         next: format!("for the state with which the cluster continued, use --timeline {successor}"),
