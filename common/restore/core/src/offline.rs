@@ -21,7 +21,7 @@ pub use refused::Refused;
 
 use crate::{
     Journal, JournalRoots, RestoreError, Result, Snapshot, StoreSource, StreamTail,
-    bounds::SMALL_READS_IN_FLIGHT,
+    bounds::SMALL_READS_IN_FLIGHT, read::source::Candidate,
 };
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -105,6 +105,8 @@ pub struct OfflineRepository {
     /// The stream tail that was read most recently.
     tail: Option<(TailId, Arc<StreamTail>)>,
     refused: Vec<Refused>,
+    /// The listing of the packs that a takeover shares between its vaults.
+    packs: tokio::sync::OnceCell<Vec<Candidate>>,
 }
 
 impl OfflineRepository {
@@ -163,6 +165,7 @@ impl OfflineRepository {
             pages: BTreeMap::new(),
             tail: None,
             refused: Vec::new(),
+            packs: tokio::sync::OnceCell::new(),
         };
         repository.inventory = repository.newest_inventory(kit).await?;
         repository.export = repository.detect_export().await?;
