@@ -3,6 +3,7 @@
 use crate::{
     duration,
     error::{PolicyError, invalid_setting},
+    scrub::ScrubSchedule,
     window::Window,
 };
 use holdfast_core::{Name, Size, UnixMillis, parse_rate};
@@ -70,6 +71,12 @@ pub struct StoreDocument {
     /// Whether all data is read back every month. By default, this is not done for a bucket.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     scrub: Option<bool>,
+    /// The period in which `scrub_share` of the data is read back, such as 90d. Implies `scrub`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    scrub_period: Option<String>,
+    /// The share of the data that is read back in each period, such as 10%. Implies `scrub`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    scrub_share: Option<String>,
 }
 
 impl StoreDocument {
@@ -79,6 +86,14 @@ impl StoreDocument {
     /// The first invalid setting, with a message for the document's author.
     pub fn check(&self) -> Result<(), PolicyError> {
         self.check_location()?;
+        ScrubSchedule::parse(self.scrub_period.as_deref(), self.scrub_share.as_deref())?;
+        if self.scrub == Some(false) && self.has_scrub_schedule() {
+            return Err(invalid_setting(
+                "scrub",
+                "false",
+                "contradicts `scrub_period` and `scrub_share`",
+            ));
+        }
         for (name, text, is_valid, why) in [
             (
                 "max_lag",
@@ -204,10 +219,28 @@ impl StoreDocument {
         }
     }
 
-    /// Whether all of the store's data is read back every month.
+    /// Whether the store's data is read back periodically.
     #[must_use]
     pub fn is_scrubbed(&self) -> bool {
-        self.scrub.unwrap_or(self.is_on_disk())
+        self.scrub_schedule().cycle_days().is_some()
+    }
+
+    /// Whether `scrub_period` or `scrub_share` is set.
+    #[must_use]
+    pub fn has_scrub_schedule(&self) -> bool {
+        self.scrub_period.is_some() || self.scrub_share.is_some()
+    }
+
+    /// When the store's data is read back.
+    #[must_use]
+    pub fn scrub_schedule(&self) -> ScrubSchedule {
+        if !self
+            .scrub
+            .unwrap_or(self.is_on_disk() || self.has_scrub_schedule())
+        {
+            return ScrubSchedule::OFF;
+        }
+        ScrubSchedule::parse(self.scrub_period.as_deref(), self.scrub_share.as_deref()).unwrap_or_default()
     }
 
     /// How long objects in the store are locked, in milliseconds.
