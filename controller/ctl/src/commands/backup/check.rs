@@ -86,6 +86,8 @@ async fn check_member(
 /// Reports a stream that the controller does not consider current.
 fn stall(stream: &v1::SourceStream) -> Option<CheckFinding> {
     let problem = match stream.state.as_str() {
+        // The agent's check opens a replication connection itself, so its result is more recent.
+        _ if stream.kind == "postgres" => return None,
         "lagging" => "is behind",
         "failed" => "has stopped",
         _ => return None,
