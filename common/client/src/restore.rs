@@ -5,6 +5,7 @@
 
 mod agent;
 mod archive;
+mod expired;
 mod local;
 mod recovery;
 mod request;

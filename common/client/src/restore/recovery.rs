@@ -4,7 +4,7 @@
 //! is read from the source's journal and from its stream tail, the newest WAL that only the controllers hold. WAL in an
 //! agent's *spool* is not uploaded yet, and so cannot be replayed.
 
-use super::RecoveryOptions;
+use super::{RecoveryOptions, expired::ExpiredWal};
 use crate::{
     Notices,
     address::{Address, At},
@@ -82,6 +82,7 @@ pub async fn choose_to(
         (None, None, Arc::default())
     };
     let pending_spools = listing.as_ref().and_then(crate::journal::Journal::open_tail);
+    let expired = listing.as_ref().and_then(ExpiredWal::of);
     let file_rows = listing.map(|listing| listing.files).unwrap_or_default();
     let has_wal = !file_rows.is_empty() || !stream_tail.frames.is_empty();
 
@@ -140,6 +141,9 @@ pub async fn choose_to(
     )
     .await?;
     let recover_to = RecoverTo { recovery, journal };
+    if let Some(expired) = expired {
+        expired.check(&address.source, &snapshot, &recover_to).await?;
+    }
 
     // A target time after the last archived transaction replays all available WAL, so it is checked like `Latest`.
     // Errors in finding the recovery path are ignored here, because the restore itself reports them.

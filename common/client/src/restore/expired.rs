@@ -1,0 +1,77 @@
+//! Explains that a PostgreSQL recovery needs WAL which retention has deleted.
+
+use crate::{
+    error::{Result, lift, not_found},
+    format::short_time,
+    journal::Journal,
+};
+use holdfast_core::{SourceRef, UnixMillis};
+use holdfast_restore::{
+    RestoreError, Snapshot,
+    postgres::{Backup, PostgresError, RecoverTo, RecoveryTarget, find_recovery_path},
+};
+
+/// The length of a segment's name.
+const SEGMENT_NAME_LEN: usize = 24;
+
+/// The WAL that retention has deleted from a journal.
+pub(super) struct ExpiredWal {
+    /// The first and last segment of each range.
+    ranges: Vec<(String, String)>,
+    /// When the first segment after the last range was archived.
+    retained_since: Option<UnixMillis>,
+}
+
+impl ExpiredWal {
+    /// Returns `None` if nothing has expired.
+    pub fn of(journal: &Journal) -> Option<Self> {
+        let last = journal.deleted.iter().map(|(_, last)| last).max()?;
+        let later = journal
+            .files
+            .iter()
+            .filter(|file| file.name.len() == SEGMENT_NAME_LEN && file.name > *last);
+        Some(Self {
+            ranges: journal.deleted.clone(),
+            retained_since: later.map(|file| file.kept_millis).min(),
+        })
+    }
+
+    /// Fails if the recovery stops at an expired segment. The restore itself reports any other obstacle.
+    pub async fn check(&self, source: &SourceRef, base: &Snapshot, to: &RecoverTo) -> Result<()> {
+        let clear = &base.root().clear;
+        if to.recovery.target == RecoveryTarget::Immediate
+            || self.retained_since.is_some_and(|since| since < clear.started_at)
+        {
+            return Ok(());
+        }
+        let Some(backup) = Backup::find(base).await.map_err(lift)? else {
+            return Ok(());
+        };
+        let Err(RestoreError::Postgres(PostgresError::WalMissing { missing, .. })) =
+            find_recovery_path(to, &backup).await
+        else {
+            return Ok(());
+        };
+        // The description starts with the first missing segment.
+        let segment = missing.get(..SEGMENT_NAME_LEN).unwrap_or_default();
+        if !self
+            .ranges
+            .iter()
+            .any(|(first, last)| (first.as_str()..=last.as_str()).contains(&segment))
+        {
+            return Ok(());
+        }
+        let period = self
+            .retained_since
+            .map(|since| format!("; WAL is retained since {}", short_time(since)));
+        let text = format!(
+            "the WAL needed to reach the target has expired under the policy of {source}{}",
+            period.unwrap_or_default()
+        );
+        Err(not_found(text).with_hint(format!(
+            "choose a later target, or restore {source}@{}, which has the state of {}, without a target",
+            clear.snapshot,
+            short_time(clear.finished_at)
+        )))
+    }
+}
