@@ -7,7 +7,7 @@ use crate::{
 use holdfast_core::{HasKind as _, Name, Size};
 use holdfast_net::{pki::HostNames, settings, telemetry::TelemetryConfig};
 use holdfast_notify::ChannelConfig;
-use holdfast_policy::{Schedule, ScheduleError};
+use holdfast_policy::{Schedule, ScheduleError, ScrubSchedule};
 use serde::Deserialize;
 use std::{
     collections::BTreeMap,
@@ -44,6 +44,12 @@ pub struct Config {
     /// When the channels receive a report: a schedule as in policies, or `never`.
     #[serde(default = "default_report")]
     pub report: String,
+    /// The period in which `scrub_share` of the primary store is reread, such as "90d".
+    #[serde(default)]
+    pub scrub_period: Option<String>,
+    /// The share of the primary store that is reread in each period, such as "10%".
+    #[serde(default)]
+    pub scrub_share: Option<String>,
 }
 
 /// The ID, addresses and role of this controller.
@@ -135,6 +141,8 @@ impl Config {
                 .check()
                 .map_err(|error| format!("notify.{name}: {error}"))?;
         }
+        ScrubSchedule::parse(self.scrub_period.as_deref(), self.scrub_share.as_deref())
+            .map_err(|error| error.to_string())?;
         self.report_schedule()
             .map_err(|error| format!("report: {error}"))?;
         if let Some(name) = self
@@ -185,6 +193,11 @@ impl Config {
         Schedule::parse(&self.report, &local_zone(), 0).map(Some)
     }
 
+    /// When the primary store is reread. [`Self::load`] has validated the settings.
+    pub(crate) fn scrub_schedule(&self) -> ScrubSchedule {
+        ScrubSchedule::parse(self.scrub_period.as_deref(), self.scrub_share.as_deref()).unwrap_or_default()
+    }
+
     /// The path of the file that a running controller keeps locked.
     #[must_use]
     pub fn lock_path(&self) -> PathBuf {
@@ -202,6 +215,8 @@ impl Config {
             telemetry,
             notify,
             report,
+            scrub_period,
+            scrub_share,
         } = self;
         let differ = [
             ("data_dir", *data_dir != other.data_dir),
@@ -211,6 +226,8 @@ impl Config {
             ("[telemetry]", *telemetry != other.telemetry),
             ("[notify]", *notify != other.notify),
             ("report", *report != other.report),
+            ("scrub_period", *scrub_period != other.scrub_period),
+            ("scrub_share", *scrub_share != other.scrub_share),
         ];
         let differ = differ.into_iter().filter(|(_, differs)| *differs);
         differ.map(|(name, _)| name).collect()

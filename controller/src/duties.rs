@@ -4,6 +4,7 @@
 mod alerts;
 mod automatic_tests;
 mod base_backups;
+mod cleanup;
 mod collect;
 mod extra_backups;
 mod group_retention;
@@ -21,6 +22,7 @@ pub use crate::compat::in_duties::*;
 pub use alerts::{AlertDuty, Channels};
 pub use automatic_tests::AutomaticTests;
 pub use base_backups::BaseBackups;
+pub(crate) use cleanup::Cleanup;
 pub use collect::Collect;
 pub use extra_backups::ExtraBackups;
 pub use group_retention::GroupExpiry;

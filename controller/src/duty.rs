@@ -4,7 +4,10 @@
 pub use crate::compat::in_duty::*;
 
 use crate::{
-    catalog::{Actor, CatalogView, Command, Reply},
+    catalog::{
+        Actor, CatalogView, Command, Reply, level,
+        maintenance::{MaintenanceChange, MaintenanceRecord},
+    },
     error::{Error, Result},
     raft::Catalog,
 };
@@ -23,6 +26,13 @@ const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_secs(5), Duration::f
 /// After a step, a duty pauses at least this many times the step's duration, because backups have priority on disks and
 /// CPUs.
 const IDLE_FACTOR: u32 = 10;
+const DAY_MS: u64 = 24 * 3600 * 1000;
+/// The time in which every duty must finish a step.
+const STEP_TIME_MAX: Duration = Duration::from_millis(DAY_MS);
+/// The time in which a round of work must be completed after it has become due.
+const ROUND_TIME_MAX_MS: u64 = 3 * DAY_MS;
+/// How long a task may catch up, for example after a week without power, before it counts as overdue.
+pub(crate) const CATCH_UP_TIME: Duration = Duration::from_secs(300);
 
 /// A background task that the leader runs repeatedly.
 #[async_trait::async_trait]
@@ -36,6 +46,43 @@ pub trait Duty: Send + 'static {
     fn failure(&self) -> Option<String> {
         None
     }
+    /// When the duty must have completed its next work. It is asked before the first step, and after each step.
+    fn deadline(&self, _view: &CatalogView) -> Result<Deadline> {
+        Ok(Deadline::NextStep)
+    }
+    /// Whether the duty is catching up. It then pauses only for as long as its last step took.
+    fn is_behind(&self, _now: UnixMillis) -> bool {
+        false
+    }
+}
+
+/// When a duty becomes overdue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Deadline {
+    /// If it finishes no step for a day.
+    NextStep,
+    /// At this catalog time.
+    At(UnixMillis),
+}
+
+impl Deadline {
+    /// The deadline of a duty that records its rounds with [`LeaderTerm::schedule_round`]. `due_at` applies while the
+    /// cluster level does not permit that record.
+    pub(crate) fn of_round(view: &CatalogView, duty: &str, due_at: Option<UnixMillis>) -> Result<Self> {
+        let due_at = MaintenanceRecord::read(view)?.due.get(duty).copied().or(due_at);
+        Ok(due_at.map_or(Self::NextStep, |at| {
+            Self::At(at.saturating_add(ROUND_TIME_MAX_MS))
+        }))
+    }
+}
+
+/// The deadline of a duty or another periodic task, for reports.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct TaskDeadline {
+    pub task: String,
+    pub at: UnixMillis,
+    pub is_overdue: bool,
 }
 
 /// The result of a step.
@@ -88,6 +135,26 @@ impl LeaderTerm {
         self.catalog.propose(Actor::System, None, command).await
     }
 
+    /// Records when a duty's next round is due, so that restarts cannot postpone it.
+    pub(crate) async fn schedule_round(&self, duty: &str, at: UnixMillis) -> Result<()> {
+        if level::in_force(&self.view())? >= level::MAINTENANCE {
+            self.propose(Command::Maintenance(MaintenanceChange::Schedule {
+                task: duty.into(),
+                at,
+            }))
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Returns when a duty's next round is due, but no later than `latest`. That time is recorded if none was.
+    pub(crate) async fn next_round(&self, duty: &str, latest: UnixMillis) -> Result<UnixMillis> {
+        match MaintenanceRecord::read(&self.view())?.due.get(duty) {
+            Some(recorded) => Ok(latest.min(*recorded)),
+            None => self.schedule_round(duty, latest).await.map(|()| latest),
+        }
+    }
+
     /// The locally applied catalog, which is complete on the leader.
     #[must_use]
     pub fn view(&self) -> CatalogView {
@@ -122,17 +189,62 @@ pub struct DutyState {
 
 /// The status of every duty, by name.
 #[derive(Debug, Default, Clone)]
-pub struct Board(Arc<Mutex<BTreeMap<&'static str, DutyState>>>);
+pub struct Board(Arc<Mutex<BoardState>>);
+
+#[derive(Debug, Default)]
+struct BoardState {
+    duties: BTreeMap<&'static str, DutyState>,
+    /// Each duty's deadline, and when it stated it.
+    deadlines: BTreeMap<&'static str, (Deadline, Instant)>,
+    /// When each task was first seen to have missed its deadline.
+    late_since: BTreeMap<String, Instant>,
+}
 
 impl Board {
     /// Returns a copy of the current states.
     #[must_use]
     pub fn states(&self) -> Vec<(&'static str, DutyState)> {
-        let states = self.0.lock();
+        let states = &self.0.lock().duties;
         states
             .iter()
             .map(|(name, state)| (*name, state.clone()))
             .collect()
+    }
+
+    /// The deadlines of the duties, and of the `others` tasks.
+    pub(crate) fn deadlines(&self, now: UnixMillis, others: Vec<(String, UnixMillis)>) -> Vec<TaskDeadline> {
+        let BoardState {
+            deadlines,
+            late_since,
+            ..
+        } = &mut *self.0.lock();
+        let duties = deadlines.iter().map(|(name, (deadline, stated_at))| {
+            let at = match deadline {
+                Deadline::At(at) => *at,
+                // Timers stop while the host is suspended, so that time does not count.
+                Deadline::NextStep => (now + STEP_TIME_MAX.as_millis() as u64)
+                    .saturating_sub(stated_at.elapsed().as_millis() as u64),
+            };
+            ((*name).to_owned(), at)
+        });
+        let (earlier, mut all) = (std::mem::take(late_since), Vec::new());
+        for (task, at) in duties.chain(others) {
+            let since = (at < now).then(|| earlier.get(&task).copied().unwrap_or_else(Instant::now));
+            late_since.extend(since.map(|since| (task.clone(), since)));
+            let is_overdue = since.is_some_and(|since| since.elapsed() > CATCH_UP_TIME);
+            all.push(TaskDeadline { task, at, is_overdue });
+        }
+        all
+    }
+
+    /// If the deadline cannot be read, the previous one remains in force.
+    fn record_deadline(&self, duty: &dyn Duty, view: &CatalogView) {
+        if let Ok(deadline) = duty.deadline(view) {
+            self.0
+                .lock()
+                .deadlines
+                .insert(duty.name(), (deadline, Instant::now()));
+        }
     }
 
     fn record_step(
@@ -142,7 +254,7 @@ impl Board {
         outcome: &Result<Next>,
         failure: Option<String>,
     ) {
-        let mut states = self.0.lock();
+        let states = &mut self.0.lock().duties;
         let state = states.entry(name).or_default();
         state.stepped_at = now;
         match outcome {
@@ -166,37 +278,60 @@ fn leader_term(catalog: &Catalog) -> Option<u64> {
         .map(|(_, term)| term)
 }
 
+/// Runs one step of a duty and records it on the board. Returns `None` unless this node is the leader.
+pub(crate) async fn run_step(duty: &mut dyn Duty, catalog: &Catalog, board: &Board) -> Option<Result<Next>> {
+    let leader = LeaderTerm {
+        catalog: catalog.clone(),
+        term: leader_term(catalog)?,
+    };
+    let outcome = duty.step(&leader).await;
+    board.record_step(duty.name(), catalog.now(), &outcome, duty.failure());
+    board.record_deadline(duty, &catalog.view());
+    Some(outcome)
+}
+
 /// Runs a duty whenever this node is the leader, until `stop` is cancelled. A failed step is retried with exponential
 /// backoff.
 pub async fn supervise(mut duty: Box<dyn Duty>, catalog: Catalog, board: Board, stop: CancellationToken) {
     let mut backoff = Backoff::between(RETRY_BACKOFF);
+    board.record_deadline(&*duty, &catalog.view());
     loop {
-        let wait = match leader_term(&catalog) {
+        let started = Instant::now();
+        let wait = match run_step(&mut *duty, &catalog, &board).await {
             None => LEADER_POLL_INTERVAL,
-            Some(term) => {
-                let leader = LeaderTerm {
-                    catalog: catalog.clone(),
-                    term,
+            Some(Ok(next)) => {
+                backoff.reset();
+                let factor = if duty.is_behind(catalog.now()) {
+                    1
+                } else {
+                    IDLE_FACTOR
                 };
-                let started = Instant::now();
-                let outcome = duty.step(&leader).await;
-                let min_pause = started.elapsed() * IDLE_FACTOR;
-                board.record_step(duty.name(), catalog.now(), &outcome, duty.failure());
-                match outcome {
-                    Ok(next) => {
-                        backoff.reset();
-                        next.pause.max(min_pause)
-                    }
-                    Err(error) => {
-                        tracing::warn!(duty = duty.name(), %error, "background task failed; will retry");
-                        backoff.advance()
-                    }
-                }
+                next.pause.max(started.elapsed() * factor)
+            }
+            Some(Err(error)) => {
+                tracing::warn!(duty = duty.name(), %error, "background task failed; will retry");
+                backoff.advance()
             }
         };
         tokio::select! {
             () = stop.cancelled() => return,
             () = tokio::time::sleep(wait) => {}
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_task_is_overdue_once_it_has_failed_to_catch_up() {
+        let board = Board::default();
+        let is_overdue = |at| board.deadlines(100, vec![("scrub".into(), at)])[0].is_overdue;
+        assert!(!is_overdue(50));
+        *board.0.lock().late_since.get_mut("scrub").unwrap() -= CATCH_UP_TIME * 2;
+        assert!(is_overdue(60));
+        assert!(!is_overdue(100));
+        assert!(!is_overdue(50), "the next delay starts again");
     }
 }

@@ -10,6 +10,7 @@ mod groups;
 mod hooks;
 mod instant;
 mod keys;
+mod maintenance;
 mod members;
 pub(crate) mod proof;
 pub(crate) mod protection;
@@ -40,7 +41,7 @@ use crate::{
         paged,
     },
     cluster::{LocalMember, mirror::tail_spans::TailSpans},
-    duty::Board,
+    duty::{Board, TaskDeadline},
     error::Result,
     fleet::Fleet,
     policies::Policies,
@@ -220,6 +221,8 @@ pub struct Report {
     pub recovery_times: Vec<v1::RecoveryTime>,
     /// The followed sources.
     pub streams: Vec<v1::SourceStream>,
+    /// The deadlines of the periodic tasks.
+    pub(crate) deadlines: Vec<TaskDeadline>,
 }
 
 impl Report {
@@ -356,6 +359,7 @@ impl Health {
             now,
             &mut report.concerns,
         )?;
+        self.check_maintenance(&view, now, &mut report)?;
         report.counts.scrubbed_at = view.scrub()?.finished_at;
         report.counts.failed_last_day = failed_jobs(&view, scope, now)?;
         if scope.is_limited() {

@@ -7,6 +7,7 @@ mod streams;
 
 use crate::{
     catalog::{CatalogView, Queries as _, model::JobState, paged},
+    duty::TaskDeadline,
     error::Result,
     fleet::Fleet,
     health::{Health, Protection, Report},
@@ -190,7 +191,21 @@ fn health_gauges(report: &Report) -> Vec<Gauge> {
             (labels, u64::from(health.state == state))
         })
     });
+    let per_task = |value: fn(&TaskDeadline) -> u64| {
+        let deadlines = report.deadlines.iter();
+        deadlines.map(move |deadline| (vec![("task", deadline.task.clone())], value(deadline)))
+    };
     vec![
+        gauge(
+            "task_deadline_timestamp_seconds",
+            "Time by which a periodic task must have completed its next work",
+            per_task(|deadline| deadline.at / 1000),
+        ),
+        gauge(
+            "task_overdue",
+            "1 while a periodic task has missed its deadline",
+            per_task(|deadline| u64::from(deadline.is_overdue)),
+        ),
         gauge(
             "source_state",
             "1 for the current protection state of a source",

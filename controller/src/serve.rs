@@ -16,8 +16,9 @@ use crate::{
         session::{Leases, expire_leases},
     },
     duties::{
-        AlertDuty, AutomaticTests, BaseBackups, Collect, ExtraBackups, GroupExpiry, Groups, Retention,
-        RootScrub, Schedules, Scrub, StreamRetention, TestRestores, Tick, Timings, log_clock_steps,
+        AlertDuty, AutomaticTests, BaseBackups, Cleanup, Collect, ExtraBackups, GroupExpiry, Groups,
+        Retention, RootScrub, Schedules, Scrub, StreamRetention, TestRestores, Tick, Timings,
+        log_clock_steps,
     },
     duty::{Board, Duty, supervise},
     error::{Error, Result, from_net_error},
@@ -107,7 +108,7 @@ async fn serve(config: &Config, stop: CancellationToken) -> Result<()> {
     std::fs::create_dir_all(&config.data_dir).map_err(|e| Error::io("create", &config.data_dir, e))?;
     let _lock = lock(&config.lock_path())?;
     reserve::adjust(&config.data_dir);
-    let (node, listener, member) = cluster::open(config).await?;
+    let (node, listener, member) = cluster::open(config, Arc::new(SystemClock), None).await?;
     // The health check is always `true`, so systemd's watchdog only detects a stalled runtime.
     notify::spawn_watchdog(stop.clone(), || true);
     let services = |server: ServerHandle| -> Services {
@@ -131,14 +132,20 @@ async fn serve(config: &Config, stop: CancellationToken) -> Result<()> {
     result
 }
 
-/// Starts the services and background tasks for one tenure, that is, one period as the leader. They stop with the
-/// tenure's runtime.
-async fn start_services(
-    member: &Arc<LocalMember>,
-    catalog: &Catalog,
-    metrics: &Metrics,
-    stop: &CancellationToken,
-) -> Result<Routes> {
+/// The components of one tenure. Their duties have not been started.
+pub(crate) struct Components {
+    pub data: Data,
+    pub ingest: Arc<Ingest>,
+    pub leases: Arc<Leases>,
+    pub hub: Arc<Hub>,
+    pub verify: Verify,
+    pub catalog_backups: Arc<CatalogBackupWriter>,
+    pub health: Health,
+    pub duties: Vec<Box<dyn Duty>>,
+}
+
+/// Opens the stores, reconciles the catalog with them, and creates the components of a tenure.
+pub(crate) async fn assemble(member: &Arc<LocalMember>, catalog: &Catalog) -> Result<Components> {
     let (config, index, certificates) = (member.config(), member.index(), member.certificates()?);
 
     // Open the stores, and create the service that receives and serves backup data.
@@ -200,7 +207,7 @@ async fn start_services(
     // Finish a garbage collection that a crash interrupted, because backups are refused until it ends.
     gc.resume().await?;
     let collect = Collect::new(gc.clone());
-    let scrub = Scrub::new(verify.clone());
+    let scrub = Scrub::new(verify.clone()).with_settings(config.scrub_schedule(), &config.data_dir);
     let catalog_backups =
         CatalogBackupWriter::for_leader(catalog.clone(), Arc::clone(&store), member.identity_source());
     if !uses_bucket {
@@ -208,7 +215,7 @@ async fn start_services(
     }
     member.start_bucket(catalog, &gc, &catalog_backups).await?;
 
-    // Create the health check and the duties (periodic background tasks), which report their state to `duty_board`.
+    // Create the health check and the duties (periodic background tasks), which report their state to its board.
     let maintenance = StoreMaintenance {
         sites: Arc::clone(&secondary_stores),
         copies: Arc::clone(&catalog_backups),
@@ -218,8 +225,6 @@ async fn start_services(
         gc,
         ingest: Arc::clone(&ingest),
     };
-    let duty_board = Board::default();
-    let node_id_and_address = (member.id(), config.address().to_owned());
     let health = Health {
         spans: SpanCache::default(),
         member: Arc::clone(member),
@@ -227,8 +232,8 @@ async fn start_services(
         catalog: catalog.clone(),
         fleet: hub.clone(),
         maintenance: Arc::new(maintenance),
-        certificates: Arc::clone(&certificates),
-        board: duty_board.clone(),
+        certificates,
+        board: Board::default(),
     };
     let channels = member.channels();
     let report_schedule = config
@@ -248,14 +253,52 @@ async fn start_services(
         Box::new(GroupExpiry::default()),
         Box::new(collect),
         Box::new(scrub),
-        Box::new(RootScrub::new(Arc::clone(&store)).with_bucket(member.bucket().clone())),
+        Box::new(RootScrub::new(Arc::clone(&store)).with_bucket(member.bucket().clone(), verify.clone())),
+        Box::new(Cleanup::new(
+            catalog.clone(),
+            Arc::clone(member),
+            secondary_stores,
+        )),
         Box::new(TestRestores::new(hub.clone())),
         Box::new(AutomaticTests::new(hub.clone())),
         Box::new(Timings),
         Box::new(plan_checks.clone()),
         Box::new(Drills::new(plan_checks)),
-        Box::new(AlertDuty::new(health.clone(), channels.clone(), report_schedule)),
+        Box::new(AlertDuty::new(health.clone(), channels, report_schedule)),
     ];
+    Ok(Components {
+        data,
+        ingest,
+        leases,
+        hub,
+        verify,
+        catalog_backups,
+        health,
+        duties,
+    })
+}
+
+/// Starts the services and background tasks for one tenure, that is, one period as the leader. They stop with the
+/// tenure's runtime.
+async fn start_services(
+    member: &Arc<LocalMember>,
+    catalog: &Catalog,
+    metrics: &Metrics,
+    stop: &CancellationToken,
+) -> Result<Routes> {
+    let Components {
+        data,
+        ingest,
+        leases,
+        hub,
+        verify,
+        catalog_backups,
+        health,
+        duties,
+    } = assemble(member, catalog).await?;
+    let (secondary_stores, duty_board) = (Arc::clone(&health.sites), health.board.clone());
+    let (certificates, channels) = (member.certificates()?, member.channels());
+    let node_id_and_address = (member.id(), member.config().address().to_owned());
     let gauges = metrics::export_gauges(metrics.clone(), health.clone(), stop.clone());
 
     // Assemble the gRPC services.

@@ -11,6 +11,7 @@ mod groups;
 mod identity;
 mod jobs;
 mod journal;
+mod maintenance;
 mod members;
 mod policies;
 mod recovery;
@@ -251,6 +252,7 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
         Command::Roster(change) => roster::change(cx, change),
         Command::Recovery(change) => recovery::change(cx, change),
         Command::Drill(change) => drills::change(cx, change),
+        Command::Maintenance(change) => maintenance::change(cx, change),
         Command::Discovery(change) => discovery::change(cx, change),
         Command::Audit(change) => access::change(cx, change),
         Command::Split(change) => split::change(cx, change),

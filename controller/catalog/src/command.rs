@@ -518,6 +518,8 @@ pub enum Command {
     Discovery(crate::discovery::DiscoveryChange),
     /// Forces a failover to a surviving site, or resolves the cluster members that such a failover removed.
     Split(crate::split::SplitChange),
+    /// Records the schedule of maintenance, or removes records that are no longer needed.
+    Maintenance(crate::maintenance::MaintenanceChange),
     /// Changes a group or its runs.
     Group(GroupChange),
     /// Changes users or approvals.

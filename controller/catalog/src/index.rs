@@ -10,12 +10,14 @@
 //! packs that the catalog has registered are added, because an unregistered pack could disappear while a snapshot
 //! relies on it.
 
+mod collection;
 mod condemned;
 mod damaged;
 mod database;
 pub mod rows;
 pub mod sync;
 
+pub use collection::CacheKey;
 pub use database::IndexOptions;
 
 use crate::error::{Error, Result};

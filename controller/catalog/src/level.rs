@@ -54,6 +54,8 @@ pub const ON_BEHALF_OF: u8 = 9;
 pub const INCREMENTS: u8 = 9;
 /// The level that adds members that join a source themselves, and members from other vaults.
 pub const SOURCE_MEMBERS: u8 = 10;
+/// The level that adds the record of maintenance, the removal of tombstones, and scrub schedules of secondary stores.
+pub const MAINTENANCE: u8 = 11;
 
 /// Returns the level at which entries are applied. A single controller always uses the highest level that its version
 /// supports.
@@ -78,7 +80,9 @@ pub fn adds_on_change(view: &impl Queries, new: &NewSource) -> Result<bool> {
 /// The level that a secondary store needs. An older leader could not open it, or would not lock its objects.
 #[must_use]
 pub fn of_store(store: &StoreDocument) -> u8 {
-    if store.has_extended_features() {
+    if store.has_scrub_schedule() {
+        MAINTENANCE
+    } else if store.has_extended_features() {
         EXTENDED_STORES
     } else {
         FIRST
@@ -225,6 +229,7 @@ impl Command {
             Self::CommitSnapshot { snapshot, .. } => snapshot.position.is_some(),
             Self::TakeBackSnapshot { snapshot, .. } => snapshot.position.is_some(),
             Self::TakeOverSource { source, .. } => has_stream_fields(source),
+            Self::Maintenance(_) => return MAINTENANCE,
             Self::Discovery(_) => return FIRST_DAY,
             _ => false,
         };

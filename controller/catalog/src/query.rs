@@ -16,6 +16,7 @@ use crate::{
         RootDamage, Roster, Scrub, SentAlert, Session, Shortfall, Snapshot, SnapshotState, Source,
         SourcePlan, Store, Token, Vault, VaultUse,
     },
+    root_table::{RootSummary, RootTable},
     store::CatalogStore,
 };
 use holdfast_core::{Generation, JobId, Name, PackId, SessionId, SnapshotId, SourceRef, UnixMillis, VaultId};
@@ -73,6 +74,16 @@ impl CatalogView {
     pub fn hash(&self) -> (u64, String) {
         let (index, hash) = self.store.index_and_hash();
         (index, hash.to_string())
+    }
+
+    /// The vaults that have, or have had, snapshots or journal pages.
+    pub fn vaults_with_roots(&self) -> Result<Vec<VaultId>> {
+        self.store.with_roots(RootTable::vaults)
+    }
+
+    /// A vault's snapshots, newest first, and then its journal pages, oldest first. This reads no records.
+    pub fn roots_of(&self, vault: VaultId) -> Result<Vec<RootSummary>> {
+        self.store.with_roots(|roots| roots.of_vault(vault))
     }
 }
 

@@ -10,6 +10,7 @@ use crate::{
     database::open_when_unlocked,
     error::{Error, Result},
     kv::{CatalogHash, Read, Row},
+    root_table::RootTable,
 };
 use holdfast_core::limits;
 use parking_lot::RwLock;
@@ -57,6 +58,7 @@ struct Inner {
     applied: Applied,
     /// Set while a dump is running.
     before_images: Option<BeforeImages>,
+    roots: RootTable,
 }
 
 /// The original values of records that changed during a dump and have not been dumped yet. They let the dump see the
@@ -111,11 +113,13 @@ impl CatalogStore {
             inner: RwLock::new(Inner {
                 applied,
                 before_images: None,
+                roots: RootTable::default(),
             }),
         };
-        let computed = store.compute_hash()?.to_bytes();
+        let (computed, roots) = store.scan_records()?;
+        store.inner.write().roots = roots;
         let expected = store.inner.read().applied.hash;
-        if computed != expected {
+        if computed.to_bytes() != expected {
             return Err(damaged(dir, "its records do not match its hash"));
         }
         Ok(store)
@@ -183,11 +187,23 @@ impl CatalogStore {
                 }
             }
         }
+        let mut changed_roots = Vec::new();
         for (key, value) in &changes {
+            if RootTable::covers(key) {
+                changed_roots.push((key, self.read_value(key)?, value));
+            }
             self.stage(&mut batch, key, value.as_deref())?;
         }
         batch.insert(STATE_KEY, crate::kv::encode(&applied)?);
         self.tree.apply_batch(batch).map_err(sled_error)?;
+        for (key, old, new) in changed_roots {
+            if let Some(old) = old {
+                inner.roots.remove(key, &old);
+            }
+            if let Some(new) = new {
+                inner.roots.insert(key, new);
+            }
+        }
         inner.applied = applied;
         Ok(())
     }
@@ -201,6 +217,7 @@ impl CatalogStore {
         let mut inner = self.inner.write();
         inner.before_images = None;
         inner.applied = Applied::default();
+        inner.roots = RootTable::default();
         self.tree.clear().map_err(sled_error)?;
         let mut hash = CatalogHash::default();
         let mut batch = sled::Batch::default();
@@ -208,6 +225,7 @@ impl CatalogStore {
         for row in rows {
             let (key, value) = row?;
             hash.add(&key, &value);
+            inner.roots.insert(&key, &value);
             stage_value(&mut batch, &key, &value)?;
             staged += 1;
             if staged == BATCH_ROWS {
@@ -304,13 +322,20 @@ impl CatalogStore {
         Ok((rows.into_iter().collect(), last))
     }
 
-    fn compute_hash(&self) -> Result<CatalogHash> {
-        let mut hash = CatalogHash::default();
+    /// Computes the catalog hash and the table of roots from the records.
+    fn scan_records(&self) -> Result<(CatalogHash, RootTable)> {
+        let (mut hash, mut roots) = (CatalogHash::default(), RootTable::default());
         self.scan(&[], |key, value| {
             hash.add(key, value);
+            roots.insert(key, value);
             Ok(true)
         })?;
-        Ok(hash)
+        Ok((hash, roots))
+    }
+
+    /// Queries the table of roots. Writes wait meanwhile.
+    pub(crate) fn with_roots<T>(&self, query: impl FnOnce(&RootTable) -> T) -> T {
+        query(&self.inner.read().roots)
     }
 
     /// Adds a write to `batch`, or a deletion if `value` is `None`. Also removes the parts of the key's old value.

@@ -17,10 +17,12 @@ use crate::{
     storage::{
         catalog_backup::CatalogBackupWriter,
         gc::Gc,
+        objects::{Listing, reads_at_once},
         primary::{Bucket, Rights, copy::Copier, reason_of},
     },
 };
-use holdfast_store::{BucketAddress, ObjectKind, ObjectName, Store};
+use futures::{StreamExt as _, stream};
+use holdfast_store::{Area, BucketAddress, ObjectKind, ObjectName, Store};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 
@@ -272,6 +274,15 @@ pub(super) async fn watch(member: Arc<LocalMember>) -> Result<()> {
 }
 
 impl LocalCopy {
+    /// Whether the directory still has packs, although the primary store is a bucket. It may have been removed.
+    pub(super) async fn has_former_objects(&self) -> Result<bool> {
+        if !self.uses_bucket()? {
+            return Ok(false);
+        }
+        let page = Listing::new(&*self.store, Area::Packs).next_page().await;
+        Ok(matches!(page, Ok(Some(packs)) if !packs.is_empty()))
+    }
+
     /// Confirms that the primary store has these objects. Near the end of a migration, also copies them to its target.
     /// Returns the IDs of the stores that have all these objects.
     pub(super) async fn confirm(
@@ -286,10 +297,13 @@ impl LocalCopy {
         } else {
             (directory, bucket)
         };
-        for kind in objects {
+        let names: Vec<ObjectName> = objects.iter().copied().map(ObjectName::from).collect();
+        let mut lookups = stream::iter(names)
+            .map(|name| async move { (primary.head(&name).await, name) })
+            .buffered(reads_at_once(primary));
+        while let Some((len, name)) = lookups.next().await {
             // An upload that began before a migration finished has written to the former store.
-            let name = ObjectName::from(*kind);
-            if primary.head(&name).await?.is_none() {
+            if len?.is_none() {
                 return Err(Error::Unavailable(format!(
                     "{name} is not in the primary store; try again"
                 )));

@@ -183,6 +183,29 @@ impl LocalMember {
         Arc::new(self.copy.primary_with(directory))
     }
 
+    /// This member's directory, also while the primary store is a bucket.
+    pub(crate) fn directory(&self) -> &dyn Store {
+        &*self.copy.store
+    }
+
+    /// Another member that is not known to have applied the tombstones up to this Raft log index.
+    pub(crate) async fn lagging_in_deletions(&self, index: u64) -> Result<Option<Name>> {
+        let Some(roster) = self.catalog.view().roster()? else {
+            return Ok(None);
+        };
+        // The directories that a bucket has replaced hold the same objects, until they are emptied.
+        let knows_former_objects = self.copy.has_former_objects().await?;
+        let (reports, needed) = (self.peers.reachable(), index.min(roster.deleted_at));
+        let lagging = roster.members.into_iter().find(|member| {
+            let applied = reports
+                .get(&member.peer.id)
+                .filter(|report| knows_former_objects || !report.copy.has_former_objects)
+                .map_or(0, |report| report.copy.tombstones_applied);
+            member.peer.id != self.id() && !member.is_witness && applied < needed
+        });
+        Ok(lagging.map(|member| member.name))
+    }
+
     pub(crate) fn index(&self) -> Arc<ChunkIndex> {
         Arc::clone(&self.copy.index)
     }

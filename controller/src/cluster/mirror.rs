@@ -6,6 +6,7 @@ pub(super) mod healing;
 pub(super) mod leftovers;
 pub(super) mod local_copy;
 pub(super) mod refill;
+pub(super) mod scrub;
 pub(super) mod stream_copy;
 pub(super) mod stream_mirror;
 pub mod tail_spans;

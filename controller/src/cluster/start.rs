@@ -17,7 +17,7 @@ use super::{
         directory::{MemberFile, PEER_KEY_FILE},
         settings_keys, witness,
     },
-    mirror::{catch_up, leftovers, local_copy::LocalCopy, stream_copy},
+    mirror::{catch_up, leftovers, local_copy::LocalCopy, scrub, stream_copy},
     network::{listener, peers::Peers, transport::Transport},
     watch,
 };
@@ -40,7 +40,7 @@ use crate::{
     stream_tail::StreamTails,
 };
 use futures::FutureExt as _;
-use holdfast_core::{Clock as _, ErrorKind, StoreId, SystemClock};
+use holdfast_core::{Clock, ErrorKind, StoreId, SystemClock};
 use holdfast_net::{
     address::with_port,
     health,
@@ -56,8 +56,12 @@ use tokio::{net::TcpListener, task::JoinSet};
 use tokio_util::sync::CancellationToken;
 
 /// Starts the Raft node, binds the port, and opens the store and the index. The caller holds the lock on the data
-/// directory.
-pub(crate) async fn open(config: &Config) -> Result<(Node, TcpListener, Arc<LocalMember>)> {
+/// directory. A simulation passes its own clock, and a store that replaces the configured one.
+pub(crate) async fn open(
+    config: &Config,
+    clock: Arc<dyn Clock>,
+    simulated_store: Option<Arc<dyn Store>>,
+) -> Result<(Node, TcpListener, Arc<LocalMember>)> {
     let dir = &config.identity_dir;
     let (mut member_file, initial_meta, identity) = load_membership(config)?;
     let key_file = dir.join(PEER_KEY_FILE);
@@ -79,7 +83,7 @@ pub(crate) async fn open(config: &Config) -> Result<(Node, TcpListener, Arc<Loca
         id: member_file.id,
         address: config.address().into(),
         snapshot_log_bytes: snapshot_log_bytes(),
-        clock: Arc::new(SystemClock),
+        clock,
     };
     let node = Node::start_with(
         &config.data_dir,
@@ -109,7 +113,10 @@ pub(crate) async fn open(config: &Config) -> Result<(Node, TcpListener, Arc<Loca
         None if peers.is_clustered() => Arc::new(create_member_store(config, &node, &mut member_file).await?),
         None => {
             bucket_file::adopt(&catalog, dir).await?;
-            open_store(&catalog, config.served_store()?).await?
+            match simulated_store {
+                Some(store) => store,
+                None => open_store(&catalog, config.served_store()?).await?,
+            }
         }
     };
     let index = Arc::new(ChunkIndex::open(
@@ -340,6 +347,7 @@ async fn member_tasks(member: Arc<LocalMember>) -> Result<()> {
         tasks.spawn(watch::check_secondary_stores(Arc::clone(&member)).boxed());
         tasks.spawn(Arc::clone(&member).follow_migrations().boxed());
         tasks.spawn(catch_up::keep_complete(Arc::clone(&member)).boxed());
+        tasks.spawn(scrub::keep_scrubbed(Arc::clone(&member)).boxed());
         tasks.spawn(catch_up::keep_tails_current(Arc::clone(&member)).boxed());
         tasks.spawn(catch_up::keep_recoverable(Arc::clone(&member)).boxed());
     }

@@ -1,8 +1,8 @@
 //! Runs garbage collection automatically, concurrently with backups, to free the space of deleted data.
 
 use crate::{
-    catalog::{Actor, Queries as _, split::Split},
-    duty::{Duty, LeaderTerm, Next},
+    catalog::{Actor, CatalogView, Queries as _, split::Split},
+    duty::{Deadline, Duty, LeaderTerm, Next},
     error::{Error, Result},
     storage::gc::{Gc, GcOptions},
 };
@@ -79,6 +79,10 @@ impl Duty for Collect {
         self.failure.clone()
     }
 
+    fn deadline(&self, view: &CatalogView) -> Result<Deadline> {
+        Deadline::of_round(view, self.name(), self.forced_at)
+    }
+
     async fn step(&mut self, leader: &LeaderTerm) -> Result<Next> {
         let now = leader.now();
         // Any outcome other than another error ends a series of conflicts.
@@ -89,7 +93,11 @@ impl Duty for Collect {
         if now < self.next_at || self.gc.is_running() || is_paused || self.gc.require_deletable().is_err() {
             return Ok(Next::idle(POLL_INTERVAL));
         }
-        let forced_at = *self.forced_at.get_or_insert(now + INTERVAL_MIN_MS);
+        let forced_at = match self.forced_at {
+            Some(at) => at,
+            None => leader.next_round(self.name(), now + INTERVAL_MIN_MS).await?,
+        };
+        self.forced_at = Some(forced_at);
         if now < forced_at && self.failure.is_none() && !self.gc.has_forgettable()? {
             self.next_at = now + RESCAN_INTERVAL_MS;
             return Ok(Next::idle(POLL_INTERVAL));
@@ -112,6 +120,7 @@ impl Duty for Collect {
         let elapsed_ms = u64::try_from(elapsed_ms).unwrap_or(u64::MAX);
         self.forced_at = Some(now + INTERVAL_MAX_MS);
         self.next_at = now.saturating_add(INTERVAL_MIN_MS.max(elapsed_ms.saturating_mul(INTERVAL_FACTOR)));
+        leader.schedule_round(self.name(), now + INTERVAL_MAX_MS).await?;
         Ok(Next::did(
             POLL_INTERVAL,
             format!(

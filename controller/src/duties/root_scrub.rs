@@ -1,10 +1,11 @@
 //! Reads the root object of every snapshot and WAL page daily. Roots are small, and nothing restores without them.
+//! In a bucket, each round also checks that all packs exist.
 
 use crate::{
-    catalog::Queries as _,
-    duty::{Duty, LeaderTerm, Next},
+    catalog::{CatalogView, Queries as _},
+    duty::{Deadline, Duty, LeaderTerm, Next},
     error::Result,
-    storage::{primary::Bucket, root_damage},
+    storage::{primary::Bucket, root_damage, verify::Verify},
 };
 use holdfast_core::UnixMillis;
 use holdfast_store::Store;
@@ -25,6 +26,7 @@ pub struct RootScrub {
     store: Arc<dyn Store>,
     /// A primary bucket, which starts a round at once if it has lost a root.
     bucket: Option<Bucket>,
+    verify: Option<Verify>,
     due_at: Option<UnixMillis>,
     /// Whether the round has finished the snapshots, and is now reading the journal pages.
     is_at_pages: bool,
@@ -39,15 +41,17 @@ impl RootScrub {
         Self {
             store,
             bucket: None,
+            verify: None,
             due_at: None,
             is_at_pages: false,
             after: None,
         }
     }
 
-    pub(crate) fn with_bucket(self, bucket: Bucket) -> Self {
+    pub(crate) fn with_bucket(self, bucket: Bucket, verify: Verify) -> Self {
         Self {
             bucket: Some(bucket),
+            verify: Some(verify),
             ..self
         }
     }
@@ -59,11 +63,23 @@ impl Duty for RootScrub {
         "root scrub"
     }
 
+    fn deadline(&self, view: &CatalogView) -> Result<Deadline> {
+        Deadline::of_round(view, self.name(), self.due_at)
+    }
+
+    fn is_behind(&self, now: UnixMillis) -> bool {
+        self.due_at.is_some_and(|at| now > at + INTERVAL_MS)
+    }
+
     async fn step(&mut self, leader: &LeaderTerm) -> Result<Next> {
         let (view, now) = (leader.view(), leader.now());
         if let Some(lost) = self.bucket.as_ref().and_then(Bucket::take_lost_root) {
             (self.due_at, self.is_at_pages, self.after) = (Some(now), false, None);
             root_damage::examine(leader.catalog(), &*self.store, &[lost]).await?;
+        }
+        if self.due_at.is_none() {
+            // This only sets the first deadline. Every leader starts with a round.
+            leader.next_round(self.name(), now + FIRST_ROUND_MS).await?;
         }
         if now < *self.due_at.get_or_insert(now + FIRST_ROUND_MS) {
             return Ok(Next::idle(POLL_INTERVAL));
@@ -76,6 +92,12 @@ impl Duty for RootScrub {
             (list.items.iter().map(|snapshot| snapshot.id).collect(), list.next)
         };
         root_damage::examine(leader.catalog(), &*self.store, &ids).await?;
+        if self.is_at_pages && next.is_none() {
+            if let (Some(verify), None) = (&self.verify, self.store.directory()) {
+                verify.check_unlisted_packs().await?;
+            }
+            leader.schedule_round(self.name(), now + INTERVAL_MS).await?;
+        }
         self.after = next;
         if self.after.is_none() {
             self.is_at_pages = !self.is_at_pages;

@@ -248,6 +248,9 @@ kinds! {
     clock_jumped(): "Clock may be wrong",
         "correct the clock (timedatectl set-ntp true); if the new date is correct, restart the controller";
     task_failing(): "Background task is failing", "fix the cause, then check `holdfastctl get tasks`";
+    task_overdue(): "Background task is overdue", "see `holdfastctl get tasks`, and check the speed of the stores";
+    scrub_reduced(): "Scrub is reduced", "to read all data now, run `holdfastctl verify --read-data`";
+    limit_near(): "Cluster is near a limit", "retain less, or move some hosts to another cluster";
     rolled_back(): "Controller was rolled back",
         "reapply the changes, create the users again, check `holdfastctl approve`, then run \
          `holdfastctl retention resume`";
@@ -264,6 +267,8 @@ kinds! {
          `holdfastctl --config-dir NEW_DIR admin renew --kit FILE --address HOST:PORT --admin NAME`";
     admin_certificate(): "Certificate needs renewal",
         "renew it with the recovery kit: `holdfastctl admin renew --kit FILE`";
+    user_expires(user): "User expires soon",
+        "create a new user for its work, then run `holdfastctl user revoke {user}`";
     channel_unusable(channel): "Channel is unusable", "fix the cause, then run `holdfastctl notify test {channel}`";
     alerts_undelivered(): "Alerts do not arrive", "fix the cause, then run `holdfastctl notify test`";
 

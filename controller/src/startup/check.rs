@@ -65,7 +65,7 @@ pub fn identity(config: &Config) -> Result<ControllerIdentity> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use std::path::Path;
 
@@ -99,7 +99,7 @@ mod tests {
         assert!(error.to_string().contains("/store"), "{error}");
     }
 
-    fn create_identity(dir: &Path) {
+    pub(crate) fn create_identity(dir: &Path) {
         use holdfast_core::ClusterId;
         use holdfast_net::{
             Identity, Role,

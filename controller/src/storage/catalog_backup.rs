@@ -10,6 +10,7 @@ mod keys;
 mod newer_keys;
 mod partial;
 mod presence;
+mod rate_limit;
 mod records;
 
 pub(crate) use keys::{check_key_objects, key_objects_in, repair_keys};
@@ -27,12 +28,20 @@ use crate::{
     raft::Catalog,
 };
 use bytes::Bytes;
-use holdfast_core::{VaultId, limits};
+use holdfast_core::{ErrorKind, HasKind as _, VaultId, limits};
 use holdfast_net::catalog_copy::{self, COPY_MAX};
 use holdfast_proto::v1;
 use holdfast_store::{Area, ObjectKind, ObjectName, Store};
+use rate_limit::RateLimit;
 use records::Fingerprint;
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 use tokio::{sync::Mutex, time::Instant};
 use tokio_util::sync::CancellationToken;
 
@@ -45,6 +54,8 @@ const FILES_KEPT: usize = 2 * FILES_PER_BACKUP;
 const CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 /// Backoff after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// Backoff after a backup was too large, because each attempt reads the whole catalog.
+const TOO_LARGE_INTERVAL: Duration = Duration::from_secs(600);
 /// After an update, the task sleeps this many times as long as the update took, which limits its share of the time.
 const IDLE_FACTOR: u32 = 10;
 /// Largest value of a 48-bit field in a backup's name.
@@ -61,6 +72,10 @@ pub struct CatalogBackupWriter {
     audit: Option<Mutex<AuditCopy>>,
     error: parking_lot::Mutex<Option<String>>,
     audit_error: parking_lot::Mutex<Option<String>>,
+    /// The size of the last backup.
+    bytes: AtomicU64,
+    /// When the backups were last read back.
+    checked_at: parking_lot::Mutex<Instant>,
     /// For each vault whose keys in the store were newer than the catalog's, the store's newest key epoch.
     stored_epochs: parking_lot::Mutex<BTreeMap<VaultId, u32>>,
 }
@@ -70,6 +85,9 @@ pub struct CatalogBackupWriter {
 struct LastBackup {
     fingerprint: Fingerprint,
     names: Vec<ObjectName>,
+    /// The fingerprint at the last update, which may have postponed a backup.
+    seen: Fingerprint,
+    rate_limit: RateLimit,
 }
 
 impl CatalogBackupWriter {
@@ -107,6 +125,8 @@ impl CatalogBackupWriter {
             audit: identity.map(|identity| Mutex::new(AuditCopy::new(identity))),
             error: parking_lot::Mutex::default(),
             audit_error: parking_lot::Mutex::default(),
+            bytes: AtomicU64::new(0),
+            checked_at: Instant::now().into(),
             stored_epochs: parking_lot::Mutex::default(),
         })
     }
@@ -122,6 +142,16 @@ impl CatalogBackupWriter {
         self.audit_error.lock().clone()
     }
 
+    /// The size of the last backup in bytes; 0 before the first.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    /// The time since the backups were last read back.
+    pub(crate) fn unchecked_for(&self) -> Duration {
+        self.checked_at.lock().elapsed()
+    }
+
     /// Updates the store whenever the catalog changes, until `stop` is cancelled.
     pub async fn keep(self: Arc<Self>, stop: CancellationToken) {
         let mut applied = self.catalog.subscribe();
@@ -130,17 +160,27 @@ impl CatalogBackupWriter {
             loop {
                 applied.borrow_and_update();
                 let started = Instant::now();
-                if self.update(started >= check_at).await.is_err() {
-                    tokio::time::sleep(RETRY_INTERVAL).await;
+                if let Err(error) = self.update(started >= check_at).await {
+                    let pause = if error.kind() == ErrorKind::TooLarge {
+                        TOO_LARGE_INTERVAL
+                    } else {
+                        RETRY_INTERVAL
+                    };
+                    tokio::time::sleep(pause).await;
                     continue;
                 }
                 if started >= check_at {
                     check_at = started + CHECK_INTERVAL;
                 }
                 tokio::time::sleep(started.elapsed() * IDLE_FACTOR).await;
-                let wake_at = match self.audit_error() {
-                    Some(_) => Instant::now() + RETRY_INTERVAL,
-                    None => check_at,
+                let is_postponed = {
+                    let last = self.last_backup.lock().await;
+                    last.seen.snapshots != last.fingerprint.snapshots
+                };
+                let wake_at = if is_postponed || self.audit_error().is_some() {
+                    Instant::now() + RETRY_INTERVAL
+                } else {
+                    check_at
                 };
                 // Wait for a catalog change or the next check. `Ok(Err(_))` means that the catalog has shut down.
                 if let Ok(Err(_)) = tokio::time::timeout_at(wake_at, applied.changed()).await {
@@ -158,10 +198,11 @@ impl CatalogBackupWriter {
     pub async fn check(&self) -> Result<v1::CheckRecoveryResponse> {
         let repaired = self.update(true).await?;
         let view = self.catalog.view();
+        let (roots_missing, packs_missing) = presence::count_missing(&view, &*self.store).await?;
         Ok(v1::CheckRecoveryResponse {
             repaired: repaired.iter().map(ToString::to_string).collect(),
-            roots_missing: presence::roots_missing(&view, &*self.store).await?,
-            packs_missing: presence::packs_missing(&view, &*self.store).await?,
+            roots_missing,
+            packs_missing,
         })
     }
 
@@ -174,14 +215,20 @@ impl CatalogBackupWriter {
         if let Err(error) = &outcome {
             tracing::warn!(%error, "cannot write the keys and the catalog backup to the store");
         }
+        if read_back && outcome.is_ok() {
+            *self.checked_at.lock() = Instant::now();
+        }
         *self.error.lock() = outcome.as_ref().err().map(ToString::to_string);
         outcome
     }
 
     async fn update_from(&self, last_backup: &mut LastBackup, read_back: bool) -> Result<Vec<ObjectName>> {
         let view = self.catalog.view();
-        let current = Fingerprint::of(&view, &last_backup.fingerprint)?;
-        let mut is_due = current.urgent != last_backup.fingerprint.urgent;
+        let (current, now) = (Fingerprint::of(&view, &last_backup.seen)?, self.catalog.now());
+        last_backup.seen = current;
+        let has_new_snapshots = current.snapshots != last_backup.fingerprint.snapshots;
+        let is_urgent = current.urgent != last_backup.fingerprint.urgent;
+        let mut is_due = is_urgent || (has_new_snapshots && last_backup.rate_limit.next_at() <= now);
         let mut repaired = Vec::new();
         if read_back {
             for name in &last_backup.names {
@@ -201,11 +248,16 @@ impl CatalogBackupWriter {
         if vaults.is_empty() {
             return Ok(repaired);
         }
+        let mut outcome = Ok(repaired);
         if is_due {
-            *last_backup = LastBackup {
-                names: self.write(catalog_tag(&view, &meta)?).await?,
-                fingerprint: current,
-            };
+            match self.write(catalog_tag(&view, &meta)?).await {
+                // The audit log is still copied.
+                Err(error) if error.kind() == ErrorKind::TooLarge => outcome = Err(error),
+                names => (last_backup.names, last_backup.fingerprint) = (names?, current),
+            }
+            if outcome.is_ok() && has_new_snapshots && !is_urgent && self.store.directory().is_none() {
+                last_backup.rate_limit.count(now);
+            }
         }
         if is_due || read_back {
             self.remove_old(catalog_tag(&view, &meta)?, read_back).await?;
@@ -221,7 +273,7 @@ impl CatalogBackupWriter {
             }
             *self.audit_error.lock() = outcome.err().map(|error| error.to_string());
         }
-        Ok(repaired)
+        outcome
     }
 
     /// Detects that the catalog was rolled back: its newest backup has more audit records than the catalog itself.
@@ -266,6 +318,7 @@ impl CatalogBackupWriter {
         }
         let (view, now) = (self.catalog.view(), self.catalog.now());
         let bytes = Bytes::from(blocking(move || CatalogCopy::of(&view, now)?.seal()).await?);
+        self.bytes.store(bytes.len() as u64, Ordering::Relaxed);
         self.put_twice(tag, bytes).await
     }
 

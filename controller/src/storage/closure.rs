@@ -5,7 +5,7 @@
 //! stops at the parent's nodes, and reads only the paths that differ.
 
 use super::{
-    links::{LinkReader, NODES_AT_ONCE},
+    links::{Caching, LinkReader, NODES_AT_ONCE},
     node_cache::NodeCache,
 };
 use crate::error::Result;
@@ -95,7 +95,7 @@ impl Walk<'_> {
             // An unreadable node of the parent is harmless: it merely does not shorten the walk.
             for link in self
                 .reader
-                .read_links(ids, Some(&mut self.cache))
+                .read_links(ids, Caching::Packs(&mut self.cache))
                 .await?
                 .into_iter()
                 .flatten()
@@ -114,10 +114,11 @@ impl Walk<'_> {
         let mut child_nodes = Vec::new();
         for ids in level.chunks(NODES_AT_ONCE) {
             let mut children = Vec::new();
-            for (id, links) in ids
-                .iter()
-                .zip(self.reader.read_links(ids, Some(&mut self.cache)).await?)
-            {
+            for (id, links) in ids.iter().zip(
+                self.reader
+                    .read_links(ids, Caching::Packs(&mut self.cache))
+                    .await?,
+            ) {
                 match links {
                     Some(links) => children.extend(links),
                     None => self.record_missing(*id),

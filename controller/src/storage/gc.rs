@@ -25,28 +25,37 @@ mod reimport;
 mod takeover;
 mod unknown;
 mod unreadable;
+mod usage;
 
+pub(crate) use mark::LIVE_MAX;
 pub use plan::{PackPlan, Plan};
 pub use reimport::UnknownRoots;
 pub use takeover::{GenuineRoot, OldVault, TAKEOVER_HINT, Takeover};
 
 use crate::{
     catalog::{
-        Actor, CatalogView, Command, Queries, Reply, keys,
+        Actor, CatalogView, Command, Queries, Reply, keys, level,
+        maintenance::MaintenanceChange,
         model::{JournalMode, Now, SnapshotState, Source, Streaming, Vault},
-        paged,
         split::Split,
     },
     error::{Error, Result},
     index::{ChunkIndex, sync},
     raft::Catalog,
-    storage::{primary::Bucket, verify::Verify},
+    storage::{objects::Presence, primary::Bucket, verify::Verify},
 };
 use holdfast_core::{ErrorKind, SnapshotId, UnixMillis};
 use holdfast_net::retry::Backoff;
-use holdfast_store::Store;
+use holdfast_store::{Area, Store};
 use mark::LiveSet;
-use std::{collections::HashSet, sync::Arc, time::Duration};
+use std::{
+    collections::HashSet,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use unknown::RootId;
 
@@ -54,6 +63,10 @@ use unknown::RootId;
 const BATCH: usize = 512;
 /// Initial and maximum backoff between attempts to end a run.
 const END_RETRY_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+/// How long a run waits for a primary bucket to be compared with the catalog.
+const COMPARISON_WAIT_MAX: Duration = Duration::from_secs(60);
+/// The catalog records the end of a longer run, because secondary stores count the age of its deletions from then.
+const LONG_RUN_MS: u64 = 3600 * 1000;
 
 /// What a run did, or what a dry run would do.
 #[derive(Debug, Default, Clone)]
@@ -110,6 +123,10 @@ pub struct Gc {
     manual: Arc<Mutex<()>>,
     /// The snapshots and pages that were in the store but not in the catalog at the last check.
     unknown: Arc<parking_lot::Mutex<UnknownRoots>>,
+    /// The live chunks of the largest vault in the last run.
+    live_chunks_max: Arc<AtomicU64>,
+    /// Set while a takeover runs.
+    progress: Arc<parking_lot::Mutex<Option<String>>>,
 }
 
 impl Gc {
@@ -124,6 +141,8 @@ impl Gc {
             running: Arc::default(),
             manual: Arc::default(),
             unknown: Arc::default(),
+            live_chunks_max: Arc::default(),
+            progress: Arc::default(),
         }
     }
 
@@ -160,6 +179,21 @@ impl Gc {
         self.running.try_lock().is_err()
     }
 
+    pub(crate) fn live_chunks_max(&self) -> u64 {
+        self.live_chunks_max.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn takeover_progress(&self) -> Option<String> {
+        self.progress.lock().clone()
+    }
+
+    /// Replaces the progress, if a takeover is running.
+    fn report_progress(&self, text: String) {
+        if let Some(progress) = &mut *self.progress.lock() {
+            *progress = text;
+        }
+    }
+
     /// Ends a run that an earlier process started. Called at startup, after the index is synchronised.
     ///
     /// # Errors
@@ -185,7 +219,7 @@ impl Gc {
     async fn collect(&self, actor: Actor, options: GcOptions) -> Result<GcReport> {
         Split::refuse_while_open(&self.catalog.view(), "garbage collection")?;
         if let Some(bucket) = self.primary_bucket()? {
-            bucket.wait_for_comparison().await;
+            bucket.wait_for_comparison(COMPARISON_WAIT_MAX).await;
         }
         self.require_deletable()?;
         let busy = |_| Error::conflict("a garbage collection is already running; wait for it to finish");
@@ -295,12 +329,13 @@ impl Gc {
         // Read after the snapshots and pages were forgotten, so that their roots are included.
         let forgotten_roots = view.roots_gone()?;
         let unknown = self.unknown_roots(&view, options).await?;
+        let listed = Presence::list(&*self.store, &[Area::Packs]).await?;
         let mut first_error = None;
         let mut damaged_vaults = HashSet::new();
         for vault in view.vaults()? {
             // A damaged vault must not prevent the collection of the others.
             if let Err(error) = self
-                .collect_vault(fence, &vault, &unknown.kept, options, &mut report)
+                .collect_vault(fence, &vault, &unknown.kept, &listed, options, &mut report)
                 .await
             {
                 tracing::error!(vault = %vault.name, %error, "garbage collection failed for a vault");
@@ -324,10 +359,18 @@ impl Gc {
         if report.unknown_roots == 0 {
             *self.unknown.lock() = UnknownRoots::default();
         }
-        let swept = self.index.blocking(ChunkIndex::sweep).await;
+        let largest = report.plans.iter().map(|plan| plan.chunks_live).max();
+        self.live_chunks_max
+            .store(largest.unwrap_or(0), Ordering::Relaxed);
+        let sweep = move |index: &ChunkIndex| {
+            index
+                .sweep()
+                .and_then(|_| index.evict(|root| unknown::has_record(&view, root)))
+        };
+        let swept = self.index.blocking(sweep).await;
         match first_error {
             Some(error) => Err(error),
-            None => swept.map(|_| report),
+            None => swept.map(|()| report),
         }
     }
 
@@ -338,6 +381,7 @@ impl Gc {
         fence: u64,
         vault: &Vault,
         unknown_roots: &[RootId],
+        listed: &Presence,
         options: GcOptions,
         report: &mut GcReport,
     ) -> Result<()> {
@@ -350,9 +394,8 @@ impl Gc {
         self.mark_readable(&view, vault.id, &HashSet::new(), &mut live)
             .await?;
         self.mark_unknown(vault, unknown_roots, &mut live).await?;
-        let now = self.catalog.now();
         let plan = self
-            .plan(&view, vault.id, &live, as_of, now, options.ignore_undo)
+            .plan(&view, vault.id, &live, as_of, listed, options.ignore_undo)
             .await?;
         tracing::info!(%plan, "garbage collection");
         report.add(&plan);
@@ -379,14 +422,14 @@ impl Gc {
         };
         let forget: HashSet<SnapshotId> = deleted.forgettable.into_iter().collect();
         let unknown = self.unknown_roots(&view, options).await?;
+        let listed = Presence::list(&*self.store, &[Area::Packs]).await?;
         for vault in view.vaults()? {
             let as_of = view.applied_index();
             let mut live = LiveSet::default();
             self.mark_readable(&view, vault.id, &forget, &mut live).await?;
             self.mark_unknown(&vault, &unknown.kept, &mut live).await?;
-            let now = self.catalog.now();
             let plan = self
-                .plan(&view, vault.id, &live, as_of, now, options.ignore_undo)
+                .plan(&view, vault.id, &live, as_of, &listed, options.ignore_undo)
                 .await?;
             if let Some(unreadable) = live.unreadable {
                 return Err(unreadable.error("would free", plan.bytes_to_free()));
@@ -406,6 +449,15 @@ impl Gc {
         // An interrupted run may have left packs condemned.
         let condemned = self.catalog.view().condemned_packs()?;
         self.spare(fence, &condemned).await?;
+        let (view, now) = (self.catalog.view(), self.catalog.now());
+        if view
+            .gc_run()?
+            .is_some_and(|run| now.saturating_sub(run.started_at) > LONG_RUN_MS)
+            && level::in_force(&view)? >= level::MAINTENANCE
+        {
+            let command = Command::Maintenance(MaintenanceChange::EndLongCollection);
+            self.catalog.propose(Actor::System, None, command).await?;
+        }
         self.catalog
             .propose(Actor::System, None, Command::GcEnd { fence })
             .await?;
@@ -451,8 +503,19 @@ fn classify_deleted(view: &CatalogView, now: Now, ignore_undo: bool) -> Result<D
         .filter_map(|s| s.parent)
         .collect();
     let mut deleted = DeletedSnapshots::default();
-    for snapshot in paged(|after, limit| view.snapshots(after, limit)) {
-        let snapshot = snapshot?;
+    let mut ids = Vec::new();
+    for vault in view.vaults_with_roots()? {
+        ids.extend(
+            view.roots_of(vault)?
+                .iter()
+                .filter(|root| root.deleted_at > 0)
+                .map(|root| root.id),
+        );
+    }
+    for id in ids {
+        let Some(snapshot) = view.snapshot(id)? else {
+            continue;
+        };
         let is_needed = snapshot.is_held(now) || snapshot.is_in_use(now) || pinned.contains(&snapshot.id);
         if snapshot.state != SnapshotState::Deleted || is_needed {
             continue;

@@ -4,7 +4,7 @@
 //! chunks, such as a directory. These references, its *links*, are listed in the blob's unencrypted header. Garbage
 //! collection, verification and the check before a commit follow them to find the chunks that a snapshot needs.
 
-use super::node_cache::NodeCache;
+use super::{link_cache::LinkCache, node_cache::NodeCache};
 use crate::{
     error::Result,
     index::{ChunkIndex, Location},
@@ -19,6 +19,15 @@ const HEADER_MAX: usize = blob::FIXED_LEN + NODE_LINKS_MAX * 32 + NODE_LINKS_MAX
 /// The batch size of a tree walk: the maximum number of nodes to pass to one call of [`LinkReader::links`]. Their
 /// headers are all held in memory, which takes 16 MiB at worst.
 pub const NODES_AT_ONCE: usize = 256;
+
+/// How the headers of nodes are read.
+pub(super) enum Caching<'a> {
+    Off,
+    /// Through packs that are kept in memory for one walk.
+    Packs(&'a mut NodeCache),
+    /// Through the copies in the chunk index. That does not show whether the store still has a node.
+    Index,
+}
 
 /// Reads the nodes of one vault.
 #[derive(Clone)]
@@ -40,14 +49,21 @@ impl LinkReader {
     /// # Errors
     /// If the index or the whole store fails.
     pub async fn links(&self, ids: &[ChunkId]) -> Result<Vec<Option<Vec<Link>>>> {
-        self.read_links(ids, None).await
+        self.read_links(ids, Caching::Off).await
+    }
+
+    pub(super) fn cache(&self) -> LinkCache<'_> {
+        LinkCache {
+            store: &*self.store,
+            index: &self.index,
+        }
     }
 
     /// Like [`Self::links`], optionally through a cache.
     pub(super) async fn read_links(
         &self,
         ids: &[ChunkId],
-        cache: Option<&mut NodeCache>,
+        caching: Caching<'_>,
     ) -> Result<Vec<Option<Vec<Link>>>> {
         let (vault, requested) = (self.vault, ids.to_vec());
         let locations_by_node = self
@@ -67,9 +83,13 @@ impl LinkReader {
             }
         }
         // The bytes of each range, or `None` if it cannot be read.
-        let headers = match cache {
-            Some(cache) => cache.read(&*self.store, &header_ranges).await?,
-            None => read_places(&*self.store, &header_ranges).await?,
+        let headers = match caching {
+            Caching::Index => {
+                let expected: Vec<_> = node_positions.iter().map(|position| ids[*position]).collect();
+                self.cache().headers(&header_ranges, &expected).await?
+            }
+            Caching::Packs(cache) => cache.read(&*self.store, &header_ranges).await?,
+            Caching::Off => read_places(&*self.store, &header_ranges).await?,
         };
 
         // Decode the headers. A pack with an unreadable or wrong header is queued for verification (`suspect`).

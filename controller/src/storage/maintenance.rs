@@ -9,11 +9,29 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 use holdfast_core::{Name, RequestId, VaultId};
 use holdfast_proto::v1;
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
+
+/// What the maintenance of the primary store has observed in this tenure.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct MaintenanceState {
+    /// The size of the last catalog backup.
+    pub catalog_backup_bytes: u64,
+    /// The time since the catalog backups were last read back.
+    pub catalog_unchecked_for: Option<Duration>,
+    /// The live chunks of the largest vault in the last garbage collection.
+    pub live_chunks_max: u64,
+    /// The progress of a running takeover.
+    pub takeover: Option<String>,
+}
 
 /// Maintenance operations on the stores.
 #[async_trait::async_trait]
 pub trait Maintenance: Send + Sync {
+    /// Sizes and progress, for reports.
+    fn state(&self) -> MaintenanceState {
+        MaintenanceState::default()
+    }
     /// The snapshots and journal pages that are in the store but not in the catalog.
     fn unknown_roots(&self) -> UnknownRoots;
     /// The newest key epoch in the store, for the vaults whose catalog record was found to be older.

@@ -11,10 +11,17 @@ use crate::{
     error::{Error, Result},
 };
 use bytes::Bytes;
+use futures::{
+    StreamExt as _,
+    stream::{self, BoxStream},
+};
 use holdfast_core::{SnapshotId, UnixMillis, VaultId, limits};
 use holdfast_repo::Root;
-use holdfast_store::{Area, Listed, ObjectKind, ObjectName, Store, StoreError};
-use std::collections::{HashMap, HashSet};
+use holdfast_store::{Area, Listed, ObjectKind, ObjectName, ReadMode, Store, StoreError};
+use std::{
+    collections::{HashMap, HashSet},
+    hash::{BuildHasher as _, RandomState},
+};
 use tokio::sync::{Mutex, MutexGuard};
 
 /// The packs and roots of a store, with their lengths.
@@ -188,6 +195,47 @@ impl<'a> Listing<'a> {
     }
 }
 
+/// A listing that takes eight bytes per object, and shows only whether an object is listed with the right length.
+#[derive(Default)]
+pub(crate) struct Presence {
+    hasher: RandomState,
+    /// Sorted.
+    hashes: Vec<u64>,
+}
+
+impl Presence {
+    pub async fn list(store: &dyn Store, areas: &[Area]) -> Result<Self> {
+        let Self { hasher, mut hashes } = Self::default();
+        for area in areas {
+            let mut listing = Listing::new(store, *area);
+            while let Some(page) = listing.next_page().await? {
+                hashes.extend(
+                    page.iter()
+                        .filter_map(|listed| Some(hasher.hash_one((listed.name.kind()?, listed.len)))),
+                );
+            }
+        }
+        hashes.sort_unstable();
+        Ok(Self { hasher, hashes })
+    }
+
+    /// Lists the roots and the packs.
+    pub async fn list_all(store: &dyn Store) -> Result<Self> {
+        Self::list(store, &[Area::Roots, Area::Packs]).await
+    }
+
+    pub fn has(&self, object: &Object) -> bool {
+        self.hashes
+            .binary_search(&self.hasher.hash_one((object.kind, object.len)))
+            .is_ok()
+    }
+}
+
+/// The number of small reads that one task sends to a store concurrently.
+pub(crate) fn reads_at_once(store: &dyn Store) -> usize {
+    ReadMode::of(store, false).concurrency()
+}
+
 pub(crate) async fn list(store: &dyn Store) -> Result<Inventory> {
     Ok(list_with_archived(store).await?.0)
 }
@@ -232,9 +280,15 @@ pub(crate) fn newest_unknown(
 
 /// Returns the catalog's roots that match `filter`.
 pub(crate) fn roots(view: &CatalogView, filter: impl Fn(&Object) -> bool) -> Result<Vec<Object>> {
-    let mut roots = paged(|after, limit| view.snapshots(after, limit)).select(matching(&filter))?;
-    let pages = paged(|after, limit| view.journal_pages(after, limit));
-    roots.extend(pages.select(matching(&filter))?);
+    let mut roots = Vec::new();
+    for vault in view.vaults_with_roots()? {
+        let summaries = view.roots_of(vault)?.into_iter();
+        roots.extend(
+            summaries
+                .map(|root| Object::root(vault, root.id, root.len, root.hash, root.at))
+                .filter(&filter),
+        );
+    }
     Ok(roots)
 }
 
@@ -277,6 +331,20 @@ impl Locks {
     }
 }
 
+/// Reads root objects concurrently without checking them, and yields each in order with the caller's value.
+pub(crate) fn read_roots<'a, T: Send + 'a>(
+    store: &'a dyn Store,
+    roots: Vec<((VaultId, SnapshotId), T)>,
+) -> BoxStream<'a, (T, Result<Bytes, StoreError>)> {
+    let reads = stream::iter(roots).map(move |((vault, id), value)| async move {
+        (
+            value,
+            store.get(&ObjectName::root(&vault, &id), limits::ROOT_MAX).await,
+        )
+    });
+    reads.buffered(reads_at_once(store)).boxed()
+}
+
 /// A snapshot's root object, checked against the catalog.
 pub(crate) async fn root_object(store: &dyn Store, snapshot: &Snapshot) -> Result<Bytes> {
     read_root(store, &snapshot.vault, snapshot.id, snapshot.root_hash).await
@@ -287,7 +355,12 @@ pub(crate) async fn page_object(store: &dyn Store, page: &JournalPage) -> Result
     read_root(store, &page.vault, page.id, page.root_hash).await
 }
 
-async fn read_root(store: &dyn Store, vault: &VaultId, id: SnapshotId, hash: [u8; 32]) -> Result<Bytes> {
+pub(super) async fn read_root(
+    store: &dyn Store,
+    vault: &VaultId,
+    id: SnapshotId,
+    hash: [u8; 32],
+) -> Result<Bytes> {
     let name = ObjectName::root(vault, &id);
     let bytes = store.get(&name, limits::ROOT_MAX).await?;
     if Root::hash(&bytes) != hash {

@@ -37,6 +37,7 @@ pub(crate) use admission::{Admitted, Candidate, Role, needs_action};
 pub(crate) use members::stream_sites;
 pub(crate) use place::Place;
 pub(crate) use placement::{Placement, SiteRequirements, check_member_sites};
+pub(crate) use reconcile::Reconciler;
 pub(crate) use report::ReplicaReport;
 
 use crate::{
@@ -142,7 +143,7 @@ impl StoreSet {
                     tasks.spawn(audit::keep_copied(Arc::clone(&self), Arc::clone(&replica)));
                     tasks.spawn(Arc::clone(&self).keep_examined(Arc::clone(&replica)));
                     tasks.spawn(locks::keep_renewed(Arc::clone(&self), Arc::clone(&replica)));
-                    tasks.spawn(reconcile::run(Arc::clone(&self), replica, verify.clone()));
+                    tasks.spawn(Reconciler::new(Arc::clone(&self), replica).run(verify.clone()));
                 }
                 self.reloaded.notified().await;
                 tasks.shutdown().await;
@@ -153,6 +154,18 @@ impl StoreSet {
             self.keep_primary_filled(&verify),
         ))
         .await;
+    }
+
+    /// Creates the reconciler of a secondary store that uses `store` instead of opening its location.
+    #[cfg(test)]
+    pub(crate) async fn reconciler_with(self: &Arc<Self>, store: &Arc<dyn Store>) -> Reconciler {
+        let replica = self
+            .replicas()
+            .into_iter()
+            .find(|replica| replica.id == store.id())
+            .unwrap();
+        *replica.store.lock().await = Some(Arc::downgrade(store));
+        Reconciler::new(Arc::clone(self), replica)
     }
 
     /// Reloads the stores' documents from the catalog after a change.

@@ -7,8 +7,9 @@ use crate::{
     catalog::{Actor, Command, Queries as _},
     error::Result,
     raft::Catalog,
-    storage::objects::{Content, Object},
+    storage::objects::{Content, Object, reads_at_once},
 };
+use futures::{StreamExt as _, stream};
 use holdfast_core::{SnapshotId, limits};
 use holdfast_store::Store;
 
@@ -21,17 +22,21 @@ pub(crate) async fn examine(catalog: &Catalog, store: &dyn Store, ids: &[Snapsho
     let view = catalog.view();
     for ids in ids.chunks(limits::LIST_PAGE) {
         let (mut damaged, mut intact) = (Vec::new(), Vec::new());
+        let mut roots = Vec::new();
         for &id in ids {
             let (source, root) = match (view.snapshot(id)?, view.journal_page(id)?) {
                 (Some(snapshot), _) => (snapshot.source.clone(), Object::from(snapshot)),
                 (None, Some(page)) => (page.source.clone(), Object::from(page)),
                 (None, None) => continue,
             };
+            roots.push((id, source, root));
+        }
+        let mut checks = stream::iter(roots)
+            .map(|(id, source, root)| async move { (id, source, root, is_damaged(store, root).await) })
+            .buffered(reads_at_once(store));
+        while let Some((id, source, root, is_damaged)) = checks.next().await {
             // Compare the recorded damage state with the actual one.
-            match (
-                view.root_damage(&source, id)?.is_some(),
-                is_damaged(store, root).await?,
-            ) {
+            match (view.root_damage(&source, id)?.is_some(), is_damaged?) {
                 (false, true) => {
                     tracing::error!(%source, object = %root.name(), "a root object is corrupt or missing");
                     damaged.push(id);

@@ -10,7 +10,7 @@ use crate::{
         catalog_backup::{CatalogBackupWriter, check_key_objects, key_objects_in},
         gc::{Gc, GcOptions, GcReport, TAKEOVER_HINT, Takeover, UnknownRoots},
         ingest::{Ingest, is_in_reserve},
-        maintenance::Maintenance,
+        maintenance::{Maintenance, MaintenanceState},
         primary::reason_of,
         replicas::StoreSet,
         verify::Verify,
@@ -47,6 +47,15 @@ pub struct StoreMaintenance {
 
 #[async_trait::async_trait]
 impl Maintenance for StoreMaintenance {
+    fn state(&self) -> MaintenanceState {
+        MaintenanceState {
+            catalog_backup_bytes: self.copies.bytes(),
+            catalog_unchecked_for: Some(self.copies.unchecked_for()),
+            live_chunks_max: self.gc.live_chunks_max(),
+            takeover: self.gc.takeover_progress(),
+        }
+    }
+
     fn unknown_roots(&self) -> UnknownRoots {
         self.gc.unknown()
     }

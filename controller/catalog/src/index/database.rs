@@ -65,6 +65,8 @@ const PACK: u8 = b'p';
 const PACK_BY_NUMBER: u8 = b'n';
 /// Table: vault ID → vault number.
 const VAULT: u8 = b'v';
+/// Table: `CacheKey` → a copy of a root object or of a node's header.
+const CACHED: u8 = b'h';
 /// Table: metadata name → number.
 const META: u8 = b'm';
 
@@ -322,6 +324,39 @@ impl Database {
         Ok(keys)
     }
 
+    /// Returns, in order, at most `limit` chunks of a vault after `after`, with their locations.
+    pub fn chunks(
+        &self,
+        vault: u32,
+        after: Option<ChunkId>,
+        limit: usize,
+    ) -> Result<Vec<(ChunkId, Vec<Row>)>> {
+        let prefix = key(CHUNK, &vault.to_be_bytes());
+        let after = after.map_or_else(|| prefix.clone(), |id| rows::key(vault, &id));
+        let mut chunks = Vec::new();
+        for item in self.table(CHUNK, Some(after)).take(limit) {
+            let (key, value) = item.into_inner().map_err(|e| convert_error(self.path(), e))?;
+            let Some(id) = key.strip_prefix(&prefix[..]) else {
+                break;
+            };
+            let id = ChunkId::try_from(id).map_err(|e| Error::corrupt("the chunk index", e.to_string()))?;
+            chunks.push((id, rows::decode(&value)?));
+        }
+        Ok(chunks)
+    }
+
+    pub fn cached(&self, name: &[u8]) -> Result<Option<Vec<u8>>> {
+        Ok(self.get(&key(CACHED, name))?.map(|value| value.to_vec()))
+    }
+
+    /// Returns, in order, the keys of at most `limit` cached copies after `after`.
+    pub fn cached_keys(&self, after: Option<&[u8]>, limit: usize) -> Result<Vec<Vec<u8>>> {
+        self.table(CACHED, after.map(|after| key(CACHED, after)))
+            .take(limit)
+            .map(|item| Ok(item.key().map_err(|e| convert_error(self.path(), e))?[1..].to_vec()))
+            .collect()
+    }
+
     pub fn batch(&self) -> Batch<'_> {
         Batch {
             database: self,
@@ -351,6 +386,14 @@ impl Batch<'_> {
 
     pub fn remove_row(&mut self, key: &[u8]) {
         self.batch.remove(&self.database.rows, key);
+    }
+
+    pub fn put_cached(&mut self, name: &[u8], value: &[u8]) {
+        self.put(CACHED, name, value);
+    }
+
+    pub fn remove_cached(&mut self, name: &[u8]) {
+        self.batch.remove(&self.database.rows, key(CACHED, name));
     }
 
     pub fn put_pack(&mut self, pack: PackId, number: u32) {

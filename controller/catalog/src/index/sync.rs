@@ -14,15 +14,15 @@ use holdfast_repo::{
     PackDirectory, RepoError,
     pack::{HEADER_LEN, TRAILER_LEN, Trailer, pack_vault},
 };
-use holdfast_store::{ObjectName, Store};
+use holdfast_store::{ObjectName, ReadMode, Store};
 use std::sync::Arc;
 
 /// Maximum number of packs per batch added to the index.
 const BATCH_PACKS: usize = 64;
 /// A batch is also added once it has this many blobs, which bounds its size.
 const BATCH_BLOBS: usize = 128 * 1024;
-/// Number of packs whose directories are read concurrently. In a bucket, each takes four round trips.
-const CONCURRENT_READS: usize = 8;
+/// This many bytes are read from the end of a pack. They usually include its directory, and all of a small pack.
+const TAIL_LEN: u64 = 16 * 1024;
 
 /// The result of a synchronisation.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
@@ -101,7 +101,7 @@ async fn add_missing(
             .collect();
         let mut reads = stream::iter(missing)
             .map(|pack| async move { (read_pack(store, pack.id, pack.vault, pack.len).await, pack) })
-            .buffered(CONCURRENT_READS);
+            .buffered(ReadMode::of(store, false).concurrency());
         while let Some((outcome, pack)) = reads.next().await {
             match outcome {
                 Ok(indexed_pack) => batch.push(indexed_pack),
@@ -196,7 +196,7 @@ pub async fn read_pack(store: &dyn Store, id: PackId, vault: VaultId, len: u64) 
     Ok(indexed(id, vault, &directory))
 }
 
-/// Reads a pack's directory with two or three small reads.
+/// Checks a pack's length and vault, and reads its directory.
 ///
 /// # Errors
 /// Those of the store, and `Repo` if the pack is damaged.
@@ -217,18 +217,43 @@ pub async fn read_directory(
             format!("it is {stored_len} bytes long instead of {len}"),
         ));
     }
-    let trailer_at = len
-        .checked_sub(TRAILER_LEN as u64)
-        .ok_or_else(|| Error::corrupt(name.as_str(), "it is too short for a pack"))?;
-    let header = store.get_range(&name, 0, HEADER_LEN).await?;
-    if pack_vault(&header)? != vault {
+    let (stored_vault, directory) = read_listed(store, id, len).await?;
+    if stored_vault != vault {
         return Err(RepoError::Forged {
             what: "a pack",
             why: "it belongs to another vault",
         }
         .into());
     }
-    let trailer = Trailer::decode(&store.get_range(&name, trailer_at, TRAILER_LEN).await?, len)?;
+    Ok(directory)
+}
+
+/// Reads the vault and the directory of a pack whose length is known, with one to three small reads.
+///
+/// # Errors
+/// As for [`read_directory`].
+pub async fn read_listed(store: &dyn Store, id: PackId, len: u64) -> Result<(VaultId, PackDirectory)> {
+    let name = &ObjectName::pack(&id);
+    let trailer_at = len
+        .checked_sub(TRAILER_LEN as u64)
+        .ok_or_else(|| Error::corrupt(name.as_str(), "it is too short for a pack"))?;
+    let tail_at = len.saturating_sub(TAIL_LEN);
+    let tail = &match store.get_range(name, tail_at, (len - tail_at) as usize).await {
+        Err(error) if error.is_outage() => return Err(error.into()),
+        // After another error, read only the needed bytes, because a bad sector may hold others.
+        tail => tail.unwrap_or_default(),
+    };
+    let read = |offset: u64, len: usize| async move {
+        let start = offset
+            .checked_sub(tail_at)
+            .and_then(|start| usize::try_from(start).ok());
+        match start.and_then(|start| tail.get(start..)?.get(..len)) {
+            Some(bytes) => Ok(tail.slice_ref(bytes)),
+            None => store.get_range(name, offset, len).await,
+        }
+    };
+    let vault = pack_vault(&read(0, HEADER_LEN).await?)?;
+    let trailer = Trailer::decode(&read(trailer_at, TRAILER_LEN).await?, len)?;
     if trailer.id != id {
         return Err(RepoError::Forged {
             what: "a pack",
@@ -237,10 +262,8 @@ pub async fn read_directory(
         .into());
     }
     let directory_len = usize::try_from(trailer.directory_len).unwrap_or(usize::MAX);
-    let bytes = store
-        .get_range(&name, trailer.directory_offset, directory_len)
-        .await?;
-    Ok(PackDirectory::decode(&bytes, trailer.directory_offset)?)
+    let bytes = read(trailer.directory_offset, directory_len).await?;
+    Ok((vault, PackDirectory::decode(&bytes, trailer.directory_offset)?))
 }
 
 /// Extracts the part of a pack directory that the index stores.

@@ -153,7 +153,7 @@ pub struct SentAlert {
 /// The progress of the scrub, which rereads all stored data in rounds.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Scrub {
-    /// The page token of the pack list at which this round continues; empty at its start.
+    /// The position; see [`Self::last_day`]. Earlier versions store a page token of the pack list.
     #[serde(with = "serde_bytes")]
     pub after: Vec<u8>,
     /// When this round started.
@@ -162,6 +162,42 @@ pub struct Scrub {
     pub done: u64,
     /// When the last complete round finished; 0 = none has.
     pub finished_at: UnixMillis,
+}
+
+impl Scrub {
+    /// The first byte of a position. It is that of the pack list, so an earlier version starts at the first pack.
+    const POSITION_PREFIX: u8 = crate::keys::PACK;
+
+    /// The last day, counted from 1970, whose share was read; `None` if this version has not written the record.
+    #[must_use]
+    pub fn last_day(&self) -> Option<u64> {
+        self.position().map(|[day, _]| day)
+    }
+
+    /// The number of days in this round; `None` if the scrub was off, or if [`Self::last_day`] is `None`.
+    #[must_use]
+    pub fn cycle_days(&self) -> Option<u64> {
+        self.position().map(|[_, cycle]| cycle).filter(|cycle| *cycle > 0)
+    }
+
+    /// Sets the results of [`Self::last_day`] and [`Self::cycle_days`].
+    pub fn set_position(&mut self, day: u64, cycle_days: Option<u64>) {
+        let cycle = cycle_days.unwrap_or(0);
+        self.after = [
+            &[Self::POSITION_PREFIX][..],
+            &day.to_be_bytes(),
+            &cycle.to_be_bytes(),
+        ]
+        .concat();
+    }
+
+    fn position(&self) -> Option<[u64; 2]> {
+        let (day, cycle) = self
+            .after
+            .strip_prefix(&[Self::POSITION_PREFIX])?
+            .split_first_chunk()?;
+        Some([*day, cycle.try_into().ok()?].map(u64::from_be_bytes))
+    }
 }
 
 #[cfg(test)]

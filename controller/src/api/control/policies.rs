@@ -350,8 +350,16 @@ impl Control {
             done: state.done,
             error: state.error,
         });
+        let now = self.catalog.now();
+        let takeover = self.maintenance.state().takeover.map(|done| v1::Task {
+            name: "takeover".into(),
+            stepped_at: now,
+            done_at: now,
+            done,
+            error: String::new(),
+        });
         Ok(v1::ListTasksResponse {
-            tasks: tasks.collect(),
+            tasks: tasks.chain(takeover).collect(),
         })
     }
 }

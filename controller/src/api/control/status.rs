@@ -38,6 +38,7 @@ impl Control {
             copies,
             rule,
             healed: _,
+            deadlines: _,
             standbys,
             stores,
             counts,

@@ -1,4 +1,4 @@
-//! Keeps a member's store complete: compares it with the catalog, copies what is missing, and scrubs it.
+//! Keeps a member's store complete: compares it with the catalog, and copies what is missing.
 //!
 //! A *scan* is one such comparison. After a scan, a follower reports the Raft log index up to which its store is
 //! complete (`filled`). It is *in sync* once that index has reached the last entry whose data it did not receive
@@ -43,8 +43,6 @@ const SEED_PROBLEM: &str = "cannot read `node.seed`; remove that setting if the 
 /// How far a catalog that has reached the leader's reported index may be behind it.
 const CATALOG_DELAY_MAX_MS: u64 = 30_000;
 const HOUR_MS: u64 = 3600 * 1000;
-/// A follower's store is divided into this many shares. It scrubs one per hour, and thus everything in 30 days.
-const SCRUB_SHARES: u64 = 30 * 24;
 
 impl LocalCopy {
     /// Compares the store with the catalog, and fetches missing or corrupt objects from other members. Objects selected
@@ -225,10 +223,8 @@ impl LocalCopy {
 
 /// The state that `keep_complete` carries from one pass to the next.
 struct Progress {
-    /// The hour, counted from 1970, of the last scrub.
-    scrubbed_hour: u64,
-    /// The Raft log index up to which tombstones have been applied.
-    tombstones_applied_up_to: u64,
+    /// The hour, counted from 1970, of the last hourly scan.
+    scanned_hour: u64,
     scanned_at: Instant,
     lost_retry_delay: Duration,
 }
@@ -236,8 +232,7 @@ struct Progress {
 /// Keeps this member's store complete. Runs for the life of the process.
 pub(crate) async fn keep_complete(member: Arc<LocalMember>) {
     let mut progress = Progress {
-        scrubbed_hour: member.catalog.now() / HOUR_MS,
-        tombstones_applied_up_to: 0,
+        scanned_hour: member.catalog.now() / HOUR_MS,
         scanned_at: Instant::now(),
         lost_retry_delay: LOST_RETRY_INTERVAL,
     };
@@ -279,11 +274,11 @@ async fn run_pass(member: &LocalMember, progress: &mut Progress) -> Result<()> {
     }
     let (state, hour) = (copy.state.lock().clone(), member.catalog.now() / HOUR_MS);
     let has_missed_writes = !roster_entry.is_in_sync() && state.filled < roster_entry.missed;
-    let is_scrub_due = hour != progress.scrubbed_hour;
+    let is_new_hour = hour != progress.scanned_hour;
     let is_scan_due = if roster_entry.is_async && state.complete_at > 0 && state.missing == 0 {
         let pause = ASYNC_PAUSE_MIN.max(*copy.listing_time.lock() * ASYNC_PAUSE_FACTOR);
         // The hourly scan copies the missing objects too, and constant writes must not postpone it.
-        has_missed_writes && !is_scrub_due && progress.scanned_at.elapsed() > pause
+        has_missed_writes && !is_new_hour && progress.scanned_at.elapsed() > pause
     } else {
         !state.is_verified || state.missing > 0 || has_missed_writes
     };
@@ -298,14 +293,9 @@ async fn run_pass(member: &LocalMember, progress: &mut Progress) -> Result<()> {
         progress.scanned_at = Instant::now();
         progress.lost_retry_delay = progress.lost_retry_delay.saturating_mul(2);
         copy.scan(|_| false).await?;
-    } else if is_scrub_due {
-        // The hourly scan. Only a follower hashes this hour's share, because a duty scrubs the active member's store.
-        let is_follower = !member.is_active();
-        let share =
-            |object: &Object| u64::from(u16::from_le_bytes([object.hash[0], object.hash[1]])) % SCRUB_SHARES;
-        copy.scan(move |object| is_follower && share(object) == hour % SCRUB_SHARES)
-            .await?;
-        progress.scrubbed_hour = hour;
+    } else if is_new_hour {
+        copy.scan(|_| false).await?;
+        progress.scanned_hour = hour;
     }
     if !copy.has_objects_before_tombstones()? {
         return Ok(());
@@ -316,12 +306,14 @@ async fn run_pass(member: &LocalMember, progress: &mut Progress) -> Result<()> {
     // Apply tombstones only once per garbage collection, because that lists the whole store. Wait until the collection
     // has finished, and until any forced failover (`Split`) is resolved. `deleted_at` is the Raft log index of the
     // newest tombstone.
-    if progress.tombstones_applied_up_to < roster.deleted_at
+    if state.tombstones_applied < roster.deleted_at
         && Split::read(&copy.view)?.is_none()
         && copy.view.gc_run()?.is_none()
         && (copy.uses_bucket()? || copy.apply_tombstones().await?)
     {
-        progress.tombstones_applied_up_to = roster.deleted_at;
+        let has_former_objects = copy.has_former_objects().await?;
+        copy.state.lock().has_former_objects = has_former_objects;
+        copy.state.lock().tombstones_applied = roster.deleted_at;
         if copy.index.blocking(ChunkIndex::needs_sweep).await? {
             copy.index.blocking(ChunkIndex::sweep).await?;
         }

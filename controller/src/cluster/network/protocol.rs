@@ -189,6 +189,10 @@ pub(crate) struct CopyState {
     pub lost: u64,
     /// For an asynchronous member, the catalog time up to which it has all objects; 0 until its first complete scan.
     pub complete_at: UnixMillis,
+    /// The Raft log index up to which the objects with a tombstone have been deleted.
+    pub tombstones_applied: u64,
+    /// Whether its directory still had packs at that index, although the primary store is a bucket.
+    pub has_former_objects: bool,
 }
 
 /// The result of comparing a store with the catalog.

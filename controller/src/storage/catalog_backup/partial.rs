@@ -1,27 +1,27 @@
 //! Catalog backups for a secondary store. They list only the snapshots and packs of the vaults that are copied to that
 //! store.
 
-use super::{CatalogBackupWriter, CatalogCopy, catalog_tag, records::PartialFingerprint};
+use super::{
+    CatalogBackupWriter, CatalogCopy, catalog_tag, rate_limit::RateLimit, records::PartialFingerprint,
+};
 use crate::{
     blocking::blocking, catalog::Queries as _, error::Result, raft::Catalog, storage::objects::empty_if_lost,
 };
 use bytes::Bytes;
-use holdfast_core::{UnixMillis, VaultId};
+use holdfast_core::{ErrorKind, HasKind as _, UnixMillis, VaultId};
 use holdfast_net::catalog_copy::{self, COPY_MAX};
 use holdfast_store::{ObjectName, Store};
 use std::{collections::BTreeSet, sync::Arc};
 
 /// Maximum delay of a backup if only packs and WAL have changed.
 const ROUTINE_INTERVAL_MS: u64 = 3600 * 1000;
-/// In a bucket, new snapshots trigger one backup per interval, after an initial burst of `SNAPSHOT_BURST`.
-const SNAPSHOT_INTERVAL_MS: u64 = 15 * 60 * 1000;
-const SNAPSHOT_BURST: u64 = 4;
 
 /// Tracks the last catalog backup that was written to one secondary store.
 pub(crate) struct PartialCatalogBackups {
     is_rate_limited: bool,
-    /// The time at which the rate limit's burst is fully available again.
-    limited_until: UnixMillis,
+    rate_limit: RateLimit,
+    /// The earliest time of the next attempt, after a backup was too large.
+    postponed_until: UnixMillis,
     last: Option<LastBackup>,
     /// Whether older backups must be checked for corruption, because they have not been read in this epoch.
     must_check_old: bool,
@@ -53,7 +53,8 @@ impl PartialCatalogBackups {
     pub fn new(is_rate_limited: bool) -> Self {
         Self {
             is_rate_limited,
-            limited_until: 0,
+            rate_limit: RateLimit::default(),
+            postponed_until: 0,
             last: None,
             must_check_old: true,
         }
@@ -83,6 +84,9 @@ impl PartialCatalogBackups {
         vaults: &BTreeSet<VaultId>,
         last_deletion: Option<u64>,
     ) -> Result<Option<UnixMillis>> {
+        if catalog.now() < self.postponed_until {
+            return Ok(Some(self.postponed_until));
+        }
         let Some(last) = &self.last else {
             return Ok(Some(0));
         };
@@ -96,25 +100,23 @@ impl PartialCatalogBackups {
         } else if current.settings != previous.settings || has_new_deletions {
             Some(0)
         } else if current.snapshots != previous.snapshots {
-            // Due as soon as the rate limit allows one more backup.
-            Some(
-                self.limited_until
-                    .saturating_sub((SNAPSHOT_BURST - 1) * SNAPSHOT_INTERVAL_MS),
-            )
+            Some(self.rate_limit.next_at())
         } else {
             Some(last.at + ROUTINE_INTERVAL_MS)
         })
     }
 
-    /// Creates a backup of the current catalog, restricted to `vaults`.
+    /// Creates a backup of the current catalog, restricted to `vaults`. Returns `None` if it is too large, which must
+    /// not stop the copying of data. The primary store's backup is at least as large, and `status` reports its failure.
     pub async fn prepare(
+        &mut self,
         catalog: &Catalog,
         vaults: &BTreeSet<VaultId>,
         epoch: u64,
         last_deletion: Option<u64>,
-    ) -> Result<PreparedBackup> {
+    ) -> Result<Option<PreparedBackup>> {
         let (view, now, vaults) = (catalog.view(), catalog.now(), vaults.clone());
-        blocking(move || {
+        let prepared = blocking(move || {
             let fingerprint = PartialFingerprint::of(&view, &vaults)?;
             let bytes = CatalogCopy::of(&view, now)?
                 .restrict_to(&view, &vaults)?
@@ -126,8 +128,15 @@ impl PartialCatalogBackups {
                 last_deletion,
             };
             Ok(PreparedBackup { version, bytes })
-        })
-        .await
+        });
+        match prepared.await {
+            Err(error) if error.kind() == ErrorKind::TooLarge => {
+                tracing::warn!(%error, "cannot create the catalog backup of a secondary store");
+                self.postponed_until = now + ROUTINE_INTERVAL_MS;
+                Ok(None)
+            }
+            prepared => prepared.map(Some),
+        }
     }
 
     /// Writes a prepared backup to the store, and counts it against the rate limit.
@@ -148,8 +157,7 @@ impl PartialCatalogBackups {
             catalog.now(),
         );
         if self.is_rate_limited {
-            self.limited_until = (self.limited_until.max(at) + SNAPSHOT_INTERVAL_MS)
-                .min(at + SNAPSHOT_BURST * SNAPSHOT_INTERVAL_MS);
+            self.rate_limit.count(at);
         }
         let version = backup.version;
         self.last = Some(LastBackup { version, at, names });

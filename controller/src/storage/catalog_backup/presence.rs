@@ -1,35 +1,28 @@
 //! Counts the registered roots and packs that are missing from the store. Only existence and length are checked.
 
 use crate::{
-    catalog::{CatalogView, Queries as _, paged},
+    blocking::blocking,
+    catalog::CatalogView,
     error::Result,
+    storage::objects::{self, Object, Presence, reads_at_once},
 };
-use holdfast_store::{ObjectName, Store};
+use futures::{StreamExt as _, stream};
+use holdfast_store::Store;
 
-pub(super) async fn roots_missing(view: &CatalogView, store: &dyn Store) -> Result<u64> {
-    let mut roots = paged(|after, limit| view.snapshots(after, limit))
-        .select(|root| Some((root.vault, root.id, root.root_len)))?;
-    let pages = paged(|after, limit| view.journal_pages(after, limit));
-    roots.extend(pages.select(|root| Some((root.vault, root.id, root.root_len)))?);
-    let mut missing = 0;
-    for (vault, id, len) in roots {
-        // Garbage collection may have deleted the root in the meantime.
-        if store.head(&ObjectName::root(&vault, &id)).await? != Some(len)
-            && (view.snapshot(id)?.is_some() || view.journal_page(id)?.is_some())
-        {
-            missing += 1;
+/// Returns the numbers of missing roots and of missing packs.
+pub(super) async fn count_missing(view: &CatalogView, store: &dyn Store) -> Result<(u64, u64)> {
+    let (listed, catalog) = (Presence::list_all(store).await?, view.clone());
+    let unlisted = blocking(move || objects::all(&catalog, |object| !listed.has(object))).await?;
+    let mut lookups = stream::iter(unlisted)
+        .map(|object| async move { (object, store.head(&object.name()).await) })
+        .buffer_unordered(reads_at_once(store));
+    let (mut roots, mut packs) = (0, 0);
+    while let Some((object, len)) = lookups.next().await {
+        // Garbage collection may have deleted the object in the meantime.
+        if len? != Some(object.len) && Object::find(view, object.kind)?.is_some() {
+            let count = if object.is_pack() { &mut packs } else { &mut roots };
+            *count += 1;
         }
     }
-    Ok(missing)
-}
-
-pub(super) async fn packs_missing(view: &CatalogView, store: &dyn Store) -> Result<u64> {
-    let mut missing = 0;
-    let packs = paged(|after, limit| view.packs(after, limit));
-    for (id, len) in packs.select(|pack| Some((pack.id, pack.len)))? {
-        if store.head(&ObjectName::pack(&id)).await? != Some(len) && view.pack_exists(id)? {
-            missing += 1;
-        }
-    }
-    Ok(missing)
+    Ok((roots, packs))
 }

@@ -4,10 +4,11 @@
 
 use crate::{
     catalog::{
-        CatalogView, Queries as _, keys,
+        Actor, CatalogView, Queries as _, keys,
+        kv::Read as _,
         model::{
-            Agent, Findings, GroupRun, GroupSpec, Meta, PolicyRecord, ReplicaRecord, Snapshot, Source, Vault,
-            Verdict,
+            Agent, Findings, GroupRun, GroupSpec, Meta, PolicyRecord, ReplicaRecord, Snapshot, SnapshotState,
+            Source, Vault, Verdict,
         },
         paged,
         query::groups::GroupQueries as _,
@@ -16,7 +17,7 @@ use crate::{
     },
     error::{Error, Result, from_net_error},
 };
-use holdfast_core::{Name, PackId, SnapshotId, SourceRef, UnixMillis, VaultId};
+use holdfast_core::{Name, PackId, SnapshotId, SourceRef, UnixMillis, VaultId, format_size, limits};
 use holdfast_net::catalog_copy::{self, pack_mark};
 use serde::{Deserialize, Serialize};
 use std::{
@@ -26,6 +27,8 @@ use std::{
 
 /// Number of recent audit records that are searched for a change to a snapshot.
 const AUDIT_SEARCHED: usize = 32;
+/// Beyond this number, deleted on-change snapshots are listed only by ID. One busy source has 10,000 of them.
+const DELETED_RECORDS_MAX: usize = 1000;
 
 /// The content of a catalog backup. The offline restore reads some of the fields by name
 /// (`common/restore/core/src/offline/inventory.rs`). Format version 1 has only the fields up to `snapshots`.
@@ -44,7 +47,7 @@ pub struct CatalogCopy {
     pub agents: Vec<Agent>,
     /// All sources.
     pub sources: Vec<Source>,
-    /// All snapshots.
+    /// All snapshots, except those in `deleted`.
     pub snapshots: Vec<Snapshot>,
     /// When the backup was made.
     pub written_at: UnixMillis,
@@ -66,6 +69,8 @@ pub struct CatalogCopy {
     pub groups: Vec<GroupSpec>,
     /// The runs of all groups, including deleted groups.
     pub group_runs: Vec<GroupRun>,
+    /// Deleted snapshots whose records are omitted, because their root objects suffice to import them. Sorted.
+    pub(crate) deleted: Vec<SnapshotId>,
     /// The journal pages that hold the archived WAL of each source.
     pages: Vec<(SourceRef, Vec<SnapshotId>)>,
     contents: Vec<VaultContent>,
@@ -81,15 +86,19 @@ struct VaultContent {
 
 impl CatalogCopy {
     pub(super) fn of(view: &CatalogView, now: UnixMillis) -> Result<Self> {
+        let applied_index = view.applied_index();
+        // Read the runs before the snapshots, so that the backup contains every snapshot that they refer to.
+        let group_runs =
+            paged(|after, limit| view.list::<GroupRun>(&[keys::GROUP_RUN], after, limit)).into_vec()?;
+        let (snapshots, deleted) = read_snapshots(view)?;
         let mut copy = Self {
             version: 2,
-            applied_index: view.applied_index(),
+            applied_index,
             meta: view.meta()?,
-            // Read before the snapshots, so that the backup contains every snapshot that the runs refer to.
-            group_runs: paged(|after, limit| view.list::<GroupRun>(&[keys::GROUP_RUN], after, limit))
-                .into_vec()?,
+            group_runs,
             groups: view.groups()?.into_iter().map(|group| group.spec).collect(),
-            snapshots: paged(|after, limit| view.snapshots(after, limit)).into_vec()?,
+            snapshots,
+            deleted,
             sources: paged(|after, limit| view.sources(after, limit)).into_vec()?,
             agents: paged(|after, limit| view.agents(after, limit)).into_vec()?,
             vaults: view.vaults()?,
@@ -164,48 +173,93 @@ impl CatalogCopy {
         let recipient = meta.recovery_recipient.parse().map_err(from_net_error)?;
         let records = rmp_serde::to_vec_named(&self).map_err(|error| Error::Internal(error.to_string()))?;
         drop(self);
+        if records.len() > limits::SEALED_BLOB_MAX {
+            return Err(Error::too_large(format!(
+                "the catalog backup would take {}, but its limit is {}; retain fewer snapshots",
+                format_size(records.len() as u64),
+                format_size(limits::SEALED_BLOB_MAX as u64)
+            )));
+        }
         catalog_copy::seal(&records, recipient).map_err(from_net_error)
     }
 }
 
+/// Returns the values of [`CatalogCopy::snapshots`] and [`CatalogCopy::deleted`].
+fn read_snapshots(view: &CatalogView) -> Result<(Vec<Snapshot>, Vec<SnapshotId>)> {
+    let (mut snapshots, mut deleted, mut omittable_count) = (Vec::new(), Vec::new(), 0);
+    for snapshot in paged(|after, limit| view.snapshots(after, limit)) {
+        let snapshot = snapshot?;
+        let is_omittable = snapshot.state == SnapshotState::Deleted
+            && snapshot.is_on_change
+            && snapshot.hold.is_empty()
+            && snapshot.anomaly.is_none();
+        omittable_count += usize::from(is_omittable);
+        if is_omittable && omittable_count > DELETED_RECORDS_MAX {
+            deleted.push(snapshot.id);
+        } else {
+            snapshots.push(snapshot);
+        }
+    }
+    deleted.sort_unstable();
+    Ok((snapshots, deleted))
+}
+
 /// Hashes of the catalog that change whenever the content of a backup would.
-#[derive(Default, PartialEq, Eq)]
+#[derive(Default, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Fingerprint {
-    /// Keys, settings and snapshots, whose changes are backed up at once.
+    /// Keys, settings, findings and the actions of people, whose changes are backed up at once.
     pub urgent: u64,
+    /// New and expired snapshots, which are subject to a rate limit in a bucket.
+    pub snapshots: u64,
     /// Packs and WAL, which change constantly.
     routine: u64,
     /// Advances with each audit record about snapshots, WAL or access, such as a hold or a revocation.
     audited: u64,
+    /// Like `audited`, but only with the records of people.
+    requested: u64,
     /// The sequence number of the newest audit record.
     newest: u64,
 }
 
 impl Fingerprint {
     pub(super) fn of(view: &CatalogView, previous: &Self) -> Result<Self> {
-        let (mut urgent, mut routine) = (DefaultHasher::new(), DefaultHasher::new());
+        let [mut urgent, mut snapshots, mut routine] = [(); 3].map(|()| DefaultHasher::new());
         let audit = view.audit(None, AUDIT_SEARCHED)?.items;
         let newest = audit.first().map_or(0, |record| record.sequence);
-        let is_relevant = audit.iter().any(|record| {
+        let mut relevant = audit.iter().filter(|record| {
             let kinds = ["snapshot.", "retention.", "journal.", "user.", "approval."];
             record.sequence > previous.newest && kinds.iter().any(|kind| record.action.starts_with(kind))
         });
         // Only recent records are searched. A burst of others, such as reads, must not hide a relevant one.
         let has_unsearched = newest.saturating_sub(previous.newest) > AUDIT_SEARCHED as u64;
-        let audited = if is_relevant || has_unsearched {
+        let audited = if relevant.clone().next().is_some() || has_unsearched {
             newest
         } else {
             previous.audited
         };
-        audited.hash(&mut urgent);
+        let system = Actor::System.to_string();
+        let requested = if has_unsearched || relevant.any(|record| record.actor != system) {
+            newest
+        } else {
+            previous.requested
+        };
+        audited.hash(&mut snapshots);
+        requested.hash(&mut urgent);
         for vault in view.vaults()? {
             view.vault_use(vault.id)?.bytes.hash(&mut routine);
         }
         hash_settings(view, &mut urgent)?;
         damaged_packs(view)?.hash(&mut urgent);
+        // A backup that lists a purged snapshot would make a takeover report it as lost.
+        view.record::<u64>(&[keys::LAST_FORGOTTEN])?.hash(&mut urgent);
         for source in paged(|after, limit| view.sources(after, limit)).into_vec()? {
             let policy = view.source_plan(&source.source)?.map(|plan| plan.policy);
-            (source.changed_at, source.latest, source.snapshots, policy).hash(&mut urgent);
+            (source.changed_at, policy).hash(&mut urgent);
+            (source.latest, source.snapshots).hash(&mut snapshots);
+            // A root object does not show the position of its snapshot in a journal.
+            if source.journal.is_some() || source.postgres.is_some() {
+                source.latest.hash(&mut urgent);
+            }
             hash_findings(view, &source, &mut urgent)?;
             if let Some(journal) = source.journal {
                 // `journal.tails` holds the records of the agents' WAL spools.
@@ -215,6 +269,8 @@ impl Fingerprint {
         }
         Ok(Self {
             urgent: urgent.finish(),
+            snapshots: snapshots.finish(),
+            requested,
             routine: routine.finish(),
             audited,
             newest,
@@ -241,19 +297,13 @@ impl PartialFingerprint {
         for vault in vaults {
             let used = view.vault_use(*vault)?;
             (used.packs, used.bytes, used.last_loss_index).hash(&mut routine);
-        }
-        let if_included = |snapshot: Snapshot| {
-            let hold = (!snapshot.hold.is_empty()).then_some((snapshot.hold, snapshot.hold_until));
-            vaults
-                .contains(&snapshot.vault)
-                .then_some((snapshot.id, snapshot.deleted_at, hold))
-        };
-        for (id, deleted_at, hold) in
-            paged(|after, limit| view.snapshots(after, limit)).select(if_included)?
-        {
-            (id, deleted_at).hash(&mut snapshots);
-            if let Some(hold) = hold {
-                (id, hold).hash(&mut settings);
+            for root in view.roots_of(*vault)?.iter().filter(|root| !root.is_page) {
+                (root.id, root.deleted_at).hash(&mut snapshots);
+                if root.has_hold
+                    && let Some(snapshot) = view.snapshot(root.id)?
+                {
+                    (root.id, snapshot.hold, snapshot.hold_until).hash(&mut settings);
+                }
             }
         }
         for source in paged(|after, limit| view.sources(after, limit)).into_vec()? {

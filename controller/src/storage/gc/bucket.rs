@@ -13,10 +13,12 @@ use crate::{
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use holdfast_core::PackId;
 use holdfast_store::ObjectName;
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 /// Number of concurrent deletions from a bucket.
 const DELETIONS_AT_ONCE: usize = 8;
+/// How long an import waits for the comparison of a bucket with the catalog, which lists all its objects.
+const IMPORT_WAIT_MAX: Duration = Duration::from_secs(3600);
 
 impl Gc {
     /// Sets the connection that is used while the primary store is a bucket.
@@ -60,8 +62,11 @@ impl Gc {
             .map(drop)
     }
 
-    /// Fails while a primary bucket accepts no backups.
+    /// Waits until a primary bucket has been compared with the catalog, and fails if it accepts no backups.
     pub(crate) async fn require_bucket(&self) -> Result<()> {
+        if let Some(bucket) = self.primary_bucket()? {
+            bucket.wait_for_comparison(IMPORT_WAIT_MAX).await;
+        }
         if primary::is_bucket(&self.catalog.view())? {
             self.store.space().await?;
         }

@@ -11,6 +11,7 @@ use crate::{
     storage::objects,
 };
 use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use holdfast_core::{ErrorKind, HasKind, PackId, VaultId, limits};
 use holdfast_repo::{PackDirectory, PackEntry, PackWriter};
 use holdfast_store::{Finished, ObjectKind, ObjectName, read_places};
@@ -18,6 +19,8 @@ use std::collections::HashSet;
 
 /// Number of live bytes to copy before their original packs are deleted: about one new pack.
 pub(super) const GROUP_BYTES: u64 = limits::PACK_TARGET as u64;
+/// Number of packs that are read concurrently for rewriting.
+const PACKS_AT_ONCE: usize = 8;
 
 /// The result of rewriting a group of packs.
 #[derive(Default)]
@@ -117,16 +120,15 @@ impl Gc {
             written: 0,
             new_packs: HashSet::new(),
         };
-        for pack in group {
-            let directory = sync::read_directory(&*self.store, pack.id, vault, pack.len).await?;
-            let wanted: Vec<PackEntry> = directory
-                .entries
-                .into_iter()
-                .filter(|entry| live.has(&entry.id))
-                .filter(|entry| plan.duplicates.is_kept(&entry.id, entry.check, pack.number))
-                .collect();
-            self.copy_blobs(fence, vault, pack.id, &wanted, &mut writers)
-                .await?;
+        // The live blobs of a whole group fit into memory.
+        let reads = stream::iter(group.to_vec()).map(|pack| self.read_live_blobs(vault, pack, plan, live));
+        for (entry, blob) in reads.buffered(PACKS_AT_ONCE).try_concat().await? {
+            let is_node = entry.kind.is_node();
+            let writer = writers.for_kind(is_node);
+            writer.push_verbatim(&blob)?;
+            if writer.is_full() {
+                self.finish_pack(fence, vault, &mut writers, is_node).await?;
+            }
         }
         for is_node in [true, false] {
             self.finish_pack(fence, vault, &mut writers, is_node).await?;
@@ -139,15 +141,21 @@ impl Gc {
         })
     }
 
-    /// Copies the `wanted` blobs of `pack` to the writers, and stores each new pack that becomes full.
-    async fn copy_blobs(
+    /// Reads and checks the blobs of a pack that must be copied.
+    async fn read_live_blobs(
         &self,
-        fence: u64,
         vault: VaultId,
-        pack: PackId,
-        wanted: &[PackEntry],
-        writers: &mut Writers,
-    ) -> Result<()> {
+        original: PackPlan,
+        plan: &Plan,
+        live: &LiveSet,
+    ) -> Result<Vec<(PackEntry, Bytes)>> {
+        let pack = original.id;
+        let mut wanted = sync::read_directory(&*self.store, pack, vault, original.len)
+            .await?
+            .entries;
+        wanted.retain(|entry| {
+            live.has(&entry.id) && plan.duplicates.is_kept(&entry.id, entry.check, original.number)
+        });
         let locations: Vec<Location> = wanted
             .iter()
             .map(|entry| Location {
@@ -157,7 +165,8 @@ impl Gc {
             })
             .collect();
         let blobs = read_places(&*self.store, &locations).await?;
-        for (entry, blob) in wanted.iter().zip(blobs) {
+        let mut checked = Vec::new();
+        for (entry, blob) in wanted.into_iter().zip(blobs) {
             let blob = blob.filter(|blob| entry.matches(blob)).ok_or_else(|| {
                 self.index.suspect(pack);
                 Error::corrupt(
@@ -165,14 +174,10 @@ impl Gc {
                     format!("its blob {} does not match the pack directory", entry.id),
                 )
             })?;
-            let is_node = entry.kind.is_node();
-            let writer = writers.for_kind(is_node);
-            writer.push_verbatim(&blob)?;
-            if writer.is_full() {
-                self.finish_pack(fence, vault, writers, is_node).await?;
-            }
+            // A slice would also keep the dead bytes of a merged read in memory.
+            checked.push((entry, Bytes::copy_from_slice(&blob)));
         }
-        Ok(())
+        Ok(checked)
     }
 
     async fn finish_pack(

@@ -34,13 +34,15 @@ impl Gc {
         roots: &'t [GenuineRoot],
     ) -> Result<Vec<(StoredRoot, &'t GenuineRoot)>> {
         let (view, mut wanted) = (self.catalog.view(), Vec::new());
+        let mut unknown = Vec::new();
         for genuine in roots {
-            if has_record(&view, genuine.id)? || view.root_forgotten_at(genuine.id)?.is_some() {
-                continue;
+            if !has_record(&view, genuine.id)? && view.root_forgotten_at(genuine.id)?.is_none() {
+                unknown.push(((genuine.vault, genuine.id), genuine));
             }
-            let bytes = from
-                .get(&root_name(&(genuine.vault, genuine.id)), limits::ROOT_MAX)
-                .await?;
+        }
+        let mut reads = objects::read_roots(from, unknown);
+        while let Some((genuine, bytes)) = reads.next().await {
+            let bytes = bytes?;
             if Root::hash(&bytes) == genuine.hash {
                 let found = StoredRoot {
                     root: RootClear::decode(&bytes)?,
@@ -62,13 +64,21 @@ impl Gc {
         }
         self.import_packs(from, &wanted.iter().map(|found| found.root.vault).collect())
             .await?;
-        for found in wanted {
-            let id = (found.root.vault, found.root.snapshot);
-            let bytes = from.get(&root_name(&id), limits::ROOT_MAX).await?;
-            if Root::hash(&bytes) == found.hash && self.store.head(&root_name(&id)).await?.is_none() {
-                self.store.put(&root_name(&id), bytes).await?;
-                copied.insert(id);
-            }
+        let roots: Vec<_> = wanted
+            .iter()
+            .map(|found| ((found.root.vault, found.root.snapshot), found.hash))
+            .collect();
+        let mut copies = stream::iter(roots)
+            .map(|(id, hash)| async move {
+                let bytes = from.get(&root_name(&id), limits::ROOT_MAX).await?;
+                if Root::hash(&bytes) != hash || self.store.head(&root_name(&id)).await?.is_some() {
+                    return Ok(None);
+                }
+                self.store.put(&root_name(&id), bytes).await.map(|_| Some(id))
+            })
+            .buffered(objects::reads_at_once(from));
+        while let Some(id) = copies.try_next().await? {
+            copied.extend(id);
         }
         Ok(copied)
     }
@@ -109,6 +119,7 @@ impl Gc {
                 packs.push((id, len));
             }
         }
+        let (total, mut count) = (packs.len(), 0);
         let mut imports = stream::iter(packs)
             .map(|(id, len)| async move {
                 let kind = ObjectKind::Pack(id);
@@ -132,7 +143,10 @@ impl Gc {
                 }
             })
             .buffer_unordered(CONCURRENT_TRANSFERS);
-        while imports.try_next().await?.is_some() {}
+        while imports.try_next().await?.is_some() {
+            count += 1;
+            self.report_progress(format!("copied {count} of {total} packs"));
+        }
         Ok(())
     }
 

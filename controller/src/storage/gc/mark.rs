@@ -9,15 +9,14 @@ use super::{
 use crate::{
     catalog::{
         CatalogView, Queries,
-        model::{JournalPage, Snapshot, Vault},
-        paged,
+        model::{JournalPage, Vault},
     },
     error::{Error, Result},
     index::Location,
     storage::{
         closure::{IdPrefix, id_prefix},
-        links::{LinkReader, NODES_AT_ONCE},
-        objects::{page_object, root_object},
+        link_cache::ReadRoot,
+        links::{Caching, LinkReader, NODES_AT_ONCE},
     },
 };
 use holdfast_core::{ChunkId, ErrorKind, HasKind, IdSet, PackId, SnapshotId, UnixMillis, VaultId, limits};
@@ -29,13 +28,15 @@ use std::{
 };
 
 /// Maximum number of live chunks per vault. At about 8 bytes each, marking needs at most about 600 MiB.
-const LIVE_MAX: usize = 64 << 20;
+pub(crate) const LIVE_MAX: usize = 64 << 20;
 
 /// Maximum number of duplicated chunks that one run reduces to a single location. Tracking them takes about 15 MiB. Any
 /// further duplicates keep all their locations until a later run.
 const DUPLICATES_MAX: usize = 200_000;
 /// Nodes whose links are held in memory at once: 4 MiB at worst.
 const MARK_BATCH_NODES: usize = NODES_AT_ONCE / 4;
+/// Root objects that are held in memory at once: 16 MiB at worst.
+const MARK_BATCH_ROOTS: usize = 64;
 
 /// The live chunks of one vault. Bounded by [`LIVE_MAX`]; vaults are processed one at a time.
 #[derive(Default)]
@@ -181,17 +182,31 @@ impl Gc {
             let damaged = view.damaged_packs(Some(vault))?.into_iter();
             live.damaged = damaged.map(|damage| (damage.id, Some(BTreeSet::new()))).collect();
         }
-        for snapshot in paged(|after, limit| view.snapshots(after, limit)) {
-            let snapshot = &snapshot?;
-            if snapshot.vault == vault
-                && !excluded.contains(&snapshot.id)
-                && !live.roots.contains(&snapshot.id)
-            {
-                self.mark_snapshot(&reader, snapshot, live).await?;
-                live.roots.insert(snapshot.id);
+        let mut roots = view.roots_of(vault)?;
+        roots.retain(|root| !excluded.contains(&root.id) && !live.roots.contains(&root.id));
+        for roots in roots.chunks(MARK_BATCH_ROOTS) {
+            let objects = reader.cache().roots(vault, roots).await?;
+            prefetch_nodes(&reader, &objects, live).await?;
+            for (root, object) in roots.iter().zip(objects) {
+                let bytes = match object.bytes {
+                    Err(Error::Store(error)) if error.is_outage() => return Err(error.into()),
+                    bytes => bytes,
+                };
+                // During a dry run, a collection may remove the record.
+                if root.is_page
+                    && let Some(page) = view.journal_page(root.id)?
+                {
+                    self.mark_page(&reader, &page, bytes, live).await?;
+                } else if let Some(snapshot) = view.snapshot(root.id)? {
+                    let owner = format!("snapshot {} of {}", snapshot.id, snapshot.source);
+                    let committed_index = Some(snapshot.committed_index).filter(|index| *index > 0);
+                    self.mark_root(&reader, &owner, bytes, committed_index, live)
+                        .await?;
+                }
+                live.roots.insert(root.id);
             }
         }
-        self.mark_journals(view, &reader, live).await
+        Ok(())
     }
 
     /// Marks from the vault's roots that are in the store but not in the catalog. Fails if one references a chunk
@@ -232,41 +247,30 @@ impl Gc {
         }
     }
 
-    async fn mark_snapshot(
+    /// Marks from a recorded journal page, even if its files have been pruned.
+    async fn mark_page(
         &self,
         reader: &LinkReader,
-        snapshot: &Snapshot,
+        page: &JournalPage,
+        root: Result<bytes::Bytes>,
         live: &mut LiveSet,
     ) -> Result<()> {
-        let owner = format!("snapshot {} of {}", snapshot.id, snapshot.source);
-        let root = root_object(&*self.store, snapshot).await;
-        let committed_index = Some(snapshot.committed_index).filter(|index| *index > 0);
-        self.mark_root(reader, &owner, root, committed_index, live).await
-    }
-
-    /// Marks from every recorded journal page, even if its files have been pruned.
-    async fn mark_journals(&self, view: &CatalogView, reader: &LinkReader, live: &mut LiveSet) -> Result<()> {
-        for page in paged(|after, limit| view.journal_pages(after, limit)) {
-            let page = &page?;
-            let JournalPage { id, source, .. } = page;
-            if page.vault != reader.vault || live.roots.contains(id) {
-                continue;
-            }
-            let owner = format!("journal page {id} of {source}");
-            if self.store.head(&root_name(&(page.vault, *id))).await?.is_none() {
-                tracing::warn!(
-                    whose = owner,
-                    "the root is missing from the store; earlier packs are retained"
-                );
-                live.keep_packs_registered_until = live.keep_packs_registered_until.max(page.at);
-                live.roots.insert(*id);
-                continue;
-            }
-            let root = page_object(&*self.store, page).await;
-            self.mark_root(reader, &owner, root, None, live).await?;
-            live.roots.insert(*id);
+        let owner = format!("journal page {} of {}", page.id, page.source);
+        if root.is_err()
+            && self
+                .store
+                .head(&root_name(&(page.vault, page.id)))
+                .await?
+                .is_none()
+        {
+            tracing::warn!(
+                whose = owner,
+                "the root is missing from the store; earlier packs are retained"
+            );
+            live.keep_packs_registered_until = live.keep_packs_registered_until.max(page.at);
+            return Ok(());
         }
-        Ok(())
+        self.mark_root(reader, &owner, root, None, live).await
     }
 
     /// Marks every chunk that a root object reaches. `owner` names its snapshot or journal page in error messages.
@@ -293,7 +297,7 @@ impl Gc {
             let batch = nodes.split_off(nodes.len().saturating_sub(MARK_BATCH_NODES));
             // Collect the whole batch's links first, because sorted lookups hit the cache more often.
             let mut child_links = Vec::new();
-            for (id, links) in batch.iter().zip(reader.links(&batch).await?) {
+            for (id, links) in batch.iter().zip(reader.read_links(&batch, Caching::Index).await?) {
                 match links {
                     Some(links) => child_links.extend(links),
                     None => live.record_unreadable(
@@ -361,6 +365,28 @@ impl Gc {
             }
         }
         Ok(nodes)
+    }
+}
+
+/// Caches the nodes below the roots that no earlier collection has read. Marking follows one root at a time, and would
+/// wait for a round trip at each level of each tree.
+async fn prefetch_nodes(reader: &LinkReader, roots: &[ReadRoot], live: &LiveSet) -> Result<()> {
+    if !reader.cache().is_enabled() || !reader.index.can_cache() {
+        return Ok(());
+    }
+    let new_roots = roots.iter().filter(|root| !root.was_cached);
+    let decoded = new_roots.filter_map(|root| RootClear::decode(root.bytes.as_ref().ok()?).ok());
+    let mut links: Vec<Link> = decoded.flat_map(|root| root.links.0).collect();
+    let (mut seen, mut nodes) = (HashSet::new(), Vec::new());
+    loop {
+        links.retain(|link| link.is_node && !live.nodes.has(&link.id) && seen.insert(id_prefix(&link.id)));
+        nodes.extend(links.iter().map(|link| link.id));
+        if nodes.is_empty() {
+            return Ok(());
+        }
+        let batch = nodes.split_off(nodes.len().saturating_sub(NODES_AT_ONCE));
+        let children = reader.read_links(&batch, Caching::Index).await?;
+        links = children.into_iter().flatten().flatten().collect();
     }
 }
 

@@ -4,6 +4,7 @@
 use super::{
     Gc,
     mark::{KeptDuplicates, LiveSet},
+    usage::Usage,
 };
 use crate::{
     catalog::{
@@ -13,8 +14,12 @@ use crate::{
     },
     error::{Error, Result},
     index::sync,
+    storage::objects::{Object, Presence, reads_at_once},
 };
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use holdfast_core::{PackId, SessionId, UnixMillis, VaultId, limits};
+use holdfast_repo::PackDirectory;
+use holdfast_store::ObjectName;
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
     fmt,
@@ -98,16 +103,28 @@ impl fmt::Debug for Plan {
     }
 }
 
+/// How the live bytes of a pack are determined.
+#[derive(Clone, Copy)]
+enum Method {
+    /// The pack is damaged, and is either deleted or kept whole.
+    Damaged { is_kept: bool },
+    /// The index shows that it is worth keeping.
+    Estimate(Usage),
+    /// Its directory is read from the store.
+    Directory,
+}
+
 impl Gc {
     /// Classifies every pack of a vault by its live blobs. Packs that were registered after the Raft log index `as_of`
-    /// are kept. With `needs_space`, the packs of interrupted backups are not kept for reuse.
+    /// are kept. Packs that are not `listed` are read, so that a missing one stops the collection of its vault. With
+    /// `needs_space`, the packs of interrupted backups are not kept for reuse.
     pub(super) async fn plan(
         &self,
         view: &CatalogView,
         vault: VaultId,
         live: &LiveSet,
         as_of: u64,
-        now: UnixMillis,
+        listed: &Presence,
         needs_space: bool,
     ) -> Result<Plan> {
         let mut plan = Plan {
@@ -116,45 +133,82 @@ impl Gc {
         };
         let mut duplicates = KeptDuplicates::default();
         let mut packs: Vec<PackPlan> = Vec::new();
-        let mut grace = OrphanGrace::new(view, now, needs_space);
+        let mut grace = OrphanGrace::new(view, self.catalog.now(), needs_space);
         let mut verified = HashSet::new();
         // If a root object or node was unreadable, the packs that it may refer to must be kept.
         let protected_until = match &live.unreadable {
             Some(unreadable) => Some(self.protected_until(view, vault, unreadable).await?),
             None => None,
         };
-        // Measure the live bytes of each pack.
-        for pack in paged(|after, limit| view.packs_of(vault, after, limit)) {
-            let pack = &pack?;
-            if pack.registered_index > as_of || pack.registered_at <= live.keep_packs_registered_until {
-                plan.kept += 1;
-                continue;
+        let usage = self.estimate_usage(vault, live).await?;
+        let mut list = paged(|after, limit| view.packs_of(vault, after, limit));
+        while let Some(page) = list.next_page()? {
+            let mut measured = Vec::new();
+            for pack in page {
+                let is_kept = match protected_until {
+                    _ if pack.registered_index > as_of
+                        || pack.registered_at <= live.keep_packs_registered_until =>
+                    {
+                        true
+                    }
+                    Some(until) => self.may_be_needed(&pack, live, until).await?,
+                    None => false,
+                };
+                plan.kept += u64::from(is_kept);
+                measured.extend((!is_kept).then_some(pack));
             }
-            if let Some(until) = protected_until
-                && self.may_be_needed(pack, live, until).await?
-            {
-                plan.kept += 1;
-                continue;
+            let mut measured = self.choose_methods(measured, live, &usage, listed).await?;
+            for (pack, method) in &mut measured {
+                if let Method::Damaged { is_kept } = method {
+                    *is_kept = !self.is_replaced(view, pack, live, &mut verified).await?;
+                }
             }
-            let number = u32::try_from(packs.len()).map_err(|_| Error::Internal("too many packs".into()))?;
-            let mut pack_plan = PackPlan {
-                id: pack.id,
-                len: pack.len,
-                live: 0,
-                blobs: 0,
-                number,
-            };
-            if live.is_damaged(pack.id) {
-                // A damaged pack is either deleted or kept whole. Nothing is copied from it, and its blobs never
-                // replace duplicates elsewhere. Its sizes are set to placeholders that `classify_packs` treats as
-                // fully live (1 of 1) or dead (0).
-                let is_kept = !self.is_replaced(view, pack, live, &mut verified).await?;
-                (pack_plan.live, pack_plan.blobs) = (u64::from(is_kept), u64::from(is_kept));
-            } else {
-                self.count_blobs(pack, live, &mut pack_plan, &mut packs, &mut duplicates, &mut plan)
-                    .await?;
+            let to_read = measured
+                .iter()
+                .filter(|(_, method)| matches!(method, Method::Directory));
+            let to_read: Vec<_> = to_read.map(|(pack, _)| (pack.id, pack.len)).collect();
+            let mut directories = stream::iter(to_read)
+                .map(|(id, len)| self.read_directory(id, vault, len))
+                .buffered(reads_at_once(&*self.store));
+            for (pack, method) in measured {
+                let number =
+                    u32::try_from(packs.len()).map_err(|_| Error::Internal("too many packs".into()))?;
+                let mut pack_plan = PackPlan {
+                    id: pack.id,
+                    len: pack.len,
+                    live: 0,
+                    blobs: 0,
+                    number,
+                };
+                match method {
+                    // Nothing is copied from it, and its blobs never replace duplicates elsewhere. Its sizes are
+                    // placeholders that `classify_packs` treats as fully live (1 of 1) or dead (0).
+                    Method::Damaged { is_kept } => {
+                        (pack_plan.live, pack_plan.blobs) = (u64::from(is_kept), u64::from(is_kept));
+                    }
+                    Method::Estimate(usage) => {
+                        (pack_plan.live, pack_plan.blobs) = (usage.live_bytes, usage.bytes);
+                        plan.chunks_live += u64::from(usage.live_chunks);
+                        plan.chunks_dead += u64::from(usage.dead_chunks);
+                    }
+                    Method::Directory => {
+                        let directory = directories
+                            .try_next()
+                            .await?
+                            .ok_or_else(|| Error::Internal("a pack was not read".into()))?;
+                        count_blobs(
+                            &pack,
+                            directory,
+                            live,
+                            &mut pack_plan,
+                            &mut packs,
+                            &mut duplicates,
+                            &mut plan,
+                        );
+                    }
+                }
+                packs.push(pack_plan);
             }
-            packs.push(pack_plan);
         }
         classify_packs(packs, live, &mut grace, &mut plan)?;
         if self.lacks_claim()? {
@@ -162,6 +216,17 @@ impl Gc {
         }
         plan.duplicates = Arc::new(duplicates);
         Ok(plan)
+    }
+
+    /// Reads a pack's directory. A damaged pack is repaired from another store, or else queued for verification, so
+    /// that it does not also stop the next collection.
+    async fn read_directory(&self, id: PackId, vault: VaultId, len: u64) -> Result<PackDirectory> {
+        let read = || sync::read_directory(&*self.store, id, vault, len);
+        match read().await {
+            Err(Error::Store(error)) if error.is_outage() => Err(error.into()),
+            Err(_) if self.store.heal(&ObjectName::pack(&id)).await => read().await,
+            result => result.inspect_err(|_| self.index.suspect(id)),
+        }
     }
 
     /// Whether a damaged pack can be deleted: all its live blobs are in other packs that verify as intact now. Those
@@ -190,55 +255,79 @@ impl Gc {
         verify.examine(pack).await
     }
 
-    /// Counts the live and dead blobs of a pack into `pack_plan` and `plan`, and resolves duplicates against `earlier`
-    /// packs.
-    async fn count_blobs(
+    async fn choose_methods(
         &self,
-        pack: &Pack,
+        packs: Vec<Pack>,
         live: &LiveSet,
-        pack_plan: &mut PackPlan,
-        earlier: &mut [PackPlan],
-        duplicates: &mut KeptDuplicates,
-        plan: &mut Plan,
-    ) -> Result<()> {
-        let id = pack.id;
-        if !self.index.blocking(move |index| index.has_pack(id)).await? {
-            return Err(Error::corrupt(
-                format!("pack {id}"),
-                "it is registered but not indexed, so garbage collection skips its vault; run `holdfastctl verify`, \
-                 then restart the controller",
-            ));
+        usage: &HashMap<u32, Usage>,
+        listed: &Presence,
+    ) -> Result<Vec<(Pack, Method)>> {
+        let ids: Vec<PackId> = packs.iter().map(|pack| pack.id).collect();
+        let numbers = self.index.blocking(move |index| index.find_packs(&ids)).await?;
+        let choose = |(pack, number): (Pack, Option<u32>)| {
+            if live.is_damaged(pack.id) {
+                return Ok((pack, Method::Damaged { is_kept: true }));
+            }
+            let Some(number) = number else {
+                return Err(Error::corrupt(
+                    format!("pack {}", pack.id),
+                    "it is registered but not indexed, so garbage collection skips its vault; run `holdfastctl verify`, \
+                     then restart the controller",
+                ));
+            };
+            let estimate = usage.get(&number).copied().filter(|usage| {
+                (1..=pack.len).contains(&usage.live_bytes)
+                    && !is_sparse(usage.live_bytes, usage.bytes)
+                    && !usage.has_duplicates
+                    && listed.has(&Object::from(pack.clone()))
+            });
+            Ok((pack, estimate.map_or(Method::Directory, Method::Estimate)))
+        };
+        packs.into_iter().zip(numbers).map(choose).collect()
+    }
+}
+
+fn is_sparse(live_bytes: u64, all_bytes: u64) -> bool {
+    live_bytes * 100 < all_bytes * REWRITE_BELOW_PERCENT
+}
+
+/// Counts the live and dead blobs of a pack into `pack_plan` and `plan`, and resolves duplicates against `earlier` packs.
+fn count_blobs(
+    pack: &Pack,
+    directory: PackDirectory,
+    live: &LiveSet,
+    pack_plan: &mut PackPlan,
+    earlier: &mut [PackPlan],
+    duplicates: &mut KeptDuplicates,
+    plan: &mut Plan,
+) {
+    for entry in directory.entries {
+        pack_plan.blobs += u64::from(entry.len);
+        if !live.has(&entry.id) {
+            plan.chunks_dead += 1;
+            continue;
         }
-        let directory = sync::read_directory(&*self.store, pack.id, pack.vault, pack.len).await?;
-        for entry in directory.entries {
-            pack_plan.blobs += u64::from(entry.len);
-            if !live.has(&entry.id) {
-                plan.chunks_dead += 1;
-                continue;
-            }
-            plan.chunks_live += 1;
-            pack_plan.live += u64::from(entry.len);
-            // Only a pack that a collection wrote (one without a session) replaces an earlier copy of a blob;
-            // `gc/unreadable.rs` relies on that.
-            if !live.is_duplicated(&entry.id)
-                || (pack.session.is_some() && !duplicates.is_kept(&entry.id, entry.check, pack_plan.number))
-            {
-                continue;
-            }
-            // The older of two identical blobs counts as dead.
-            match duplicates.claim(&entry.id, entry.check, pack_plan.number) {
-                Some(previous) if previous == pack_plan.number => pack_plan.live -= u64::from(entry.len),
-                Some(previous) => {
-                    if let Some(previous) = earlier.get_mut(previous as usize) {
-                        previous.live -= u64::from(entry.len);
-                    }
-                    plan.chunks_live -= 1;
-                    plan.chunks_dead += 1;
+        plan.chunks_live += 1;
+        pack_plan.live += u64::from(entry.len);
+        // Only a pack that a collection wrote (one without a session) replaces an earlier copy of a blob;
+        // `gc/unreadable.rs` relies on that.
+        if !live.is_duplicated(&entry.id)
+            || (pack.session.is_some() && !duplicates.is_kept(&entry.id, entry.check, pack_plan.number))
+        {
+            continue;
+        }
+        // The older of two identical blobs counts as dead.
+        match duplicates.claim(&entry.id, entry.check, pack_plan.number) {
+            Some(previous) if previous == pack_plan.number => pack_plan.live -= u64::from(entry.len),
+            Some(previous) => {
+                if let Some(previous) = earlier.get_mut(previous as usize) {
+                    previous.live -= u64::from(entry.len);
                 }
-                None => {}
+                plan.chunks_live -= 1;
+                plan.chunks_dead += 1;
             }
+            None => {}
         }
-        Ok(())
     }
 }
 
@@ -252,7 +341,7 @@ fn classify_packs(
     let mut small = SmallPacks::default();
     for pack_plan in packs {
         let is_dead = pack_plan.live == 0;
-        let is_sparse = pack_plan.live * 100 < pack_plan.blobs * REWRITE_BELOW_PERCENT;
+        let is_sparse = is_sparse(pack_plan.live, pack_plan.blobs);
         if (is_dead || is_sparse) && grace.covers(pack_plan.id)? {
             plan.waiting += 1;
             plan.kept += 1;

@@ -15,22 +15,22 @@ use crate::{
         paged, primary,
     },
     error::{Error, Result},
-    index::sync,
+    index::{IndexedPack, sync},
     storage::{
         closure,
-        objects::{Listing, empty_if_lost},
+        objects::{self, Listing},
     },
 };
-use holdfast_core::{ErrorKind, HasKind, JobId, PackId, SnapshotId, SourceRef, VaultId, limits};
-use holdfast_repo::{
-    Links, Root, RootClear,
-    pack::{HEADER_LEN, pack_vault},
-};
+use futures::{StreamExt as _, stream};
+use holdfast_core::{ErrorKind, HasKind, JobId, PackId, SnapshotId, SourceRef, VaultId};
+use holdfast_repo::{Links, Root, RootClear};
 use holdfast_store::{Area, ObjectKind, ObjectName};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 /// Maximum number of sources listed in `UnknownRoots`.
 const SOURCES_LISTED_MAX: usize = 5;
+/// Found packs are registered once they have this many blobs, which bounds their memory.
+const FOUND_BLOBS_MAX: usize = 128 * 1024;
 
 /// Snapshots and journal pages that are in the store but not in the catalog.
 #[derive(Debug, Clone, Default)]
@@ -179,14 +179,16 @@ impl Gc {
 
     /// Reads these roots, and returns those that an agent in this catalog signed.
     async fn read_roots(&self, view: &CatalogView, roots: &[RootId]) -> Result<Vec<StoredRoot>> {
-        let mut found = Vec::new();
+        let (mut found, mut wanted) = (Vec::new(), Vec::new());
         for id in roots {
             // Skip the roots of unknown vaults, which only a takeover can import.
-            if view.vault(id.0)?.is_none() {
-                continue;
+            if view.vault(id.0)?.is_some() {
+                wanted.push((*id, root_name(id)));
             }
-            let name = root_name(id);
-            let bytes = match self.store.get(&name, limits::ROOT_MAX).await {
+        }
+        let mut reads = objects::read_roots(&*self.store, wanted);
+        while let Some((name, bytes)) = reads.next().await {
+            let bytes = match bytes {
                 Ok(bytes) => bytes,
                 Err(error) if error.kind() == ErrorKind::Unavailable => return Err(error.into()),
                 Err(error) => {
@@ -220,52 +222,81 @@ impl Gc {
     /// Registers the store's unregistered packs that belong to known vaults. The next collection removes any garbage
     /// among them.
     pub(super) async fn register_found_packs(&self, view: &CatalogView) -> Result<()> {
-        let mut found = Vec::new();
-        let mut listing = Listing::new(&*self.store, Area::Packs);
+        let (mut listing, mut listed_count) = (Listing::new(&*self.store, Area::Packs), 0);
         while let Some(page) = listing.next_page().await? {
-            for listed in &page {
-                let Some(ObjectKind::Pack(pack)) = listed.name.kind() else {
-                    continue;
-                };
-                if view.pack_exists(pack)? || view.pack_deleted_at(pack)?.is_some() {
-                    continue;
-                }
-                let header = empty_if_lost(self.store.get_range(&listed.name, 0, HEADER_LEN).await)?;
-                let Ok(vault) = pack_vault(&header) else { continue };
-                let Some(len) = self.store.head(&listed.name).await? else {
-                    continue;
-                };
-                if view.vault(vault)?.is_none() {
-                    continue;
-                }
-                match sync::read_directory(&*self.store, pack, vault, len).await {
-                    Ok(_) => found.push(RewrittenPack { pack, vault, len }),
-                    Err(Error::Store(error)) if error.is_outage() => return Err(error.into()),
-                    // Skip a pack whose directory is unreadable, because it would only be reported as damaged.
-                    Err(_) => {}
+            listed_count += page.len();
+            let mut unregistered = Vec::new();
+            for listed in page {
+                if let Some(ObjectKind::Pack(id)) = listed.name.kind()
+                    && !view.pack_exists(id)?
+                    && view.pack_deleted_at(id)?.is_none()
+                {
+                    unregistered.push((id, listed.len));
                 }
             }
-            if found.len() >= super::BATCH {
-                self.register_found(std::mem::take(&mut found)).await?;
+            while !unregistered.is_empty() {
+                let found = self.read_found(view, &mut unregistered).await?;
+                self.register_found(found).await?;
             }
+            self.report_progress(format!("indexed {listed_count} packs"));
         }
-        self.register_found(found).await?;
         sync::sync(&self.index, &self.catalog.view(), &*self.store).await?;
         Ok(())
     }
 
-    async fn register_found(&self, packs: Vec<RewrittenPack>) -> Result<()> {
-        for packs in packs.chunks(super::BATCH) {
-            tracing::info!(
-                count = packs.len(),
-                "importing packs from the store into the catalog"
-            );
-            let command = Command::TakeBackPacks {
-                packs: packs.to_vec(),
-            };
-            self.catalog.propose(Actor::System, None, command).await?;
+    /// Takes one batch from the end of `packs`, and returns those that are readable and belong to known vaults.
+    async fn read_found(
+        &self,
+        view: &CatalogView,
+        packs: &mut Vec<(PackId, u64)>,
+    ) -> Result<Vec<(IndexedPack, u64)>> {
+        let batch: Vec<_> = packs.iter().rev().take(super::BATCH).copied().collect();
+        let mut reads = stream::iter(batch)
+            .map(|(id, len)| async move { (id, len, sync::read_listed(&*self.store, id, len).await) })
+            .buffered(objects::reads_at_once(&*self.store));
+        let (mut found, mut blob_count) = (Vec::new(), 0);
+        while blob_count < FOUND_BLOBS_MAX
+            && let Some((id, len, read)) = reads.next().await
+        {
+            packs.pop();
+            match read {
+                Ok((vault, directory)) if view.vault(vault)?.is_some() => {
+                    blob_count += directory.entries.len();
+                    found.push((sync::indexed(id, vault, &directory), len));
+                }
+                Err(Error::Store(error)) if error.is_outage() => return Err(error.into()),
+                // Skip a pack whose directory is unreadable, because it would only be reported as damaged.
+                _ => {}
+            }
         }
-        Ok(())
+        Ok(found)
+    }
+
+    /// Registers packs with their lengths, and indexes those that the catalog accepts.
+    async fn register_found(&self, found: Vec<(IndexedPack, u64)>) -> Result<()> {
+        if found.is_empty() {
+            return Ok(());
+        }
+        tracing::info!(
+            count = found.len(),
+            "importing packs from the store into the catalog"
+        );
+        let packs = found.iter().map(|(pack, len)| RewrittenPack {
+            pack: pack.id,
+            vault: pack.vault,
+            len: *len,
+        });
+        let command = Command::TakeBackPacks {
+            packs: packs.collect(),
+        };
+        self.catalog.propose(Actor::System, None, command).await?;
+        let (view, mut registered) = (self.catalog.view(), Vec::new());
+        for (pack, _) in found {
+            if view.pack_exists(pack.id)? {
+                registered.push(pack);
+            }
+        }
+        self.index.blocking(move |index| index.add(&registered)).await
     }
 
     /// Builds a snapshot record from its root alone.

@@ -10,20 +10,25 @@
 //! simply be repeated.
 
 mod groups;
+mod roots;
 
-use super::{Gc, reimport::StoredRoot, unknown::has_record};
+use super::{Gc, reimport::StoredRoot};
 use crate::{
     catalog::{
-        Actor, CatalogView, Command, NewFile, NewPage, Queries as _, Reply,
+        Actor, CatalogView, Command, NewFile, Queries as _, Reply,
         model::{Agent, FilesSpec, JournalMode, PostgresSpec, Snapshot, SnapshotState, Source, SourceSpec},
         recovery::{RecoveryChange, RecoveryQueries as _},
     },
     error::{Error, Result},
-    storage::catalog_backup::{CatalogCopy, repair_keys},
+    storage::{
+        catalog_backup::{CatalogCopy, repair_keys},
+        objects::read_roots,
+    },
 };
-use holdfast_core::{ErrorKind, HasKind as _, Name, SnapshotId, SourceRef, VaultId, count_of, limits};
+use futures::StreamExt as _;
+use holdfast_core::{ErrorKind, HasKind as _, Name, SnapshotId, SourceRef, VaultId, count_of};
 use holdfast_proto::v1::TakeOverResponse;
-use holdfast_repo::{Links, Root, RootClear};
+use holdfast_repo::{Root, RootClear};
 use holdfast_store::{ObjectName, Store, suspect_packs};
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
@@ -104,7 +109,9 @@ impl Gc {
                 snapshots,
                 report: TakeOverResponse::default(),
             };
+            *this.progress.lock() = Some("reading the snapshots and pages".into());
             let report = run.import_all().await;
+            *this.progress.lock() = None;
             if this.end(fence).await.is_err() {
                 tokio::spawn(this.retry_end(fence, running));
             }
@@ -160,6 +167,7 @@ impl<'t> TakeoverRun<'t> {
         for source in &takeover.copy.sources {
             histories.entry(source.source.clone()).or_default();
         }
+        let mut accepted = Vec::new();
         for (source, history) in &histories {
             let Some(vault) = vaults.get(&source.agent) else {
                 self.report_skipped(format!(
@@ -168,9 +176,10 @@ impl<'t> TakeoverRun<'t> {
                 continue;
             };
             if self.import_source(source, *vault, history).await? {
-                self.import_roots(history).await?;
+                accepted.push(history);
             }
         }
+        self.import_roots(&accepted).await?;
         self.count_imported(&view)?;
         self.import_groups().await?;
         self.report.weaker_policies = gc.weaker_policies(&takeover.copy)?;
@@ -304,9 +313,16 @@ impl<'t> TakeoverRun<'t> {
         let mut histories: BTreeMap<_, History<'t>> = BTreeMap::new();
         let view = self.gc.catalog.view();
         let forgotten: BTreeSet<_> = view.roots_gone()?.into_iter().collect();
-        for genuine in &self.takeover.roots {
+        let (gc, takeover) = (self.gc, self.takeover);
+        let roots = takeover
+            .roots
+            .iter()
+            .map(|root| ((root.vault, root.id), root))
+            .collect();
+        let mut reads = read_roots(&*gc.store, roots);
+        while let Some((genuine, bytes)) = reads.next().await {
             let name = ObjectName::root(&genuine.vault, &genuine.id);
-            match self.gc.store.get(&name, limits::ROOT_MAX).await {
+            match bytes {
                 _ if forgotten.contains(&(genuine.vault, genuine.id))
                     || view.root_forgotten_at(genuine.id)?.is_some() =>
                 {
@@ -416,84 +432,6 @@ impl<'t> TakeoverRun<'t> {
             self.report.bare_sources.push(name.to_string());
         }
         Ok(is_accepted)
-    }
-
-    /// Adds the source's snapshots and pages to the catalog, skipping those whose content is incomplete.
-    async fn import_roots(&mut self, history: &History<'_>) -> Result<()> {
-        let view = self.gc.catalog.view();
-        let mut parent: Option<(VaultId, &Links)> = None;
-        for (stored, genuine) in history {
-            let root = &stored.root;
-            if has_record(&view, root.snapshot)? {
-                continue;
-            }
-            let as_of_index = view.applied_index();
-            let shared = parent
-                .filter(|(vault, _)| *vault == root.vault)
-                .map(|(_, links)| links);
-            if !self.gc.is_complete(root, shared).await? {
-                self.report_skipped(format!(
-                    "the store lacks some content of {}@{}",
-                    root.source, root.snapshot
-                ));
-                continue;
-            }
-            parent = Some((root.vault, &root.links));
-            let command = if root.is_journal {
-                let page = NewPage {
-                    id: root.snapshot,
-                    number: root.sequence,
-                    root_hash: stored.hash,
-                    root_len: stored.len,
-                    previous: root.previous,
-                    files: genuine.files.clone(),
-                };
-                Command::TakeOverPage {
-                    source: root.source.clone(),
-                    vault: root.vault,
-                    at: root.finished_at,
-                    page,
-                }
-            } else {
-                Command::TakeBackSnapshot {
-                    as_of_index,
-                    snapshot: Box::new(self.snapshot_record(stored)?),
-                }
-            };
-            self.propose_as(Actor::System, command).await?;
-        }
-        Ok(())
-    }
-
-    /// Builds a snapshot record from its root and, if it matches, the old catalog's record. The old catalog's counted
-    /// time is not comparable with this one's, so hold and undo periods start again.
-    fn snapshot_record(&self, stored: &StoredRoot) -> Result<Snapshot> {
-        let from_root = self.gc.snapshot_from_root(stored)?;
-        let is_same = |old: &&&Snapshot| {
-            (old.root_hash, old.root_len, old.vault, &old.source, old.sequence)
-                == (
-                    from_root.root_hash,
-                    from_root.root_len,
-                    from_root.vault,
-                    &from_root.source,
-                    from_root.sequence,
-                )
-        };
-        let Some(old) = self.snapshots.get(&from_root.id).filter(is_same) else {
-            return Ok(from_root);
-        };
-        let now = self.gc.catalog.both_clocks()?;
-        let mut record = Snapshot {
-            finished_counted: 0,
-            committed_index: 0,
-            held_at: old.held_at.map(|_| now),
-            ..(*old).clone()
-        };
-        if record.state == SnapshotState::Deleted {
-            (record.deleted_at, record.deleted_counted) = (now.date, now.counted);
-            record.undo_until = now.date.saturating_add(limits::UNDO_PERIOD_MS);
-        }
-        Ok(record)
     }
 
     async fn propose(&mut self, command: Command) -> Result<bool> {

@@ -446,7 +446,7 @@ async fn crash_after(world: &World, steps: usize) {
             VAULT,
             &live,
             view.applied_index(),
-            world.catalog.now(),
+            &Presence::list_all(&*world.store).await.unwrap(),
             true,
         )
         .await

@@ -10,11 +10,13 @@ use super::{Gc, GcOptions};
 use crate::{
     catalog::{CatalogView, Queries, model::SessionState, paged, primary::PrimaryBucket},
     error::Result,
-    storage::objects::{Listing, page_object},
+    storage::objects::{Listing, read_roots, reads_at_once},
 };
-use holdfast_core::{ChunkId, ErrorKind, HasKind, SnapshotId, SourceRef, VaultId, limits};
-use holdfast_repo::RootClear;
-use holdfast_store::{Area, ObjectKind, ObjectName};
+use bytes::Bytes;
+use futures::{StreamExt as _, stream};
+use holdfast_core::{ChunkId, ErrorKind, HasKind, SnapshotId, SourceRef, VaultId};
+use holdfast_repo::{Root, RootClear};
+use holdfast_store::{Area, ObjectKind, ObjectName, StoreError};
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 /// Identifies a root object by its vault and its snapshot or page ID.
@@ -103,11 +105,20 @@ impl Gc {
     /// Counts how many of these roots are still in the store and not in the catalog. This excludes roots whose commit
     /// was being rejected during the listing, because they have been deleted since.
     pub(super) async fn count_unknown(&self, view: &CatalogView, kept: &[RootId]) -> Result<u64> {
-        let mut count = 0;
+        let (mut count, mut to_look_up) = (0, Vec::new());
         for root in kept {
-            if !has_record(view, root.1)? && self.store.head(&root_name(root)).await?.is_some() {
+            // Nothing deletes the roots of an unknown vault.
+            if view.vault(root.0)?.is_none() {
                 count += 1;
+            } else if !has_record(view, root.1)? {
+                to_look_up.push(root_name(root));
             }
+        }
+        let mut lookups = stream::iter(to_look_up)
+            .map(|name| async move { self.store.head(&name).await })
+            .buffer_unordered(reads_at_once(&*self.store));
+        while let Some(len) = lookups.next().await {
+            count += u64::from(len?.is_some());
         }
         if count > 0 {
             tracing::warn!(
@@ -138,8 +149,15 @@ impl Gc {
     async fn duplicate_pages(&self, view: &CatalogView, roots: &BTreeSet<RootId>) -> Result<HashSet<RootId>> {
         // Collect the chunks of all unknown pages, remove those of known pages, and return the pages with none left.
         let mut unmatched = PageChunks::new();
-        for root in roots {
-            if let Some(page) = self.read_page(root).await? {
+        let vaults: HashSet<VaultId> = view.vaults_with_roots()?.into_iter().collect();
+        let roots: Vec<_> = roots
+            .iter()
+            .filter(|root| vaults.contains(&root.0))
+            .map(|root| (*root, *root))
+            .collect();
+        let mut reads = read_roots(&*self.store, roots.clone());
+        while let Some((_, bytes)) = reads.next().await {
+            if let Some(page) = decode_page(bytes)? {
                 let chunks = unmatched.entry((page.vault, page.source)).or_default();
                 chunks.extend(page.links.0.iter().map(|link| link.id));
             }
@@ -149,13 +167,14 @@ impl Gc {
             return Ok(duplicates);
         }
         self.remove_known_chunks(view, &mut unmatched).await?;
-        for root in roots {
-            if let Some(page) = self.read_page(root).await?
+        let mut reads = read_roots(&*self.store, roots);
+        while let Some((root, bytes)) = reads.next().await {
+            if let Some(page) = decode_page(bytes)?
                 && let Some(unmatched) = unmatched.get(&(page.vault, page.source))
                 && !page.links.0.is_empty()
                 && !page.links.0.iter().any(|link| unmatched.contains(&link.id))
             {
-                duplicates.insert(*root);
+                duplicates.insert(root);
             }
         }
         Ok(duplicates)
@@ -163,17 +182,17 @@ impl Gc {
 
     /// Removes from `chunks` those that known pages also link to.
     async fn remove_known_chunks(&self, view: &CatalogView, chunks: &mut PageChunks) -> Result<()> {
-        for page in paged(|after, limit| view.journal_pages(after, limit)) {
-            let page = &page?;
-            let Some(chunks) = chunks.get_mut(&(page.vault, page.source.clone())) else {
-                continue;
-            };
-            if chunks.is_empty() {
-                continue;
-            }
+        let pages = paged(|after, limit| view.journal_pages(after, limit)).select(|page| {
+            let is_relevant = chunks.contains_key(&(page.vault, page.source.clone()));
+            is_relevant.then_some(((page.vault, page.id), page))
+        })?;
+        let mut reads = read_roots(&*self.store, pages);
+        while let Some((page, bytes)) = reads.next().await {
             // Skip an unreadable page, which proves nothing. The mark phase of garbage collection reports it.
-            let root = page_object(&*self.store, page).await;
-            if let Ok(root) = root.and_then(|bytes| Ok(RootClear::decode(&bytes)?)) {
+            if let Some(bytes) = bytes.ok().filter(|bytes| Root::hash(bytes) == page.root_hash)
+                && let Ok(root) = RootClear::decode(&bytes)
+                && let Some(chunks) = chunks.get_mut(&(page.vault, page.source))
+            {
                 for link in &root.links.0 {
                     chunks.remove(&link.id);
                 }
@@ -181,14 +200,14 @@ impl Gc {
         }
         Ok(())
     }
+}
 
-    /// Reads a root object. Returns `None` unless it exists and is a valid journal page.
-    async fn read_page(&self, root: &RootId) -> Result<Option<RootClear>> {
-        match self.store.get(&root_name(root), limits::ROOT_MAX).await {
-            Ok(bytes) => Ok(RootClear::decode(&bytes).ok().filter(|root| root.is_journal)),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error.into()),
-        }
+/// Returns `None` unless the root object exists and is a valid journal page.
+fn decode_page(read: Result<Bytes, StoreError>) -> Result<Option<RootClear>> {
+    match read {
+        Ok(bytes) => Ok(RootClear::decode(&bytes).ok().filter(|root| root.is_journal)),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error.into()),
     }
 }
 

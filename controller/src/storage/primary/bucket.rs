@@ -35,8 +35,7 @@ const UPLOAD_BYTES: usize = limits::PACK_MAX + 2 * limits::PACK_TARGET;
 
 /// A failed upload that nothing has repeated for this long is replaced by a test upload.
 const UPLOAD_TEST_DELAY: Duration = Duration::from_secs(45);
-/// How long a garbage collection waits for the comparison of the bucket with the catalog.
-const COMPARISON_WAIT_MAX: Duration = Duration::from_secs(60);
+/// The longest pause while a caller waits for the comparison with the catalog.
 const COMPARISON_PAUSE_MAX: Duration = Duration::from_millis(500);
 const COMPARING_REASON: &str = "it is being compared with the catalog";
 
@@ -297,8 +296,8 @@ impl Bucket {
     }
 
     /// Waits while the bucket is being compared with the catalog, as it is after space has been freed.
-    pub(crate) async fn wait_for_comparison(&self) {
-        let mut backoff = Backoff::within(COMPARISON_WAIT_MAX).at_most(COMPARISON_PAUSE_MAX);
+    pub(crate) async fn wait_for_comparison(&self, limit: Duration) {
+        let mut backoff = Backoff::within(limit).at_most(COMPARISON_PAUSE_MAX);
         let is_comparing = || {
             let state = self.0.state.lock();
             !state.is_reconciled && state.outage().is_none()

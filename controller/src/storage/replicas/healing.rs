@@ -115,10 +115,13 @@ impl StoreSet {
     /// Copies the objects that the primary store lacks from secondary stores, then rechecks the recorded damage.
     async fn refill(&self, verify: &Verify) -> Result<()> {
         let view = self.catalog.view();
-        let (started_at, inventory) = (view.catalog_time()?, objects::list(&*self.primary).await?);
+        let (started_at, listed) = (
+            view.catalog_time()?,
+            objects::Presence::list_all(&*self.primary).await?,
+        );
         let bypassed = std::mem::take(&mut *self.bypassed.lock());
         let is_missing = move |object: &Object| {
-            (object.at <= started_at && !object.is_in(&inventory)) || bypassed.contains_key(&object.kind)
+            (object.at <= started_at && !listed.has(object)) || bypassed.contains_key(&object.kind)
         };
         let missing = blocking(move || objects::all(&view, is_missing)).await?;
         let mut counts: HashMap<VaultId, u64> = HashMap::new();

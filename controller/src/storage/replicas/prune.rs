@@ -7,18 +7,21 @@
 
 use super::{
     DAY_MS, Placement, StoreSet, blocking,
-    objects::{self, Object},
+    objects::{self, Object, Presence},
     replica::Replica,
 };
 use crate::{
     catalog::{
         Actor, CatalogView, Command, Queries as _,
+        maintenance::{Horizon, MaintenanceRecord},
         model::{ReplicaChange, Watermark},
         split::Split,
     },
     error::{Error, Result},
+    storage::tombstones::{self, Tombstones},
 };
-use holdfast_core::{ErrorKind, Name, UnixMillis, VaultId, limits};
+use futures::{StreamExt as _, stream};
+use holdfast_core::{ErrorKind, Name, StoreId, UnixMillis, VaultId, limits};
 use holdfast_proto::v1;
 use holdfast_repo::{
     RootClear,
@@ -49,7 +52,12 @@ impl Surplus {
         let (inventory, uncommitted_roots) = {
             let state = replica.state.lock();
             (
-                state.inventory.clone().unwrap_or_default(),
+                state
+                    .inventory
+                    .iter()
+                    .flatten()
+                    .map(|(kind, len)| (*kind, *len))
+                    .collect::<Vec<_>>(),
                 state.uncommitted_roots.clone(),
             )
         };
@@ -62,7 +70,7 @@ impl Surplus {
                 surplus.packs.push((*kind, *len));
             }
         }
-        for kind in inventory.into_keys() {
+        for (kind, _) in inventory {
             if let ObjectKind::Root(vault, id) = kind
                 && vaults.contains(&vault)
                 && !uncommitted_roots.contains(&kind)
@@ -75,11 +83,18 @@ impl Surplus {
         Ok(surplus)
     }
 
-    /// Whether some root object was deleted more than a day ago, or was never known to the catalog.
-    fn needs_confirmation(&self, now: UnixMillis) -> bool {
-        self.roots
+    /// Whether some root object was deleted more than a day ago, or was never known to the catalog. No store follows a
+    /// garbage collection before it has finished, so the day of a long one counts from its end.
+    fn needs_confirmation(&self, view: &CatalogView, now: UnixMillis) -> Result<bool> {
+        let long_collection = MaintenanceRecord::read(view)?.long_collection;
+        let pending_since = |at| match long_collection {
+            Some((started_at, finished_at)) if (started_at..=finished_at).contains(&at) => finished_at,
+            _ => at,
+        };
+        Ok(self
+            .roots
             .iter()
-            .any(|(_, at)| at.is_none_or(|at| now.abs_diff(at) > DAY_MS))
+            .any(|(_, at)| at.is_none_or(|at| now.abs_diff(pending_since(at)) > DAY_MS)))
     }
 }
 
@@ -138,7 +153,7 @@ impl StoreSet {
         vaults: &BTreeSet<VaultId>,
     ) -> Result<bool> {
         let surplus = self.find_surplus(replica, store, vaults).await?;
-        if surplus.needs_confirmation(self.catalog.now()) {
+        if surplus.needs_confirmation(&self.catalog.view(), self.catalog.now())? {
             replica.state.lock().deletions_waiting = surplus.roots.len() as u64;
             return Ok(true);
         }
@@ -202,6 +217,36 @@ impl StoreSet {
         Ok(response)
     }
 
+    /// The tombstones before the horizon whose objects a store still holds; `None` unless it was listed after the horizon.
+    pub(crate) async fn needed_tombstones(
+        &self,
+        store: StoreId,
+        horizon: &Horizon,
+    ) -> Result<Option<Tombstones>> {
+        let replica = self.replicas().into_iter().find(|replica| replica.id == store);
+        let objects = replica.and_then(|replica| {
+            let state = replica.state.lock();
+            let inventory = state
+                .inventory
+                .as_ref()
+                .filter(|_| state.listed_at > Some(horizon.time.date))?;
+            Some(
+                inventory
+                    .keys()
+                    .chain(&state.damaged)
+                    .copied()
+                    .collect::<Vec<_>>(),
+            )
+        });
+        let (view, horizon) = (self.catalog.view(), horizon.clone());
+        blocking(move || {
+            objects
+                .map(|objects| tombstones::of_objects(&view, &horizon, objects))
+                .transpose()
+        })
+        .await
+    }
+
     async fn find_surplus(
         &self,
         replica: &Arc<Replica>,
@@ -211,8 +256,11 @@ impl StoreSet {
         let (view, replica, placed) = (self.catalog.view(), Arc::clone(replica), vaults.clone());
         let mut surplus = blocking(move || Surplus::find(&view, &replica, &placed)).await?;
         // A vault that no policy places here any more receives no rewritten packs, so it must keep the old ones.
-        for (kind, len) in std::mem::take(&mut surplus.packs) {
-            let header = objects::empty_if_lost(store.get_range(&kind.into(), 0, HEADER_LEN).await)?;
+        let mut headers = stream::iter(std::mem::take(&mut surplus.packs))
+            .map(|(kind, len)| async move { (kind, len, store.get_range(&kind.into(), 0, HEADER_LEN).await) })
+            .buffered(objects::reads_at_once(store));
+        while let Some((kind, len, header)) = headers.next().await {
+            let header = objects::empty_if_lost(header)?;
             if pack_vault(&header).is_ok_and(|vault| vaults.contains(&vault)) {
                 surplus.packs.push((kind, len));
             }
@@ -230,10 +278,10 @@ impl StoreSet {
             time: view.catalog_time()?,
             index: view.applied_index(),
         };
-        let Ok(primary) = objects::list(&*self.primary).await else {
+        let Ok(primary) = Presence::list_all(&*self.primary).await else {
             return Ok(false);
         };
-        let is_missing = move |object: &Object| object.is_below(&mark) && !object.is_in(&primary);
+        let is_missing = move |object: &Object| object.is_below(&mark) && !primary.has(object);
         Ok(blocking(move || objects::all(&view, is_missing))
             .await?
             .is_empty())
@@ -275,11 +323,10 @@ impl StoreSet {
         }
         // The inventory may be a day old, so list the store again. This check comes last, because listing a bucket
         // costs money.
-        let listed = objects::list(store).await?;
+        let listed = Presence::list_all(store).await?;
         let (view, vaults) = (self.catalog.view(), vaults.clone());
-        let is_missing = move |object: &Object| {
-            vaults.contains(&object.vault) && is_needed(object) && !object.is_in(&listed)
-        };
+        let is_missing =
+            move |object: &Object| vaults.contains(&object.vault) && is_needed(object) && !listed.has(object);
         if blocking(move || objects::all(&view, is_missing))
             .await?
             .is_empty()

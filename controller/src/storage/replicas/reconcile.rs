@@ -4,6 +4,8 @@
 //! It works in *rounds*, in which each vault gets one *turn* at copying. The store's *epoch* is a counter that advances
 //! when the last listing can no longer be trusted; progress from an earlier epoch is discarded.
 
+mod rounds;
+
 use super::{
     DAY_MS, Placement, StoreSet,
     backlog::Backlog,
@@ -19,10 +21,7 @@ use crate::{
         model::{ReplicaChange, Watermark},
     },
     error::{Error, Result},
-    storage::{
-        catalog_backup::{PartialCatalogBackups, PreparedBackup},
-        verify::Verify,
-    },
+    storage::catalog_backup::{PartialCatalogBackups, PreparedBackup},
 };
 use holdfast_core::{ErrorKind, HasKind as _, UnixMillis, VaultId};
 use holdfast_store::Store;
@@ -33,28 +32,21 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// Time between rounds while the catalog does not change. A round without work sends no request to a bucket.
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How often an idle bucket is checked, with one request.
 pub(super) const PROBE_INTERVAL_MS: u64 = 10 * 60 * 1000;
 /// How often an idle bucket is attached again, which also verifies that its newest object is present.
 const ATTACH_INTERVAL_MS: u64 = 3600 * 1000;
-/// Initial and maximum backoff after a failure.
-const BACKOFF_MIN: Duration = Duration::from_secs(1);
-const BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// Initial and maximum backoff after a failed deletion. The store's credentials may lack that permission on purpose.
 const PRUNE_BACKOFF_MIN_MS: u64 = 2000;
 const PRUNE_BACKOFF_MAX_MS: u64 = DAY_MS;
-/// The shortest pause between rounds.
-const ROUND_PAUSE_MIN: Duration = Duration::from_millis(200);
 /// The pause between rounds is at least this multiple of the time spent reading the catalog.
 const SCAN_PAUSE_FACTOR: u32 = 10;
 /// How long one vault copies before the next one's turn, unless the pause between rounds would be longer.
 const TURN_DURATION: Duration = Duration::from_secs(5);
 
-struct Reconciler<'a> {
-    sites: &'a StoreSet,
-    replica: &'a Arc<Replica>,
+pub(crate) struct Reconciler {
+    sites: Arc<StoreSet>,
+    replica: Arc<Replica>,
     catalog_backups: PartialCatalogBackups,
     /// The position at the start of the last round that left no work.
     completed: Option<Position>,
@@ -120,99 +112,15 @@ struct Progress {
     idle_since: Option<Instant>,
 }
 
-/// Runs rounds for one store until the catalog shuts down.
-pub(super) async fn run(sites: Arc<StoreSet>, replica: Arc<Replica>, verify: Verify) {
-    let is_directory = replica.document.is_directory();
-    let mut reconciler = Reconciler {
-        sites: &sites,
-        replica: &replica,
-        catalog_backups: PartialCatalogBackups::new(!is_directory),
-        completed: None,
-        backup_due_at: None,
-        progress: Progress::default(),
-        last_pruned: None,
-        prune_retry: None,
-        scrub: Scrub::default(),
-        scan_time: Duration::ZERO,
-        connected: None,
-    };
-    let (mut applied, mut backoff) = (sites.catalog.subscribe(), BACKOFF_MIN);
-    loop {
-        applied.borrow_and_update();
-        let outcome = reconciler.round().await;
-        let outcome = outcome.and(sites.record_damage(&replica).await);
-        let suspects = std::mem::take(&mut *sites.suspects.lock());
-        suspects.into_iter().for_each(|pack| verify.index.suspect(pack));
-
-        // Record the error for `status`. An unavailable store keeps the error from when it was last available.
-        let (is_unavailable, is_unreachable) = {
-            let state = replica.state.lock();
-            (state.unavailable_reason.is_some(), state.is_unreachable())
-        };
-        let error = outcome
-            .as_ref()
-            .err()
-            .filter(|error| !is_unavailable && error.kind() != ErrorKind::Interrupted);
-        if !is_unavailable {
-            replica.state.lock().error = error.map(ToString::to_string);
-        }
-        if let Some(error) = error {
-            tracing::warn!(store = %replica.document.name, %error, "copying failed; will retry");
-        }
-
-        // Continue with unfinished backlogs, or else pause before the next round.
-        let scan_time = std::mem::take(&mut reconciler.scan_time);
-        // An error discards the progress. Corrupt data is the exception, so that one vault does not slow the others.
-        if outcome
-            .as_ref()
-            .err()
-            .is_some_and(|error| error.kind() != ErrorKind::Corrupt)
-        {
-            reconciler.progress = Progress::default();
-        }
-        if !reconciler.progress.backlogs.is_empty() {
-            if outcome.is_err() {
-                tokio::time::sleep(BACKOFF_MIN).await;
-            }
-            continue;
-        }
-        reconciler.progress = Progress::default();
-        tokio::time::sleep(ROUND_PAUSE_MIN.max(scan_time * SCAN_PAUSE_FACTOR)).await;
-        if outcome.is_err() {
-            reconciler.connected = None;
-            let max_backoff = match (is_directory, is_unavailable) {
-                (true, true) => POLL_INTERVAL,
-                // A bucket that responds with errors charges for each attempt, so retry it rarely. An unreachable
-                // bucket gets the shorter default, because backups may be waiting for it.
-                (false, _) if !is_unreachable => Duration::from_millis(PROBE_INTERVAL_MS),
-                _ => BACKOFF_MAX,
-            };
-            backoff = backoff.min(max_backoff);
-            tokio::time::sleep(backoff).await;
-            backoff *= 2;
-            continue;
-        }
-        backoff = BACKOFF_MIN;
-        // Wait for a catalog change, unless a scrub has work to do. `Ok(Err(_))` means that the catalog has shut down.
-        if !reconciler.scrub.is_running()
-            && matches!(
-                tokio::time::timeout(POLL_INTERVAL, applied.changed()).await,
-                Ok(Err(_))
-            )
-        {
-            return;
-        }
-    }
-}
-
-impl Reconciler<'_> {
+impl Reconciler {
     async fn round(&mut self) -> Result<()> {
         if self.is_idle_bucket().await? {
             return Ok(());
         }
         // The progress is discarded if the store cannot be attached.
         let mut progress = std::mem::take(&mut self.progress);
-        let transfer = Transfer::begin(self.sites, self.replica).await?;
+        let (sites, replica) = (Arc::clone(&self.sites), Arc::clone(&self.replica));
+        let transfer = Transfer::begin(&sites, &replica).await?;
         let transfer = transfer.throttled(progress.idle_since.unwrap_or_else(Instant::now));
         self.connected = (!self.replica.document.is_directory()).then(|| ConnectedBucket {
             store: Arc::clone(&transfer.store),
@@ -236,7 +144,7 @@ impl Reconciler<'_> {
             self.completed = Some(position);
         }
         self.replica.state.lock().is_caught_up = true;
-        self.scrub.step(self.sites, self.replica, &transfer).await
+        self.scrub.step(&self.sites, &self.replica, &transfer).await
     }
 
     fn position(&self) -> Position {
@@ -274,14 +182,14 @@ impl Reconciler<'_> {
         if !is_current
             || now.abs_diff(attached_at) >= ATTACH_INTERVAL_MS
             || self.is_retry_due()
-            || self.scrub.is_due(self.sites, self.replica)?
+            || self.scrub.is_due(&self.sites, &self.replica)?
             || (self.completed != Some(position) && self.has_work(position.epoch).await?)
         {
             return Ok(false);
         }
         self.completed = Some(position);
         if contact.is_none_or(|(at, _)| now.abs_diff(at) >= PROBE_INTERVAL_MS) {
-            let checked = self.sites.check_owner(self.replica, &*store).await;
+            let checked = self.sites.check_owner(&self.replica, &*store).await;
             checked.inspect_err(|error| self.replica.note_unavailable(error))?;
         }
         Ok(self.position().epoch == position.epoch)
@@ -313,7 +221,7 @@ impl Reconciler<'_> {
             || self.prune_target(epoch, last_deletion)?.is_some()
             || !self
                 .sites
-                .missing_objects(self.replica, &vaults)
+                .missing_objects(&self.replica, &vaults)
                 .await?
                 .is_empty();
         self.scan_time = started.elapsed();
@@ -339,8 +247,11 @@ impl Reconciler<'_> {
             backups.check(&transfer.store, epoch).await?;
             self.backup_due_at = backups.due_at(catalog, &vaults, last_deletion).await?;
             if self.backup_due_at.take_if(|at| *at <= catalog.now()).is_some() {
-                let backup = PartialCatalogBackups::prepare(catalog, &vaults, epoch, last_deletion).await?;
-                self.progress.catalog_backup = Some(PendingBackup {
+                let backup = backups.prepare(catalog, &vaults, epoch, last_deletion).await?;
+                if backup.is_none() {
+                    self.stamp(transfer).await?;
+                }
+                self.progress.catalog_backup = backup.map(|backup| PendingBackup {
                     backup,
                     index: view.applied_index(),
                     waiting_for: vaults.clone(),
@@ -391,7 +302,7 @@ impl Reconciler<'_> {
             time: view.catalog_time()?,
             index: view.applied_index(),
         };
-        let missing = self.sites.missing_objects(self.replica, &needs_backlog).await?;
+        let missing = self.sites.missing_objects(&self.replica, &needs_backlog).await?;
         let as_of = view.applied_index();
         self.withdraw_watermarks(&missing).await?;
         let mut by_vault: HashMap<VaultId, Vec<Object>> = HashMap::new();
@@ -409,7 +320,7 @@ impl Reconciler<'_> {
     /// backlog finished with objects that have no intact copy in any store.
     async fn take_turns(&mut self, transfer: &Transfer<'_>, placement: &Placement) -> Result<bool> {
         let mut backlogs: Vec<_> = self.progress.backlogs.drain().collect();
-        let replica = self.replica;
+        let replica = &self.replica;
         let priority = |vault| placement.priority(&replica.document.site, vault);
         backlogs.sort_by_cached_key(|(vault, backlog)| (priority(*vault), backlog.bytes()));
         // Every vault has a backlog in every round, but most are empty. Only those with data count for the highest
@@ -448,17 +359,22 @@ impl Reconciler<'_> {
         damage.map_or(Ok(has_lost_objects), Err)
     }
 
-    async fn write_catalog_backup(&mut self, transfer: &Transfer<'_>, backup: PreparedBackup) -> Result<()> {
-        let (sites, store) = (self.sites, &transfer.store);
-        self.catalog_backups.write(&sites.catalog, store, backup).await?;
-        // Stamp the store, so that a clone made before this catalog backup does not delete the packs of its snapshots.
-        match sites.stamp(self.replica, &**store).await {
+    /// Stamps the store, so that an earlier clone of the controller does not delete the packs of newer snapshots.
+    async fn stamp(&self, transfer: &Transfer<'_>) -> Result<()> {
+        match self.sites.stamp(&self.replica, &*transfer.store).await {
             Err(Error::Store(error)) => {
                 tracing::warn!(store = %self.replica.document.name, %error, "cannot write the owner file");
+                Ok(())
             }
-            outcome => outcome?,
+            outcome => outcome,
         }
-        if !sites.is_contested(self.replica)? {
+    }
+
+    async fn write_catalog_backup(&mut self, transfer: &Transfer<'_>, backup: PreparedBackup) -> Result<()> {
+        let (sites, store) = (&self.sites, &transfer.store);
+        self.catalog_backups.write(&sites.catalog, store, backup).await?;
+        self.stamp(transfer).await?;
+        if !sites.is_contested(&self.replica)? {
             let error = self.catalog_backups.remove_old(&sites.catalog, store).await.err();
             if let Some(error) = &error {
                 tracing::warn!(store = %self.replica.document.name, %error, "cannot delete old catalog backups");
@@ -473,7 +389,7 @@ impl Reconciler<'_> {
         let is_postponed = self
             .prune_retry
             .is_some_and(|retry| retry.due_at > self.sites.catalog.now());
-        if is_postponed || self.sites.is_contested(self.replica)? {
+        if is_postponed || self.sites.is_contested(&self.replica)? {
             return Ok(None);
         }
         Ok(last_deletion
@@ -496,7 +412,7 @@ impl Reconciler<'_> {
         }
         match self
             .sites
-            .follow_deletions(self.replica, &*transfer.store, vaults)
+            .follow_deletions(&self.replica, &*transfer.store, vaults)
             .await
         {
             Ok(true) => self.last_pruned = target,
@@ -565,7 +481,7 @@ impl Reconciler<'_> {
                 .sites
                 .replicas()
                 .iter()
-                .any(|current| Arc::ptr_eq(current, self.replica))
+                .any(|current| Arc::ptr_eq(current, &self.replica))
         {
             self.sites
                 .propose_change(ReplicaChange::Mark {

@@ -56,7 +56,7 @@ pub(super) struct Replica {
     /// When these settings took effect in the current period of leadership.
     pub loaded_at: Instant,
     /// A weak reference, so that a disk can be unmounted whenever nothing is being copied.
-    store: Arc<tokio::sync::Mutex<Option<Weak<dyn Store>>>>,
+    pub store: Arc<tokio::sync::Mutex<Option<Weak<dyn Store>>>>,
 }
 
 /// This process's knowledge of a secondary store.

@@ -3,21 +3,28 @@
 //! The backup waits only until the oldest packs are checked; the rest are checked in the background. If that finds
 //! damage before the commit, the commit check requests the data again. If the snapshot is already committed, the source
 //! is reported as at risk.
+//!
+//! In a bucket, each lookup costs money. A backup therefore checks only a few of the oldest packs, which an expiry rule
+//! deletes first, and the others only if one of those is missing. A daily listing covers the rest.
 
 use super::Verify;
 use crate::{
-    catalog::{Queries as _, model::Pack},
+    blocking::blocking,
+    catalog::{Queries as _, model::Pack, paged},
     error::Result,
+    storage::objects::{Object, Presence},
 };
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use holdfast_core::VaultId;
-use holdfast_store::ObjectName;
+use holdfast_store::{Area, ObjectName};
 use parking_lot::Mutex;
 use std::{collections::HashMap, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 /// Number of packs in one step of a check. A backup waits for the first step.
 const PACKS_PER_STEP: usize = 256;
+/// Number of packs that each backup looks up in a bucket.
+const BUCKET_SAMPLE: usize = 4;
 /// Number of concurrent lookups in one step.
 const LOOKUPS_AT_ONCE: usize = 8;
 /// Maximum delay of a backup, reached only if the store is slow or packs need repair.
@@ -38,6 +45,9 @@ impl PresenceChecks {
     /// Repairs missing or truncated packs of a vault, or records them as damaged. A failed check does not stop the backup.
     pub async fn before_backup(self: Arc<Self>, verify: Verify, vault: VaultId) {
         let first_step = tokio::spawn(async move {
+            if verify.store.directory().is_none() && verify.has_oldest_packs(vault).await.unwrap_or(false) {
+                return;
+            }
             match verify.check_presence(vault, None).await {
                 Ok(Some(next)) if self.claim_background_check(vault) => {
                     tokio::spawn(async move {
@@ -81,11 +91,41 @@ impl PresenceChecks {
 }
 
 impl Verify {
+    /// Lists the store, and looks up the packs that are not listed with the right length.
+    pub(crate) async fn check_unlisted_packs(&self) -> Result<()> {
+        let (listed, view) = (
+            Presence::list(&*self.store, &[Area::Packs]).await?,
+            self.catalog.view(),
+        );
+        let unlisted = blocking(move || {
+            paged(|after, limit| view.packs(after, limit))
+                .select(|pack| (!listed.has(&Object::from(pack.clone()))).then_some(pack))
+        });
+        for packs in unlisted.await?.chunks(PACKS_PER_STEP) {
+            self.look_up(packs.to_vec()).await?;
+        }
+        Ok(())
+    }
+
+    async fn has_oldest_packs(&self, vault: VaultId) -> Result<bool> {
+        self.look_up(self.catalog.view().packs_of(vault, None, BUCKET_SAMPLE)?.items)
+            .await
+    }
+
     /// Checks one page of a vault's packs, and returns the token of the next.
     async fn check_presence(&self, vault: VaultId, after: Option<Vec<u8>>) -> Result<Option<Vec<u8>>> {
+        let page = self
+            .catalog
+            .view()
+            .packs_of(vault, after.as_deref(), PACKS_PER_STEP)?;
+        self.look_up(page.items).await?;
+        Ok(page.next)
+    }
+
+    /// Repairs the packs that are missing or truncated, or records them as damaged. Returns whether all were present.
+    async fn look_up(&self, packs: Vec<Pack>) -> Result<bool> {
         let view = self.catalog.view();
-        let page = view.packs_of(vault, after.as_deref(), PACKS_PER_STEP)?;
-        let found: Vec<(Pack, Option<u64>)> = stream::iter(page.items)
+        let found: Vec<(Pack, Option<u64>)> = stream::iter(packs)
             .map(|pack: Pack| {
                 let store = Arc::clone(&self.store);
                 async move {
@@ -99,16 +139,17 @@ impl Verify {
             .buffer_unordered(LOOKUPS_AT_ONCE)
             .try_collect()
             .await?;
+        let are_present = found.iter().all(|(pack, len)| *len == Some(pack.len));
         for (pack, len) in found {
             // Garbage collection may have deleted the pack since the page was read.
             if len != Some(pack.len)
                 && view.pack_exists(pack.id)?
-                && view.pack_damage(vault, pack.id)?.is_none()
+                && view.pack_damage(pack.vault, pack.id)?.is_none()
                 && !self.store.heal(&ObjectName::pack(&pack.id)).await
             {
                 self.examine(&pack).await?;
             }
         }
-        Ok(page.next)
+        Ok(are_present)
     }
 }

@@ -137,6 +137,7 @@ fn describe(command: &Command) -> (&'static str, String) {
             "rollback detected; all users revoked".to_owned(),
         ),
         Command::ResumeRetention => ("retention.resume", String::new()),
+        Command::Maintenance(_) => ("catalog.maintain", String::new()),
         Command::NoteScrub { scrub } => ("store.scrub", format!("{} packs", scrub.done)),
         Command::NoteRootDamage { damaged, .. } => ("store.damage", format!("{} roots", damaged.len())),
         Command::TestPlanned { source, snapshot, .. } => ("test-restore.run", format!("{source}@{snapshot}")),

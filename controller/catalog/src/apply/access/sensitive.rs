@@ -185,6 +185,7 @@ pub(crate) fn operation(view: &impl Queries, command: &Command) -> Result<Option
         | Command::LoseJob { .. }
         | Command::MarkTail { .. }
         | Command::NoteRootDamage { .. }
+        | Command::Maintenance(_)
         | Command::NoteScrub { .. }
         | Command::NoteTold { .. }
         | Command::OfferJob { .. }

@@ -19,15 +19,22 @@ pub(crate) fn prune<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<()> {
     if cx.txn.clock_leap()?.is_some() {
         return Ok(());
     }
-    let Some(cutoff) = cx.now.checked_sub(RETENTION_MS) else {
-        return Ok(());
+    remove_expired(cx, cx.now).map(drop)
+}
+
+/// Removes up to one batch each of the jobs and sessions that had expired at the time `at`, and returns their number.
+pub(crate) fn remove_expired<R: Read>(cx: &mut Context<'_, '_, R>, at: UnixMillis) -> Outcome<u64> {
+    let Some(cutoff) = at.checked_sub(RETENTION_MS) else {
+        return Ok(0);
     };
+    let mut count = 0;
     // IDs begin with their creation time, and job keys sort newest first, so start the scan at the cutoff.
     let cutoff_key = keys::job(JobId(last_id_of(cutoff)));
     for (key, value) in cx.txn.page(&[keys::JOB], Some(&cutoff_key), GC_BATCH)? {
         let job: Job = decode(&value)?;
         if job.state.is_over() && job.finished_at < cutoff {
             cx.txn.delete(key);
+            count += 1;
         }
     }
     // Session keys sort oldest first.
@@ -35,9 +42,10 @@ pub(crate) fn prune<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<()> {
         let session: Session = decode(&value)?;
         if session.state != SessionState::Open && session.ended_at < cutoff {
             cx.txn.delete(key);
+            count += 1;
         }
     }
-    Ok(())
+    Ok(count)
 }
 
 /// Returns the largest ID that can be generated in the millisecond `time`.

@@ -110,7 +110,9 @@ pub(crate) fn put<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, id: StoreId
         id,
         document: document.to_owned(),
         marks: previous.map_or_else(BTreeMap::new, |previous| previous.marks.clone()),
-        scrubbed_day: previous.map_or(cx.now / DAY_MS, |previous| previous.scrubbed_day),
+        scrubbed_day: previous
+            .filter(|previous| !starts_scrub(&previous.document, document))
+            .map_or(cx.now / DAY_MS, |previous| previous.scrubbed_day),
         // With a different `lock_for`, new objects may be locked for a shorter time or not at all.
         locked_until: previous
             .filter(|previous| lock_settings(&previous.document) == lock_settings(document))
@@ -127,6 +129,13 @@ pub(crate) fn put<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, id: StoreId
         created: previous.is_none(),
         changed: previous != Some(&record),
     })
+}
+
+/// Whether a schedule turns the scrub on. Below `level::MAINTENANCE` there are none, so all versions get the same result.
+fn starts_scrub(previous: &str, new: &str) -> bool {
+    let parse = serde_json::from_str::<holdfast_policy::StoreDocument>;
+    parse(new).is_ok_and(|new| new.has_scrub_schedule())
+        && parse(previous).is_ok_and(|old| !old.is_scrubbed())
 }
 
 /// Deletes a store's credentials. Below `level::FIRST_DAY` there are none, so all versions get the same result.

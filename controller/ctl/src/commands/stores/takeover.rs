@@ -17,12 +17,18 @@ use crate::{
     output::{self, count_of},
     rows::VaultRow,
 };
-use holdfast_core::{ErrorKind, Name, StoreId, limits, message};
+use holdfast_core::{ErrorKind, Name, StoreId, escape, limits, message};
 use holdfast_net::{Fault, kit::RecoveryKit};
 use holdfast_proto::v1;
 use holdfast_restore::{Cause, OfflineRepository, RecoveredVault};
 use serde::Serialize;
+use std::{
+    convert::Infallible,
+    time::{Duration, Instant},
+};
 
+/// The shortest time between two lines of progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of bytes of the old catalog in one request message.
 const PART_BYTES: usize = limits::MESSAGE_MAX / 2;
 /// Maximum number of root objects in one request message.
@@ -103,10 +109,12 @@ pub(crate) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
         audit_part: bytes_of(b"\n"),
         ..v1::TakeOverRequest::default()
     });
-    let imported = cluster
-        .control()
-        .take_over(tonic::codegen::tokio_stream::iter(parts))
-        .await
+    let mut control = cluster.control();
+    let response = tokio::select! {
+        response = control.take_over(tonic::codegen::tokio_stream::iter(parts)) => response,
+        never = print_progress(cluster) => match never {},
+    };
+    let imported = response
         .map_err(|status| add_retry_hint(Fault::from(status)))?
         .into_inner();
 
@@ -150,6 +158,28 @@ pub(crate) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
             format!("snapshots or WAL pages that were not imported: {left}"),
         )
         .with_hint("they remain in the store; keep the old kit to restore them with `holdfastctl recover`")),
+    }
+}
+
+/// Prints the controller's progress whenever it has changed.
+async fn print_progress(cluster: &Cluster) -> Infallible {
+    let mut printed = String::new();
+    loop {
+        tokio::time::sleep(PROGRESS_INTERVAL).await;
+        // The takeover itself reports a failure of the connection.
+        let Ok(response) = cluster.control().list_tasks(v1::ListTasksRequest {}).await else {
+            continue;
+        };
+        let task = response
+            .into_inner()
+            .tasks
+            .into_iter()
+            .find(|task| task.name == "takeover");
+        let progress = task.map_or_else(|| "waiting for the controller".into(), |task| escape(&task.done));
+        if progress != printed {
+            message!("{progress}");
+            printed = progress;
+        }
     }
 }
 
@@ -229,7 +259,12 @@ pub(crate) async fn request_messages(
         })
         .collect();
     let mut skipped = 0;
-    for vault in repository.vaults() {
+    let (total, mut printed_at) = (repository.vaults().count(), Instant::now());
+    for (count, vault) in repository.vaults().enumerate() {
+        if printed_at.elapsed() >= PROGRESS_INTERVAL {
+            message!("read {count} of {total} vaults");
+            printed_at = Instant::now();
+        }
         let (id, name) = (vault.keys.vault(), name_of(vault)?);
         let roots = repository.found_roots(&vault.keys).await.map_err(lift)?;
         if known_vaults

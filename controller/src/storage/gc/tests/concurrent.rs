@@ -194,8 +194,8 @@ async fn begin_and_plan(world: &World, rng: &Rng) -> (u64, Plan, LiveSet) {
     let (as_of, mut live) = (view.applied_index(), LiveSet::default());
     let gc = &world.gc;
     gc.mark(&view, VAULT, &HashSet::new(), &mut live).await.unwrap();
-    let now = world.catalog.now();
-    let plan = gc.plan(&view, VAULT, &live, as_of, now, false).await.unwrap();
+    let listed = Presence::list_all(&*world.store).await.unwrap();
+    let plan = gc.plan(&view, VAULT, &live, as_of, &listed, false).await.unwrap();
     assert_eq!(plan.delete.len(), 3, "two contents and their directory");
     (fence, plan, live)
 }
