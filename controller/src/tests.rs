@@ -3,6 +3,7 @@
 mod anomalies;
 mod extra_backups;
 mod protection;
+mod simulation;
 mod streams;
 
 use crate::catalog::{

@@ -1,7 +1,9 @@
 //! Test fixture: a small controller on real files, and helpers that seal, pack and sign data as an agent does.
 
+mod calls;
 mod packer;
 
+pub use calls::AgentCalls;
 pub use packer::{Packer, tree};
 
 use super::{Data, DataParts, access};
@@ -443,32 +445,7 @@ impl World {
             links: Links::default(),
         };
         change(&mut clear);
-        let tree = |(at, node): (usize, &ChunkId)| RootTree {
-            path: format!("/srv/{at}").into_bytes(),
-            entry: Entry {
-                name: Vec::new(),
-                mode: 0o755,
-                uid: 0,
-                gid: 0,
-                mtime: Timestamp::default(),
-                ctime: Timestamp::default(),
-                inode: 2,
-                changed_while_read: false,
-                is_sparse: false,
-                attributes: None,
-                kind: EntryKind::Dir {
-                    node: *node,
-                    files: 1,
-                    bytes: 2,
-                },
-            },
-        };
-        let sealed = RootSealed {
-            hostname: b"web1".to_vec(),
-            trees: tops.iter().enumerate().map(tree).collect(),
-            users: BTreeMap::new(),
-            groups: BTreeMap::new(),
-        };
+        let sealed = sealed_trees(tops);
         Root { clear, sealed }.encode(&self.keys, &self.signer).unwrap()
     }
 
@@ -514,6 +491,36 @@ impl World {
 
     pub fn pack_file(&self, id: &PackId) -> std::path::PathBuf {
         self.dir.path().join("store").join(ObjectName::pack(id).as_str())
+    }
+}
+
+/// The encrypted part of a root, with one directory for each of `tops`.
+pub fn sealed_trees(tops: &[ChunkId]) -> RootSealed {
+    let tree = |(at, node): (usize, &ChunkId)| RootTree {
+        path: format!("/srv/{at}").into_bytes(),
+        entry: Entry {
+            name: Vec::new(),
+            mode: 0o755,
+            uid: 0,
+            gid: 0,
+            mtime: Timestamp::default(),
+            ctime: Timestamp::default(),
+            inode: 2,
+            changed_while_read: false,
+            is_sparse: false,
+            attributes: None,
+            kind: EntryKind::Dir {
+                node: *node,
+                files: 1,
+                bytes: 2,
+            },
+        },
+    };
+    RootSealed {
+        hostname: b"web1".to_vec(),
+        trees: tops.iter().enumerate().map(tree).collect(),
+        users: BTreeMap::new(),
+        groups: BTreeMap::new(),
     }
 }
 

@@ -1,0 +1,373 @@
+//! A simulated host with a source of files and a source of logs. It uploads real packs and signed roots.
+
+use super::installation::{Controller, POLICY};
+use crate::{
+    catalog::{
+        Command, Queries as _,
+        model::{
+            FilesSpec, JobOutcome, JobState, JobWork, JournalMode, PolicyChange, Session, SourceSpec,
+            TokenRole,
+        },
+        testing::outcome,
+    },
+    data::fixture::{AgentCalls, Packer, name, sealed_trees, session_ref},
+    jobs::Registration,
+    storage::ingest::Announced,
+};
+use bytes::Bytes;
+use holdfast_core::{
+    ChunkId, HostLimits, JobId, SnapshotId, SourceRef, StreamId, StreamRange, UnixMillis, VaultId,
+};
+use holdfast_net::{
+    keys,
+    sealed::{SealedHeader, SealedKind, seal_and_sign},
+};
+use holdfast_proto::v1 as pb;
+use holdfast_repo::{Link, Links, Root, RootClear, SigningKey, VaultKeys};
+use std::{collections::BTreeSet, sync::Arc};
+
+pub const FILE_LEN: usize = 200;
+const FILES_PER_DIRECTORY: usize = 4;
+
+/// What the controller has acknowledged.
+pub struct Backup {
+    pub id: SnapshotId,
+    pub at: UnixMillis,
+    /// The IDs of the files' contents.
+    pub content: BTreeSet<ChunkId>,
+}
+
+pub struct Host {
+    pub name: String,
+    pub vault: VaultId,
+    pub keys: Arc<VaultKeys>,
+    signer: SigningKey,
+    pub has_logs: bool,
+    /// The version of each file, from which its content is derived.
+    pub files: Vec<u64>,
+    pub snapshots: Vec<Backup>,
+    pub pages: Vec<Backup>,
+    pub connection: Option<Registration>,
+}
+
+/// The name of the range entry in a journal's page with this number.
+pub fn range_entry(page: u64, last_time: UnixMillis) -> String {
+    let (start, end) = ((page - 1) * FILE_LEN as u64, page * FILE_LEN as u64);
+    StreamRange {
+        stream: StreamId(1),
+        start,
+        end,
+        last_time,
+    }
+    .entry_name()
+}
+
+impl Host {
+    pub fn new(number: usize, has_logs: bool) -> Self {
+        let vault = VaultId((number as u128 + 1).to_be_bytes());
+        Self {
+            name: format!("host{number}"),
+            vault,
+            keys: Packer::new(vault).keys(),
+            signer: SigningKey::generate().unwrap(),
+            has_logs,
+            files: vec![0; 2 * FILES_PER_DIRECTORY],
+            snapshots: Vec::new(),
+            pages: Vec::new(),
+            connection: None,
+        }
+    }
+
+    pub fn source(&self, source: &str) -> SourceRef {
+        format!("{}/{source}", self.name).parse().unwrap()
+    }
+
+    /// Creates the vault, the agent and the sources.
+    pub async fn join(&mut self, controller: &Controller) {
+        let (vault, agent, auth_hash) = (
+            self.vault,
+            name(&self.name),
+            *blake3::hash(self.name.as_bytes()).as_bytes(),
+        );
+        let header = SealedHeader {
+            kind: SealedKind::VaultKeys,
+            vault,
+            number: 1,
+        };
+        let (recipient, admin) = (
+            keys::SealingKey::generate().recipient(),
+            keys::SigningKey::generate().unwrap(),
+        );
+        let key_object = seal_and_sign(b"keys", &agent, &[recipient], &admin, header).unwrap();
+        let (policy, limits) = (|| PolicyChange::Is(name(POLICY)), HostLimits::default);
+        let files = Some(FilesSpec {
+            roots: vec!["/srv".into()],
+            ..FilesSpec::default()
+        });
+        for command in [
+            Command::PutVault {
+                vault,
+                name: agent.clone(),
+                key_object,
+            },
+            Command::CreateToken {
+                auth_hash,
+                role: TokenRole::Agent,
+                name: agent.clone(),
+                vault: Some(vault),
+                wrapped_vault: vec![9],
+                ttl_ms: 1000,
+                replace: false,
+            },
+            Command::UseToken {
+                controller: None,
+                auth_hash,
+                name: agent.clone(),
+                version: "1".into(),
+            },
+            Command::AgentHello {
+                agent,
+                incarnation: 1,
+                version: "1".into(),
+                signing_key: self.signer.public().to_vec(),
+                sealing_key: vec![1],
+                keys_mac: vec![2],
+                allow: vec!["/srv".into()],
+            },
+            Command::PutSource {
+                source: self.source("files"),
+                document: "{}".into(),
+                files,
+                postgres: None,
+                limits: limits(),
+                policy: policy(),
+            },
+        ] {
+            controller.propose(command).await;
+        }
+        if self.has_logs {
+            let spec = SourceSpec {
+                kind: name("logs"),
+                settings: "{}".into(),
+                members: Vec::new(),
+                journal: Some(JournalMode::Only),
+            };
+            controller
+                .propose(Command::PutSourceSpec {
+                    source: self.source("logs"),
+                    document: "{}".into(),
+                    spec,
+                    limits: limits(),
+                    policy: policy(),
+                })
+                .await;
+        }
+        self.connect(controller);
+    }
+
+    pub fn connect(&mut self, controller: &Controller) {
+        let (messages, _) = tokio::sync::mpsc::channel(1);
+        self.connection = Some(controller.parts.hub.register(&name(&self.name), 1, messages));
+    }
+
+    /// Reports that the stream of the logs is current.
+    pub fn report(&self, controller: &Controller) {
+        let follower = pb::FollowerReport {
+            source: self.source("logs").to_string(),
+            state: "streaming".into(),
+            durable_at: controller.catalog.now(),
+            ..Default::default()
+        };
+        let report = pb::QueueReport {
+            followers: Vec::from_iter(self.has_logs.then_some(follower)),
+            ..Default::default()
+        };
+        controller.parts.hub.queues_told(&name(&self.name), report);
+    }
+
+    /// Runs the backup that the scheduler has queued, if any.
+    pub async fn run_queued_backup(&mut self, controller: &Controller) {
+        let source = controller.view().source(&self.source("files")).unwrap().unwrap();
+        if let Some(job) = source.active_job {
+            self.run_job(controller, job).await;
+        }
+    }
+
+    /// Changes a file and takes a backup on request.
+    pub async fn back_up(&mut self, controller: &Controller) -> SnapshotId {
+        self.files[0] += 1;
+        let job = JobId::generate();
+        controller
+            .propose(Command::CreateJob {
+                job,
+                work: JobWork::Backup,
+                source: self.source("files"),
+                agent: name(&self.name),
+            })
+            .await;
+        self.run_job(controller, job).await
+    }
+
+    async fn run_job(&mut self, controller: &Controller, job: JobId) -> SnapshotId {
+        controller.propose(Command::OfferJob { job, attempt: 1 }).await;
+        controller.propose(Command::StartJob { job, attempt: 1 }).await;
+        let calls = AgentCalls {
+            data: &controller.parts.data,
+            agent: &self.name,
+        };
+        let request = pb::OpenSessionRequest {
+            source: self.wire_source("files"),
+            job: job.0.to_vec().into(),
+            attempt: 1,
+            system_id: 0,
+        };
+        let opened = calls.open(request).await.unwrap();
+        let session = session_of(controller, opened.session);
+        let seeds: Vec<_> = self
+            .files
+            .iter()
+            .enumerate()
+            .map(|file| format!("{file:?}"))
+            .collect();
+        let (top, content) = self.upload(controller, &session, &seeds).await;
+        let (id, at) = (session.snapshot, controller.catalog.now());
+        let mut clear = RootClear {
+            snapshot: id,
+            ..self.header("files", session.sequence, at)
+        };
+        if !opened.parent_root.is_empty() {
+            clear.previous = Root::hash(&opened.parent_root);
+        }
+        let request = pb::CommitRequest {
+            session: Some(session_ref(&session)),
+            root: self.sign(clear, top).into(),
+            ..Default::default()
+        };
+        assert_eq!(calls.commit(request).await.unwrap().missing_count, 0);
+        let outcome = JobOutcome {
+            snapshot: Some(id),
+            ..outcome(JobState::Succeeded)
+        };
+        controller
+            .propose(Command::FinishJob {
+                job,
+                attempt: 1,
+                outcome,
+            })
+            .await;
+        self.snapshots.push(Backup { id, at, content });
+        id
+    }
+
+    /// Appends a page to the journal of the logs.
+    pub async fn append_page(&mut self, controller: &Controller) {
+        let calls = AgentCalls {
+            data: &controller.parts.data,
+            agent: &self.name,
+        };
+        let request = pb::OpenJournalRequest {
+            source: self.wire_source("logs"),
+            ..Default::default()
+        };
+        let opened = calls.open_journal(request).await.unwrap();
+        let (session, at) = (session_of(controller, opened.session), controller.catalog.now());
+        let entry = range_entry(opened.next_page, at);
+        let (top, content) = self
+            .upload(controller, &session, std::slice::from_ref(&entry))
+            .await;
+        let clear = RootClear {
+            previous: opened.previous[..].try_into().unwrap_or_default(),
+            ..self.header("logs", opened.next_page, at)
+        };
+        let id = clear.snapshot;
+        let request = pb::AppendJournalRequest {
+            is_from_follower: true,
+            session: Some(session_ref(&session)),
+            root: self.sign(clear, top).into(),
+            files: vec![pb::JournalEntry {
+                written_at: at,
+                name: entry,
+                len: FILE_LEN as u64,
+                content: top.id.0.to_vec().into(),
+            }],
+        };
+        assert_eq!(calls.append(request).await.unwrap().outcomes.len(), 1);
+        self.pages.push(Backup { id, at, content });
+    }
+
+    /// Uploads what the vault lacks of a tree with one file for each seed. Returns its top and its files' IDs.
+    async fn upload(
+        &self,
+        controller: &Controller,
+        session: &Session,
+        seeds: &[String],
+    ) -> (Link, BTreeSet<ChunkId>) {
+        let is_new = |link: Link| {
+            controller
+                .parts
+                .verify
+                .index
+                .contains(self.vault, &[link.id])
+                .unwrap()
+                == [false]
+        };
+        let (mut packer, mut unsent) = (Packer::new(self.vault), Packer::new(self.vault));
+        let files: Vec<Link> = seeds.iter().map(|seed| unsent.data(seed, FILE_LEN)).collect();
+        for (seed, _) in seeds.iter().zip(&files).filter(|(_, link)| is_new(**link)) {
+            packer.data(seed, FILE_LEN);
+        }
+        let mut directories = Vec::new();
+        for files in files.chunks(FILES_PER_DIRECTORY) {
+            let link = packer.absent_node(files);
+            directories.push(if is_new(link) { packer.node(files) } else { link });
+        }
+        let top = packer.node(&directories);
+        let (pack, bytes) = packer.finish();
+        let announced = Announced {
+            pack,
+            len: bytes.len() as u64,
+        };
+        let frames = futures::stream::iter([Ok(Bytes::from(bytes))]);
+        controller
+            .parts
+            .ingest
+            .receive(session, announced, 0, frames)
+            .await
+            .unwrap();
+        (top, files.iter().map(|link| link.id).collect())
+    }
+
+    pub fn header(&self, source: &str, sequence: u64, at: UnixMillis) -> RootClear {
+        RootClear {
+            vault: self.vault,
+            snapshot: SnapshotId::generate(),
+            source: self.source(source),
+            sequence,
+            previous: [0; 32],
+            started_at: at,
+            finished_at: at,
+            partial: false,
+            is_journal: source == "logs",
+            signer: [0; 32],
+            epoch: 0,
+            links: Links::default(),
+        }
+    }
+
+    pub fn sign(&self, clear: RootClear, top: Link) -> Vec<u8> {
+        let sealed = sealed_trees(&[top.id]);
+        Root { clear, sealed }.encode(&self.keys, &self.signer).unwrap()
+    }
+
+    fn wire_source(&self, source: &str) -> Option<pb::SourceRef> {
+        Some(pb::SourceRef {
+            agent: self.name.clone(),
+            source: source.into(),
+        })
+    }
+}
+
+fn session_of(controller: &Controller, session: Option<pb::SessionRef>) -> Session {
+    let id = session.unwrap().session[..].try_into().unwrap();
+    controller.view().session(id).unwrap().unwrap()
+}
