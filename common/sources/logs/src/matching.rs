@@ -250,12 +250,16 @@ impl<'a> Matcher<'a> {
         for entry_index in self.unmatched_by_read_state(was_read) {
             let entry = &known[entry_index];
             for &file_index in candidates {
+                let stamp = listed[file_index].stamp;
                 let is_same = match listed[file_index].encoding {
                     _ if !self.is_unclaimed(file_index) => false,
-                    _ if entry.is_copy && entry.stamp.inode != listed[file_index].stamp.inode => false,
-                    Encoding::Unsupported => {
-                        entry.is_complete && listed[file_index].stamp.modified == entry.stamp.modified
+                    // A longer file may have reused the inode of a partial copy, and share only its first lines.
+                    _ if entry.is_copy
+                        && (entry.stamp.inode, entry.stamp.size) != (stamp.inode, stamp.size) =>
+                    {
+                        false
                     }
+                    Encoding::Unsupported => entry.is_complete && stamp.modified == entry.stamp.modified,
                     _ => entry.position.known_len() > 0 && self.has_content_of(file_index, entry)?,
                 };
                 if is_same {

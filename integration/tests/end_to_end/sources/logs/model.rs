@@ -119,6 +119,8 @@ fn regression_seeds_store_every_line_once() {
     for seed in [347_212, 351_573, 352_645, 347_407, 354_200] {
         run(59_015_235_000_000 + seed);
     }
+    // Here, a later file reuses the inode of a partial copy.
+    run(92_740_607_824_274);
 }
 
 /// Runs one seeded case. Returns the number of rotations, and whether lines were lost.
