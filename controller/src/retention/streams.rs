@@ -221,7 +221,13 @@ fn window_bases<'s>(
         else {
             continue;
         };
-        if !is_before_window(base) || newest.finished_at.saturating_sub(span.range.last_time) <= window {
+        // The last span of a stream that is behind may still grow into the window.
+        let may_grow = spans.last() == Some(span)
+            && newest
+                .position
+                .is_some_and(|position| position.stream == span.range.stream);
+        let reaches_window = newest.finished_at.saturating_sub(span.range.last_time) <= window;
+        if !is_before_window(base) || reaches_window || may_grow {
             kept.push(base);
             kept.extend(in_span.iter().rfind(|next| age(base, next) >= window).copied());
         }

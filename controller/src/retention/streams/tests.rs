@@ -262,3 +262,21 @@ fn without_a_window_the_oldest_snapshot_keeps_its_stream() {
         .collect();
     assert_eq!(kept, [false, false, true, true]);
 }
+
+#[test]
+fn a_stream_that_is_behind_keeps_the_base_of_its_window() {
+    let mut history = History::new(DAY);
+    history.step(1, Event::Backup);
+    history.now += 3 * DAY;
+    let ahead = StreamPosition {
+        offset: history.end.offset + 10,
+        ..history.end
+    };
+    history.back_up(Some(ahead), false);
+    history.retain();
+    assert_eq!(history.snapshots[1].state, SnapshotState::Visible);
+
+    // A new stream shows that the old one will not catch up.
+    history.step(1, Event::NewStream);
+    assert_eq!(history.snapshots[1].state, SnapshotState::Deleted);
+}
