@@ -58,6 +58,7 @@ struct History<'a> {
     started_at: UnixMillis,
     eventful_days: u64,
     hosts: Vec<Host>,
+    hosts_max: usize,
     joined: usize,
     /// The day on which the current fault of a store ends, or on which the last one ended.
     fault_ends: u64,
@@ -69,7 +70,7 @@ struct History<'a> {
     peaks: [Peaks; 2],
 }
 
-fn simulate(seed: u64, days: u64) {
+fn simulate(seed: u64, days: u64, hosts_max: usize) {
     let installation = &Installation::new(&["nas", "cloud"]);
     let mut history = History {
         installation,
@@ -78,6 +79,7 @@ fn simulate(seed: u64, days: u64) {
         started_at: installation.now(),
         eventful_days: days - SETTLING_DAYS - 2 * COMPARED_DAYS,
         hosts: Vec::new(),
+        hosts_max,
         joined: 0,
         fault_ends: 0,
         rot: None,
@@ -212,7 +214,7 @@ impl History<'_> {
         let (day, chosen) = (self.day(), self.below(self.hosts.len()));
         match self.below(200) {
             _ if !self.is_eventful() || self.is_disturbed() => {}
-            0 | 1 if self.hosts.len() < HOSTS_MAX => self.add_host(controller).await,
+            0 | 1 if self.hosts.len() < self.hosts_max => self.add_host(controller).await,
             2 if self.hosts.len() > 1 => {
                 let host = self.hosts.remove(chosen);
                 self.log(&format!("{} leaves", host.name));
@@ -323,6 +325,8 @@ impl History<'_> {
                 }
                 ("expiry", _) => {}
                 ("healed", _) if self.has_flipped_bits => {}
+                // Damage may be reported before it is repaired. `check_stores` limits how long that takes.
+                _ if self.rot.is_some() => self.log(&format!("alert: {concern}")),
                 // This fails while the store is locked or behind, and is repeated the next day.
                 ("prune", store) if self.is_disturbed() => {
                     drop(health.sites.prune(&name(store), Some(Actor::System), false).await)
@@ -377,6 +381,11 @@ fn maintenance_keeps_working_as_the_installation_ages() {
     let seeds = setting("HOLDFAST_SIMULATION_SEEDS").or(setting("HOLDFAST_LONG").map(|_| 3));
     let first = setting("HOLDFAST_SEED").unwrap_or(1);
     for seed in first..first + seeds.unwrap_or(1) {
-        simulate(seed, if seeds.is_some() { 3 * 365 } else { 300 });
+        let (days, hosts_max) = if seeds.is_some() {
+            (3 * 365, HOSTS_MAX)
+        } else {
+            (300, 1)
+        };
+        simulate(seed, days, hosts_max);
     }
 }

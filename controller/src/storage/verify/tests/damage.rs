@@ -111,8 +111,8 @@ async fn transient_error_is_reported_but_not_recorded_as_damage() {
     let before = world.faults.count(Step::Read);
     assert_eq!(world.findings(true).await, []);
     let reads = world.faults.count(Step::Read) - before;
-    // Fail the first of the last pack's four reads: the entire pack, then its header, trailer and directory.
-    world.faults.at(Step::Read, reads - 3, Fault::Fails);
+    // Fail the first of the packs' five reads: each entire pack and its end, and the header of the larger one.
+    world.faults.at(Step::Read, reads - 4, Fault::Fails);
     let findings = world.findings(true).await;
     assert_eq!(findings.len(), 1, "{findings:?}");
     assert!(
