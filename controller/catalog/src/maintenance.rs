@@ -17,6 +17,8 @@ pub struct MaintenanceRecord {
     /// When the last long garbage collection started and finished.
     pub long_collection: Option<(UnixMillis, UnixMillis)>,
     pub horizon: Option<Horizon>,
+    /// When a secondary store was last removed from the cluster.
+    pub store_removed: Option<Now>,
 }
 
 /// A past state of the catalog. The tombstones that it already had are the next to be removed.

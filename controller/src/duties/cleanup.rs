@@ -31,6 +31,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const OUTAGE_PAUSE: Duration = Duration::from_secs(600);
 /// The duty is overdue once the horizon has this age. A removable disk may be away for months.
 const HORIZON_AGE_MAX_MS: u64 = 180 * 24 * 3600 * 1000;
+/// No tombstone is removed for this long after a store has left the cluster, because it may be added again.
+const REMOVED_STORE_WAIT_MS: u64 = 365 * 24 * 3600 * 1000;
 
 pub(crate) struct Cleanup {
     catalog: Catalog,
@@ -84,6 +86,11 @@ impl Cleanup {
     /// Removes the tombstones before the horizon that no store needs, and returns their number.
     async fn remove_tombstones(&self, leader: &LeaderTerm, horizon: &Horizon) -> Result<u64> {
         let view = leader.view();
+        if let Some(removed) = MaintenanceRecord::read(&view)?.store_removed
+            && self.catalog.both_clocks()?.since(removed) < REMOVED_STORE_WAIT_MS
+        {
+            return Ok(0);
+        }
         let mut in_primary = tombstones::of_store(&view, horizon, &*self.member.store()).await?;
         // The cluster may migrate back to a directory that was never emptied.
         if is_bucket(&view)? {

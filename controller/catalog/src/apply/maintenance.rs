@@ -52,6 +52,17 @@ pub(super) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &MaintenanceC
     Ok(Reply::Done)
 }
 
+/// Records that a secondary store is being removed, so that its tombstones are kept in case it is added again.
+pub(super) fn record_store_removal<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<()> {
+    let mut record = MaintenanceRecord::read(&*cx.txn)?;
+    // Below `level::MAINTENANCE` there is no horizon, so all versions get the same result.
+    if record.horizon.is_some() {
+        record.store_removed = Some(snapshots::now(cx)?);
+        cx.txn.put(vec![keys::MAINTENANCE], &record)?;
+    }
+    Ok(())
+}
+
 /// Refuses a removal while the horizon is recent, or while another history of the catalog may have to be merged.
 fn expired_horizon<R: Read>(cx: &Context<'_, '_, R>, record: MaintenanceRecord) -> Outcome<Horizon> {
     if cx.txn.retention_paused_at()?.is_some() || Split::read(&*cx.txn)?.is_some() {

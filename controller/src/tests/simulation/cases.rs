@@ -132,6 +132,27 @@ fn a_tombstone_remains_until_no_store_holds_its_object() {
 }
 
 #[test]
+fn tombstones_remain_for_a_year_after_a_store_is_removed() {
+    let installation = Installation::new(&["nas", "cloud"]);
+    installation.run(async |controller| {
+        let mut host = host_with(controller, 2).await;
+        controller.run_duties(|duty| duty == "catalog cleanup").await;
+        let deleted = delete_oldest(controller, &mut host).await;
+        collect(controller).await;
+        for store in ["nas", "cloud"] {
+            let change = crate::catalog::model::ReplicaChange::Delete { name: name(store) };
+            controller.propose(Command::Replica(change)).await;
+        }
+        for days in (20..=380).step_by(20) {
+            controller.advance(20 * DAY_MS);
+            controller.run_duties(|duty| duty == "catalog cleanup").await;
+            let tombstone = controller.view().root_forgotten_at(deleted).unwrap();
+            assert_eq!(tombstone.is_some(), days < 365, "day {days}");
+        }
+    });
+}
+
+#[test]
 fn a_secondary_store_follows_a_collection_that_took_two_days() {
     let installation = Installation::new(&["nas"]);
     installation.run(async |controller| {

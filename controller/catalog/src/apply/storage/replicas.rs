@@ -2,7 +2,7 @@
 //! controller copies backups. A `ReplicaRecord` describes one such store; `ReplicaChange` documents each change.
 
 use crate::{
-    apply::{Context, Outcome, refuse},
+    apply::{Context, Outcome, maintenance, refuse},
     command::Reply,
     keys,
     kv::Read,
@@ -26,6 +26,7 @@ pub(crate) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &ReplicaChang
                 return refuse::not_found(format!("there is no store {name}"));
             }
             cx.txn.delete(keys::replica(name));
+            maintenance::record_store_removal(cx)?;
             forget_credentials(cx, name)?;
         }
         ReplicaChange::Mark { id, vault, mark } => update(cx, *id, |record| {
