@@ -61,15 +61,10 @@ impl ExpiredWal {
         {
             return Ok(());
         }
-        let period = self
-            .retained_since
-            .map(|since| format!("; WAL is retained since {}", short_time(since)));
-        let text = format!(
-            "the WAL needed to reach the target has expired under the policy of {source}{}",
-            period.unwrap_or_default()
-        );
+        let text = format!("the WAL needed to reach the target has expired under the policy of {source}");
         Err(not_found(text).with_hint(format!(
-            "choose a later target, or restore {source}@{}, which has the state of {}, without a target",
+            "choose a snapshot and a target within the recovery window; \
+             without a target, {source}@{} restores the state of {}",
             clear.snapshot,
             short_time(clear.finished_at)
         )))

@@ -262,7 +262,7 @@ fn text(status: &Status, is_wide: bool) -> String {
     text.push_str(&recovery_times::lines(&status.recovery_times, is_wide));
     if status.scrubbed_millis > 0 {
         text.push_str(&format!(
-            "verified   last full read of the primary store {} ago\n",
+            "verified   the scrub of the primary store finished its last round {} ago\n",
             ago(status.scrubbed_millis)
         ));
     }
