@@ -26,6 +26,8 @@ const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_secs(5), Duration::f
 /// After a step, a duty pauses at least this many times the step's duration, because backups have priority on disks and
 /// CPUs.
 const IDLE_FACTOR: u32 = 10;
+/// The limit of that pause, which keeps a long step from making the next one overdue.
+const IDLE_TIME_MAX: Duration = Duration::from_secs(6 * 3600);
 const DAY_MS: u64 = 24 * 3600 * 1000;
 /// The time in which every duty must finish a step.
 const STEP_TIME_MAX: Duration = Duration::from_millis(DAY_MS);
@@ -198,6 +200,7 @@ struct BoardState {
     deadlines: BTreeMap<&'static str, (Deadline, Instant)>,
     /// When each task was first seen to have missed its deadline.
     late_since: BTreeMap<String, Instant>,
+    overdue: Vec<String>,
 }
 
 impl Board {
@@ -211,11 +214,17 @@ impl Board {
             .collect()
     }
 
-    /// The deadlines of the duties, and of the `others` tasks.
-    pub(crate) fn deadlines(&self, now: UnixMillis, others: Vec<(String, UnixMillis)>) -> Vec<TaskDeadline> {
+    /// The deadlines of the duties, and of the `others` tasks. Each of those comes with the time for which it may
+    /// have to wait before it can catch up.
+    pub(crate) fn deadlines(
+        &self,
+        now: UnixMillis,
+        others: Vec<(String, UnixMillis, Duration)>,
+    ) -> Vec<TaskDeadline> {
         let BoardState {
             deadlines,
             late_since,
+            overdue,
             ..
         } = &mut *self.0.lock();
         let duties = deadlines.iter().map(|(name, (deadline, stated_at))| {
@@ -225,16 +234,24 @@ impl Board {
                 Deadline::NextStep => (now + STEP_TIME_MAX.as_millis() as u64)
                     .saturating_sub(stated_at.elapsed().as_millis() as u64),
             };
-            ((*name).to_owned(), at)
+            ((*name).to_owned(), at, Duration::ZERO)
         });
         let (earlier, mut all) = (std::mem::take(late_since), Vec::new());
-        for (task, at) in duties.chain(others) {
+        for (task, at, wait) in duties.chain(others) {
             let since = (at < now).then(|| earlier.get(&task).copied().unwrap_or_else(Instant::now));
             late_since.extend(since.map(|since| (task.clone(), since)));
-            let is_overdue = since.is_some_and(|since| since.elapsed() > CATCH_UP_TIME);
+            let is_overdue = since.is_some_and(|since| since.elapsed() > wait + CATCH_UP_TIME);
             all.push(TaskDeadline { task, at, is_overdue });
         }
+        *overdue = (all.iter().filter(|deadline| deadline.is_overdue))
+            .map(|deadline| deadline.task.clone())
+            .collect();
         all
+    }
+
+    /// The tasks that were overdue at the last call of [`Self::deadlines`].
+    pub(crate) fn overdue(&self) -> Vec<String> {
+        self.0.lock().overdue.clone()
     }
 
     /// If the deadline cannot be read, the previous one remains in force.
@@ -306,7 +323,7 @@ pub async fn supervise(mut duty: Box<dyn Duty>, catalog: Catalog, board: Board, 
                 } else {
                     IDLE_FACTOR
                 };
-                next.pause.max(started.elapsed() * factor)
+                next.pause.max(IDLE_TIME_MAX.min(started.elapsed() * factor))
             }
             Some(Err(error)) => {
                 tracing::warn!(duty = duty.name(), %error, "background task failed; will retry");
@@ -327,10 +344,12 @@ mod tests {
     #[test]
     fn a_task_is_overdue_once_it_has_failed_to_catch_up() {
         let board = Board::default();
-        let is_overdue = |at| board.deadlines(100, vec![("scrub".into(), at)])[0].is_overdue;
+        let is_overdue = |at| board.deadlines(100, vec![("scrub".into(), at, Duration::ZERO)])[0].is_overdue;
         assert!(!is_overdue(50));
         *board.0.lock().late_since.get_mut("scrub").unwrap() -= CATCH_UP_TIME * 2;
         assert!(is_overdue(60));
+        assert_eq!(board.overdue(), ["scrub"]);
+        assert!(!board.deadlines(100, vec![("scrub".into(), 60, STEP_TIME_MAX)])[0].is_overdue);
         assert!(!is_overdue(100));
         assert!(!is_overdue(50), "the next delay starts again");
     }

@@ -19,7 +19,8 @@ const RESCAN_INTERVAL_MS: u64 = 600_000;
 const INTERVAL_MIN_MS: u64 = 24 * 3600 * 1000;
 /// Maximum interval between two collections, which applies if no snapshot has been deleted.
 const INTERVAL_MAX_MS: u64 = 7 * INTERVAL_MIN_MS;
-/// Backups have priority on the disks: the interval is at least this many times the last collection's duration.
+/// Backups have priority on the disks: within these limits, the interval is this many times the last collection's
+/// duration.
 const INTERVAL_FACTOR: u64 = 10;
 /// A conflict that lasts longer than this is a failure. Most, such as one with an undelete, are gone by the next
 /// attempt.
@@ -119,7 +120,11 @@ impl Duty for Collect {
         let elapsed_ms = SystemClock.boot().saturating_sub(started).as_millis();
         let elapsed_ms = u64::try_from(elapsed_ms).unwrap_or(u64::MAX);
         self.forced_at = Some(now + INTERVAL_MAX_MS);
-        self.next_at = now.saturating_add(INTERVAL_MIN_MS.max(elapsed_ms.saturating_mul(INTERVAL_FACTOR)));
+        self.next_at = now.saturating_add(
+            elapsed_ms
+                .saturating_mul(INTERVAL_FACTOR)
+                .clamp(INTERVAL_MIN_MS, INTERVAL_MAX_MS),
+        );
         leader.schedule_round(self.name(), now + INTERVAL_MAX_MS).await?;
         Ok(Next::did(
             POLL_INTERVAL,

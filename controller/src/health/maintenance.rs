@@ -9,6 +9,7 @@ use crate::{
 };
 use holdfast_core::{UnixMillis, format_size, limits};
 use holdfast_policy::{ScrubSchedule, StoreDocument, format_duration};
+use std::time::Duration;
 
 /// A warning starts when this share of a limit is used.
 const LIMIT_WARNING_PERCENT: u64 = 70;
@@ -29,7 +30,7 @@ impl Health {
         let mut others = Vec::new();
         if let Some(time) = state.catalog_unchecked_for {
             let checked_at = now.saturating_sub(time.as_millis() as u64);
-            others.push(("catalog backup".to_owned(), checked_at + DAY_MS));
+            others.push(("catalog backup".to_owned(), checked_at + DAY_MS, Duration::ZERO));
         }
         let primary = self.member.config().scrub_schedule();
         report
@@ -50,10 +51,13 @@ impl Health {
                 .iter()
                 .filter(|copy| copy.name == record.name.as_str());
             if !document.removable && !states.any(|copy| matches!(copy.state.as_str(), "away" | "foreign")) {
+                // After a time without power, the scrub must wait for the store's next window.
+                let fields: serde_json::Value = serde_json::from_str(&record.document).unwrap_or_default();
+                let wait = Duration::from_millis(if fields["window"].is_string() { DAY_MS } else { 0 });
                 others.extend(
                     schedule
                         .deadline(record.scrubbed_day)
-                        .map(|at| (format!("scrub of {name}"), at)),
+                        .map(|at| (format!("scrub of {name}"), at, wait)),
                 );
             }
         }

@@ -358,9 +358,20 @@ impl Control {
             done,
             error: String::new(),
         });
-        Ok(v1::ListTasksResponse {
-            tasks: tasks.chain(takeover).collect(),
-        })
+        let mut tasks: Vec<_> = tasks.chain(takeover).collect();
+        for name in self.board.overdue() {
+            let error = "the task has missed its deadline".to_owned();
+            match tasks.iter_mut().find(|task| task.name == name) {
+                Some(task) if task.error.is_empty() => task.error = error,
+                Some(_) => {}
+                None => tasks.push(v1::Task {
+                    name,
+                    error,
+                    ..v1::Task::default()
+                }),
+            }
+        }
+        Ok(v1::ListTasksResponse { tasks })
     }
 }
 
