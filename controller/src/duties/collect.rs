@@ -35,6 +35,8 @@ pub struct Collect {
     forced_at: Option<UnixMillis>,
     /// Why the last collection failed.
     failure: Option<String>,
+    /// The number of completed collections at the time of that failure.
+    runs_at_failure: u64,
     /// Set while consecutive attempts end in a conflict.
     conflicts: Option<Backoff>,
 }
@@ -48,6 +50,7 @@ impl Collect {
             next_at: 0,
             forced_at: None,
             failure: None,
+            runs_at_failure: 0,
             conflicts: None,
         }
     }
@@ -66,6 +69,7 @@ impl Collect {
         self.conflicts = None;
         self.next_at = now + INTERVAL_MIN_MS;
         self.failure = Some(error.to_string());
+        self.runs_at_failure = self.gc.completed_runs();
         Err(error)
     }
 }
@@ -88,6 +92,10 @@ impl Duty for Collect {
         let now = leader.now();
         // Any outcome other than another error ends a series of conflicts.
         let conflicts = self.conflicts.take();
+        // A manual collection has succeeded, so the cause of the failure is probably gone.
+        if self.failure.is_some() && self.gc.completed_runs() > self.runs_at_failure {
+            self.next_at = now;
+        }
         // Nothing is deleted after a catalog rollback or a forced failover (`Split`), until the operator resolves it.
         let is_paused =
             leader.view().retention_paused_at()?.is_some() || Split::read(&leader.view())?.is_some();

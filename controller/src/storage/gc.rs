@@ -125,6 +125,10 @@ pub struct Gc {
     unknown: Arc<parking_lot::Mutex<UnknownRoots>>,
     /// The live chunks of the largest vault in the last run.
     live_chunks_max: Arc<AtomicU64>,
+    /// The number of collections that have succeeded in this process.
+    completed_runs: Arc<AtomicU64>,
+    /// Packs below this size are merged.
+    small_pack_bytes: u64,
     /// Set while a takeover runs.
     progress: Arc<parking_lot::Mutex<Option<String>>>,
 }
@@ -142,7 +146,18 @@ impl Gc {
             manual: Arc::default(),
             unknown: Arc::default(),
             live_chunks_max: Arc::default(),
+            completed_runs: Arc::default(),
+            small_pack_bytes: plan::SMALL_PACK_BYTES,
             progress: Arc::default(),
+        }
+    }
+
+    /// For simulations in which tiny packs represent full ones.
+    #[cfg(test)]
+    pub(crate) fn without_merging(self) -> Self {
+        Self {
+            small_pack_bytes: 0,
+            ..self
         }
     }
 
@@ -177,6 +192,10 @@ impl Gc {
     /// Whether a collection or a takeover is running in this process.
     pub(crate) fn is_running(&self) -> bool {
         self.running.try_lock().is_err()
+    }
+
+    pub(crate) fn completed_runs(&self) -> u64 {
+        self.completed_runs.load(Ordering::Relaxed)
     }
 
     pub(crate) fn live_chunks_max(&self) -> u64 {
@@ -243,6 +262,7 @@ impl Gc {
         }
         let report = collected?;
         ended?;
+        self.completed_runs.fetch_add(1, Ordering::Relaxed);
         Ok(report)
     }
 

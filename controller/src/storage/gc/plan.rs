@@ -30,7 +30,7 @@ const DAY_MS: u64 = 24 * 3600 * 1000;
 /// A pack is rewritten if less than this percentage of it is live.
 const REWRITE_BELOW_PERCENT: u64 = 50;
 /// Packs below this size are merged once their size class has `MERGE_COUNT_MIN` of them.
-const SMALL_PACK_BYTES: u64 = limits::PACK_TARGET as u64 / 4;
+pub(super) const SMALL_PACK_BYTES: u64 = limits::PACK_TARGET as u64 / 4;
 const MERGE_COUNT_MIN: usize = 64;
 
 /// One pack in a plan.
@@ -210,7 +210,7 @@ impl Gc {
                 packs.push(pack_plan);
             }
         }
-        classify_packs(packs, live, &mut grace, &mut plan)?;
+        classify_packs(packs, live, self.small_pack_bytes, &mut grace, &mut plan)?;
         if self.lacks_claim()? {
             plan.kept += std::mem::take(&mut plan.rewrite).len() as u64;
         }
@@ -335,6 +335,7 @@ fn count_blobs(
 fn classify_packs(
     packs: Vec<PackPlan>,
     live: &LiveSet,
+    small_pack_bytes: u64,
     grace: &mut OrphanGrace<'_>,
     plan: &mut Plan,
 ) -> Result<()> {
@@ -351,7 +352,7 @@ fn classify_packs(
             plan.rewrite.push(pack_plan);
         } else {
             plan.kept += 1;
-            if pack_plan.len < SMALL_PACK_BYTES
+            if pack_plan.len < small_pack_bytes
                 && !live.is_damaged(pack_plan.id)
                 && !grace.covers(pack_plan.id)?
             {

@@ -63,6 +63,7 @@ pub struct OldVault {
 }
 
 /// A root that was verified by decrypting it with its vault's keys.
+#[derive(Clone)]
 pub struct GenuineRoot {
     pub vault: VaultId,
     /// The ID of the snapshot or page.

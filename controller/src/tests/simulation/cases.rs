@@ -200,6 +200,26 @@ fn restarts_do_not_postpone_a_deadline() {
 }
 
 #[test]
+fn a_manual_collection_ends_the_failure_of_the_automatic_one() {
+    let installation = Installation::new(&[]);
+    installation.run(async |controller| {
+        let mut host = host_with(controller, 2).await;
+        delete_oldest(controller, &mut host).await;
+        let has_failed = async |controller: &mut Controller| {
+            controller.run_duties(|duty| duty == "collection").await;
+            let states = controller.parts.health.board.states();
+            states.iter().any(|(_, state)| !state.error.is_empty())
+        };
+        installation.stores[0].state().is_offline = true;
+        assert!(has_failed(controller).await);
+        installation.stores[0].state().is_offline = false;
+        assert!(has_failed(controller).await);
+        collect(controller).await;
+        assert!(!has_failed(controller).await);
+    });
+}
+
+#[test]
 fn a_pack_that_a_bucket_has_lost_is_found_within_a_day() {
     let installation = Installation::new(&[]);
     installation.run(async |controller| {

@@ -326,7 +326,13 @@ impl History<'_> {
                 ("expiry", _) => {}
                 ("healed", _) if self.has_flipped_bits => {}
                 // Damage may be reported before it is repaired. `check_stores` limits how long that takes.
-                _ if self.rot.is_some() => self.log(&format!("alert: {concern}")),
+                _ if self.rot.is_some()
+                    && ["damaged", "corrupt"]
+                        .iter()
+                        .any(|word| concern.text.contains(word)) =>
+                {
+                    self.log(&format!("alert: {concern}"))
+                }
                 // This fails while the store is locked or behind, and is repeated the next day.
                 ("prune", store) if self.is_disturbed() => {
                     drop(health.sites.prune(&name(store), Some(Actor::System), false).await)

@@ -24,7 +24,7 @@ pub const KEEP_MONTHLY: usize = 2;
 pub const RECOVERY_DAYS: u64 = 5;
 pub const POLICY: &str = "nightly";
 /// Work that needs more steps or rounds than this is assumed never to finish.
-const STEPS_MAX: usize = 1000;
+const STEPS_MAX: usize = 20_000;
 
 /// What survives a shutdown.
 pub struct Installation {

@@ -5,15 +5,16 @@
 use super::{
     DAY_MS,
     host::{FILE_LEN, Host, range_entry},
-    installation::Installation,
+    installation::{Controller, Installation},
     setting,
     store::SimulatedStore,
 };
 use crate::{
     catalog::{Actor, Command, NewFile},
     data::fixture::Packer,
-    storage::gc::{GenuineRoot, Takeover},
+    storage::gc::{Gc, GcOptions, GenuineRoot, Takeover},
 };
+use holdfast_core::SnapshotId;
 use holdfast_repo::{Link, Root, RootClear};
 use holdfast_store::{Area, ObjectName};
 use std::time::{Duration, Instant};
@@ -93,26 +94,50 @@ fn memory(field: &str) -> u64 {
     line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() / 1024
 }
 
-async fn measure<T>(store: &SimulatedStore, name: &str, work: impl Future<Output = T>) -> (T, u64) {
-    let started = Instant::now();
-    let (result, requests) = store.count(work).await;
-    println!(
-        "{name}: {:.2?}, {requests} requests, peak memory {} MiB",
-        started.elapsed(),
-        memory("VmHWM")
-    );
-    (result, requests)
+/// The processor time of all threads.
+fn cpu_time() -> Duration {
+    let time = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
+    Duration::try_from(time).unwrap()
 }
 
-fn run(size: &Size, latency: Duration) -> Costs {
-    let installation = Installation::new(&[]);
-    let (store, mut takeover, mut oldest) = (&installation.stores[0], Takeover::default(), Vec::new());
-    let mut hosts: Vec<_> = (0..size.hosts)
-        .map(|number| Host::new(number, number.is_multiple_of(HOSTS_PER_STREAM)))
-        .collect();
-    for host in &hosts {
+/// Prints the costs of each step.
+struct Meter<'a> {
+    primary: &'a SimulatedStore,
+    secondary: &'a SimulatedStore,
+    latency: Duration,
+    /// The memory of the simulated stores, which is not the controller's.
+    baseline_mib: u64,
+}
+
+impl Meter<'_> {
+    /// Returns the result of `work`, and its number of requests to the primary store.
+    async fn measure<T>(&self, name: &str, work: impl Future<Output = T>) -> (T, u64) {
+        let set_latency =
+            |latency| [self.primary, self.secondary].map(|store| store.state().latency = latency);
+        set_latency(self.latency);
+        let (started, cpu_before) = (Instant::now(), cpu_time());
+        let ((result, primary), secondary) = self.secondary.count(self.primary.count(work)).await;
+        let [current, peak] = ["VmRSS", "VmHWM"].map(|field| memory(field).saturating_sub(self.baseline_mib));
+        println!(
+            "{name}: {:.2?}, CPU {:.2?}, {primary} + {secondary} requests, {current} MiB, peak {peak} MiB",
+            started.elapsed(),
+            cpu_time() - cpu_before,
+        );
+        set_latency(Duration::ZERO);
+        (result, primary)
+    }
+}
+
+/// Fills the primary store. Returns all roots, and the oldest 1% of the snapshots.
+fn generate_all(
+    installation: &Installation,
+    hosts: &[Host],
+    size: &Size,
+) -> (Vec<GenuineRoot>, Vec<SnapshotId>) {
+    let (mut roots, mut oldest) = (Vec::new(), Vec::new());
+    for host in hosts {
         let snapshots = generate(
-            &installation,
+            installation,
             host,
             "files",
             size.snapshots_per_host,
@@ -123,68 +148,112 @@ fn run(size: &Size, latency: Duration) -> Costs {
                 .iter()
                 .map(|root| root.id),
         );
-        takeover.roots.extend(snapshots);
+        roots.extend(snapshots);
         if host.has_logs {
-            takeover
-                .roots
-                .extend(generate(&installation, host, "logs", size.pages_per_stream, 1));
+            roots.extend(generate(installation, host, "logs", size.pages_per_stream, 1));
         }
     }
-    let (roots, packs) = (
-        takeover.roots.len() as u64,
-        store.state().area(Area::Packs).len() as u64,
-    );
-    println!(
-        "{roots} roots and {packs} packs; {} MiB of memory before the controller starts",
-        memory("VmRSS")
-    );
-    store.state().latency = latency;
+    (roots, oldest)
+}
+
+/// Adds 1% to the snapshots and pages, and deletes the `oldest` snapshots.
+async fn change_one_percent(controller: &Controller, hosts: &mut [Host], size: &Size, oldest: &[SnapshotId]) {
+    for host in hosts {
+        for _ in 0..size.snapshots_per_host.div_ceil(100) {
+            host.back_up(controller).await;
+        }
+        for _ in 0..size.pages_per_stream.div_ceil(100) * u64::from(host.has_logs) {
+            host.append_page(controller).await;
+        }
+    }
+    for &snapshot in oldest {
+        controller
+            .propose(Command::DeleteSnapshot { snapshot, undo_ms: 0 })
+            .await;
+    }
+}
+
+fn run(size: &Size, latency: Duration) -> Costs {
+    let installation = Installation::new(&["cloud"]);
+    let (primary, secondary) = (&installation.stores[0], &installation.stores[1]);
+    let mut hosts: Vec<_> = (0..size.hosts)
+        .map(|number| Host::new(number, number.is_multiple_of(HOSTS_PER_STREAM)))
+        .collect();
+    let (roots, oldest) = generate_all(&installation, &hosts, size);
+    secondary.copy_from(primary);
+    let packs = primary.state().area(Area::Packs).len();
+    println!("{} roots and {packs} packs", roots.len());
+    let meter = Meter {
+        primary,
+        secondary,
+        latency,
+        baseline_mib: memory("VmRSS"),
+    };
     installation.run(async |controller| {
         for host in &mut hosts {
             host.join(controller).await;
         }
-        let health = &controller.parts.health;
-        let (imported, takeover) = measure(
-            store,
-            "takeover",
-            health.maintenance.take_over(Actor::System, takeover),
-        )
-        .await;
+        let (health, verify) = (controller.parts.health.clone(), controller.parts.verify.clone());
+        // The copy counts as the controller's memory.
+        let takeover = Takeover {
+            roots: roots.clone(),
+            ..Takeover::default()
+        };
+        let (imported, takeover) = meter
+            .measure("takeover", health.maintenance.take_over(Actor::System, takeover))
+            .await;
         let imported = imported.unwrap();
         assert_eq!(
             imported.snapshots + imported.pages,
-            roots,
+            roots.len() as u64,
             "{:?}",
             imported.reasons
         );
-        for name in ["first status", "status"] {
-            measure(store, name, health.look()).await.0.unwrap();
+        meter
+            .measure("comparison with the secondary store", controller.reconcile())
+            .await;
+        for name in ["first status", "status", "status", "status"] {
+            meter.measure(name, health.look()).await.0.unwrap();
         }
-        // A real collection would merge the tiny packs, and leave a small store. A dry run marks and plans as it does.
-        let dry_run = holdfast_proto::v1::GcRequest {
-            dry_run: true,
-            ..Default::default()
+
+        let gc = Gc::new(verify.catalog, verify.store, verify.index).without_merging();
+        let collect = || {
+            gc.run(
+                Actor::System,
+                GcOptions {
+                    beside: true,
+                    ..GcOptions::default()
+                },
+            )
         };
-        let plan = || health.maintenance.gc(Actor::System, None, &dry_run);
-        measure(store, "first plan of a collection", plan())
+        meter.measure("first collection", collect()).await.0.unwrap();
+        let (report, idle_collection) = meter.measure("collection without a change", collect()).await;
+        assert_eq!(report.unwrap().packs_kept, packs as u64);
+        controller.run_duties(|duty| duty.ends_with("scrub")).await;
+        controller.advance(DAY_MS);
+        change_one_percent(controller, &mut hosts, size, &oldest).await;
+        controller.reconcile().await;
+        let (report, _) = meter.measure("collection after a change of 1%", collect()).await;
+        assert_eq!(
+            report.unwrap().packs_deleted,
+            oldest.len() as u64 * size.packs_per_snapshot
+        );
+        meter
+            .measure("deletion in the secondary store", controller.reconcile())
+            .await;
+        assert!(
+            primary
+                .state()
+                .area(Area::Packs)
+                .keys()
+                .eq(secondary.state().area(Area::Packs).keys())
+        );
+        meter
+            .measure("status after the change", health.look())
             .await
             .0
             .unwrap();
-        let (_, idle_collection) = measure(store, "plan without a change", plan()).await;
-        for snapshot in &oldest {
-            controller
-                .propose(Command::DeleteSnapshot {
-                    snapshot: *snapshot,
-                    undo_ms: 0,
-                })
-                .await;
-        }
-        controller.advance(DAY_MS);
-        let (planned, _) = measure(store, "plan after a change of 1%", plan()).await;
-        assert_eq!(
-            planned.unwrap().packs_deleted,
-            oldest.len() as u64 * size.packs_per_snapshot
-        );
+
         let mut backup = 0;
         // The first few backups each cause a catalog backup.
         for _ in 0..6 {
@@ -192,10 +261,24 @@ fn run(size: &Size, latency: Duration) -> Costs {
                 hosts[0].back_up(controller).await;
                 controller.parts.catalog_backups.update(false).await.unwrap();
             };
-            backup = measure(store, "backup", work).await.1;
+            backup = meter.measure("backup", work).await.1;
+        }
+        println!(
+            "catalog backup: {} bytes",
+            controller.parts.catalog_backups.bytes()
+        );
+        // These duties pause between their steps, so their duration says nothing here.
+        let meter = Meter {
+            latency: Duration::ZERO,
+            ..meter
+        };
+        for name in ["scrub", "root scrub"] {
+            meter
+                .measure(name, controller.run_duties(|duty| duty == name))
+                .await;
         }
         Costs {
-            objects: roots + packs,
+            objects: (roots.len() + packs) as u64,
             takeover,
             idle_collection,
             backup,
@@ -219,7 +302,7 @@ fn maintenance_makes_few_requests_for_each_object() {
     assert!(costs.backup <= 15);
 }
 
-/// `HOLDFAST_BENCH_HOSTS=200` selects the full size.
+/// `HOLDFAST_BENCH_HOSTS=200` selects the full size. `HOLDFAST_BENCH_LATENCY_MS` changes the time of a request.
 #[test]
 #[ignore = "a benchmark"]
 fn maintenance_of_a_large_bucket_is_timed() {
@@ -231,6 +314,6 @@ fn maintenance_of_a_large_bucket_is_timed() {
             pages_per_stream: 4000,
             packs_per_snapshot: 20,
         },
-        Duration::from_millis(30),
+        Duration::from_millis(setting("HOLDFAST_BENCH_LATENCY_MS").unwrap_or(30)),
     );
 }

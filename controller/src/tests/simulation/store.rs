@@ -11,6 +11,7 @@ use std::{collections::BTreeMap, ops::Bound, sync::Arc, time::Duration};
 
 type Result<T> = std::result::Result<T, StoreError>;
 
+#[derive(Clone)]
 pub struct Stored {
     pub bytes: Bytes,
     /// When it was last written, or read in full.
@@ -68,6 +69,13 @@ impl SimulatedStore {
             verified_at: self.clock.wall(),
         };
         self.state().area(name.area()).insert(name, stored);
+    }
+
+    /// Adds the packs and roots of another store. Their bytes are shared.
+    pub fn copy_from(&self, other: &Self) {
+        for area in [Area::Packs, Area::Roots] {
+            *self.state().area(area) = other.state().area(area).clone();
+        }
     }
 
     /// Returns the result of `work`, and the number of requests that it made.
