@@ -16,6 +16,7 @@ mod quickstart;
 mod recovery_plans;
 mod repair;
 mod rollback;
+mod scrub;
 mod shop;
 mod sites;
 mod stream_tail;

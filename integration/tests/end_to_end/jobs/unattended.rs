@@ -165,6 +165,20 @@ impl UnattendedCluster {
         }
     }
 
+    /// The oldest backup is retained without the WAL that follows it.
+    fn assert_expired_wal_is_explained(&self) {
+        let (_, oldest) = self.snapshots(DATABASE).pop().unwrap();
+        let (selector, to) = (format!("{DATABASE}@{oldest}"), self.archiving.path("refused"));
+        let refused = self
+            .cluster()
+            .ctl(["restore", &selector, "--latest", "--to", to.to_str().unwrap()]);
+        assert!(
+            refused.code != 0 && refused.stderr.contains("has expired under the policy"),
+            "{}",
+            refused.stderr
+        );
+    }
+
     /// The night and ID of each snapshot of `source`, newest first.
     fn snapshots(&self, source: &str) -> Vec<(Night, String)> {
         let all = self.json(&["get", "snapshots", source]);
@@ -284,6 +298,7 @@ fn backups_run_unattended_for_weeks() {
     );
     let described = unattended.json(&["describe", "journal", DATABASE]);
     assert_eq!(described["items"][0]["missing"], serde_json::json!([]));
+    unattended.assert_expired_wal_is_explained();
     // The latest state and every retained backup can be restored.
     let mut restores = vec![(DATABASE.to_owned(), unattended.days)];
     for ((day, _), id) in unattended.snapshots(DATABASE) {
