@@ -282,6 +282,12 @@ impl StoreDocument {
             .is_none_or(|window| window.next_open(at, &TimeZone::get(zone).unwrap_or(TimeZone::UTC)) <= at)
     }
 
+    /// Whether the store catches up and is scrubbed only during a part of the day.
+    #[must_use]
+    pub fn has_window(&self) -> bool {
+        self.window.is_some()
+    }
+
     fn window(&self) -> Option<Window> {
         Window::parse(self.window.as_deref()?)
     }

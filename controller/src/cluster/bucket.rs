@@ -274,13 +274,19 @@ pub(super) async fn watch(member: Arc<LocalMember>) -> Result<()> {
 }
 
 impl LocalCopy {
-    /// Whether the directory still has packs, although the primary store is a bucket. It may have been removed.
+    /// Whether the directory may still have packs, although the primary store is a bucket. One that cannot be listed
+    /// counts as empty only if it was removed.
     pub(super) async fn has_former_objects(&self) -> Result<bool> {
         if !self.uses_bucket()? {
             return Ok(false);
         }
-        let page = Listing::new(&*self.store, Area::Packs).next_page().await;
-        Ok(matches!(page, Ok(Some(packs)) if !packs.is_empty()))
+        Ok(match Listing::new(&*self.store, Area::Packs).next_page().await {
+            Ok(page) => page.is_some(),
+            Err(_) => self
+                .store
+                .directory()
+                .is_some_and(|path| !matches!(path.join(Area::Packs.dir()).try_exists(), Ok(false))),
+        })
     }
 
     /// Confirms that the primary store has these objects. Near the end of a migration, also copies them to its target.

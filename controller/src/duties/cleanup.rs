@@ -62,13 +62,13 @@ impl Cleanup {
             return Ok(Some("the migration of the primary store".into()));
         }
         let member = self.member.lagging_in_deletions(horizon.index).await?;
-        let mut obstacle = member.map(|name| format!("controller {name}"));
+        let mut obstacles = Vec::from_iter(member.map(|name| format!("controller {name}")));
         for store in view.replicas()? {
             if horizon.cleared.contains(&store.id) || self.needed.contains_key(&store.id) {
                 continue;
             }
             match self.stores.needed_tombstones(store.id, horizon).await? {
-                None => obstacle = Some(format!("store {}", store.name)),
+                None => obstacles.push(format!("store {}", store.name)),
                 // This is recorded, because disks that take turns may never be available in the same tenure.
                 Some(needed) if needed.is_empty() => {
                     let change = MaintenanceChange::ClearStore {
@@ -80,7 +80,7 @@ impl Cleanup {
                 Some(needed) => drop(self.needed.insert(store.id, needed)),
             }
         }
-        Ok(obstacle)
+        Ok((!obstacles.is_empty()).then(|| obstacles.join(", ")))
     }
 
     /// Removes the tombstones before the horizon that no store needs, and returns their number.

@@ -52,8 +52,7 @@ impl Health {
                 .filter(|copy| copy.name == record.name.as_str());
             if !document.removable && !states.any(|copy| matches!(copy.state.as_str(), "away" | "foreign")) {
                 // After a time without power, the scrub must wait for the store's next window.
-                let fields: serde_json::Value = serde_json::from_str(&record.document).unwrap_or_default();
-                let wait = Duration::from_millis(if fields["window"].is_string() { DAY_MS } else { 0 });
+                let wait = Duration::from_millis(if document.has_window() { DAY_MS } else { 0 });
                 others.extend(
                     schedule
                         .deadline(record.scrubbed_day)

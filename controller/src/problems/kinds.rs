@@ -180,7 +180,7 @@ kinds! {
     earlier_backups(): "Earlier backups are not imported",
         "import them with the old recovery kit: `holdfastctl takeover --from STORE --kit OLD_KIT`";
     unknown_backups(): "Store has unknown backups",
-        "list them with `holdfastctl recover --from STORE --kit KIT --list`";
+        "repeat an interrupted takeover, or list them with `holdfastctl recover --from STORE --kit KIT --list`";
 
     // Secondary stores and sites
     site_without_store(site): "Copies cannot be made",

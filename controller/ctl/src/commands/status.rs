@@ -409,7 +409,11 @@ fn cluster_lines(status: &Status) -> String {
 /// The first line of the output, which states whether everything is protected.
 fn headline(status: &Status) -> String {
     if status.sources == 0 {
-        return "nothing is backed up yet".into();
+        // The store may hold backups that await a takeover.
+        return match status.alerts.iter().find(|alert| alert.is_problem()) {
+            Some(alert) => format!("no source is configured; most urgent: {}", alert.summary()),
+            None => "nothing is backed up yet".into(),
+        };
     }
     if status.broken > 0 {
         return format!(

@@ -16,11 +16,13 @@ use std::collections::BTreeMap;
 const WARNINGS_MAX: usize = 20;
 
 pub(in super::super) fn warn_refused(refused: &[Refused]) {
-    warn(
-        refused
-            .iter()
-            .map(|refused| format!("skipping {}: {}", refused.object, refused.reason)),
-    );
+    warn(refused.iter().map(|refused| {
+        let note = match refused.cause {
+            Cause::OtherKit => " (it belongs to another recovery kit, as is normal after a takeover)",
+            _ => "",
+        };
+        format!("skipping {}: {}{note}", refused.object, refused.reason)
+    }));
 }
 
 /// Warns about refused objects, and about an unfinished export.

@@ -94,6 +94,11 @@ impl Alert {
         }
     }
 
+    /// Whether it is more than information.
+    pub(super) fn is_problem(&self) -> bool {
+        [CRITICAL, WARNING].contains(&self.severity.as_str())
+    }
+
     /// The problem in a few words, for the first line of `status`.
     pub(super) fn summary(&self) -> String {
         let Some(Explanation { subject, title, .. }) = &self.explanation else {

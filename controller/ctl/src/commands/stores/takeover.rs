@@ -197,7 +197,7 @@ fn check_exported_streams(repository: &OfflineRepository, accepts_loss: bool) ->
     Ok(())
 }
 
-/// Advises repeating an interrupted takeover, unless the controller refused it or gave a hint of its own.
+/// Advises repeating an interrupted takeover, unless the controller refused it.
 fn add_retry_hint(mut fault: Fault) -> Fault {
     let is_refusal = matches!(
         fault.kind,
@@ -207,6 +207,10 @@ fn add_retry_hint(mut fault: Fault) -> Fault {
         fault.hint = Some(
             "the takeover may be incomplete; fix the cause, then repeat the same command to finish it".into(),
         );
+    } else if let (Some(hint), ErrorKind::Unavailable) = (&fault.hint, fault.kind) {
+        fault.hint = Some(format!(
+            "{hint}. Then repeat the same command to finish the takeover"
+        ));
     }
     fault
 }
