@@ -113,7 +113,7 @@ impl StoreSet {
     }
 
     /// Copies the objects that the primary store lacks from secondary stores, then rechecks the recorded damage.
-    async fn refill(&self, verify: &Verify) -> Result<()> {
+    pub(crate) async fn refill(&self, verify: &Verify) -> Result<()> {
         let view = self.catalog.view();
         let (started_at, listed) = (
             view.catalog_time()?,

@@ -289,7 +289,13 @@ impl History<'_> {
         controller.reconcile().await;
         controller.run_duties(|_| true).await;
         controller.reconcile().await;
-        // A failure appears in the health report.
+        // A failure of either step appears in the health report.
+        let _ = controller
+            .parts
+            .health
+            .sites
+            .refill(&controller.parts.verify)
+            .await;
         let _ = controller.parts.catalog_backups.update(true).await;
     }
 
