@@ -95,6 +95,7 @@ fn memory(field: &str) -> u64 {
 }
 
 /// The processor time of all threads.
+#[expect(clippy::disallowed_methods, reason = "a `Clock` has no processor time")]
 fn cpu_time() -> Duration {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
     Duration::try_from(time).unwrap()
