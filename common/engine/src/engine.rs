@@ -39,7 +39,7 @@ use holdfast_core::{
     ChunkId,
     limits::{LISTED_LEFT_OUT_MAX, LISTED_PROBLEMS_MAX, PROBLEM_TEXT_MAX, UPLOADS_IN_FLIGHT},
 };
-use holdfast_policy::{Measures, items::Inventory};
+use holdfast_policy::{Measures, items::Inventory, selection::UNUSABLE_DATABASE};
 use holdfast_proto::v1::{FileCount, Problem, WalRange};
 use holdfast_repo::{Chunker, DirBuilder, Entry, EntryKind, RootTree, VaultKeys};
 use inspect::{
@@ -47,13 +47,13 @@ use inspect::{
     attributes::{LargeXattrUsage, RootXattrBudget},
     mapped_writes::SyncPoint,
 };
-use live::LiveData;
+pub(crate) use live::LiveData;
 use parking_lot::Mutex;
 use queue::{Queue, Task};
 use std::{
     collections::{BTreeSet, HashSet},
     os::unix::ffi::OsStrExt as _,
-    path::{Path, PathBuf},
+    path::Path,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -181,6 +181,10 @@ const DATABASE_SIGNATURES_MAX: u64 = 7 << 29;
 /// Counts a path that could not be read, and adds it to `problems` unless the list is full.
 pub fn record_problem(stats: &Stats, problems: &mut Vec<Problem>, mut path: Vec<u8>, reason: &str) {
     stats::add(&stats.unreadable, 1);
+    // The controller learns of an unusable database only from this list.
+    if reason.starts_with(UNUSABLE_DATABASE) {
+        problems.truncate(LISTED_PROBLEMS_MAX - 1);
+    }
     if problems.len() < LISTED_PROBLEMS_MAX {
         path.truncate(PROBLEM_TEXT_MAX);
         problems.push(Problem {
@@ -326,15 +330,23 @@ pub fn run_with_streams(
     stats: Arc<Stats>,
     cancel: Arc<AtomicBool>,
 ) -> Result<Outcome> {
-    run_in_agent(settings, producer, None, remote, caches, stats, cancel)
+    run_in_agent(
+        settings,
+        producer,
+        LiveData::default(),
+        remote,
+        caches,
+        stats,
+        cancel,
+    )
 }
 
-/// As [`run_with_streams`]. With `copy_dir`, a private path for temporary copies, each SQLite database is stored as one
+/// As [`run_with_streams`]. With [`LiveData::for_pass`], each SQLite database is stored as one
 /// consistent file. That requires the running program to be the agent, which starts itself to make the copies.
 pub(crate) fn run_in_agent(
     settings: Settings,
     producer: Option<StreamProducer>,
-    copy_dir: Option<PathBuf>,
+    live: LiveData,
     remote: Arc<dyn Remote>,
     caches: Caches,
     stats: Arc<Stats>,
@@ -344,10 +356,7 @@ pub(crate) fn run_in_agent(
     let shared = Shared {
         sync_point: SyncPoint::sync_roots(&settings.selection),
         density: Density::default(),
-        live: LiveData {
-            copy_dir: copy_dir.map(Mutex::new),
-            ..LiveData::default()
-        },
+        live,
         lost: Mutex::default(),
         file_counts: Mutex::default(),
         seen_chunks: SeenChunks::default(),
@@ -403,6 +412,7 @@ pub(crate) fn run_in_agent(
     let entries = top
         .take_finished()
         .ok_or_else(|| AgentError::Internal("the directory scan did not finish".into()))?;
+    live::check_unmerged(&shared);
     into_outcome(shared, entries)
 }
 

@@ -18,6 +18,7 @@ pub use rules::{EntryAction, Rules};
 
 use crate::error::{AgentError, Result};
 use databases::Databases;
+pub(crate) use databases::has_database_name;
 use excludes::Patterns;
 use holdfast_fs::place_of;
 use holdfast_proto::v1::FilesSpec;
@@ -49,6 +50,8 @@ pub struct Root {
     pub(crate) kept_files: AtomicU64,
     pub(crate) kept_bytes: AtomicU64,
     pub(crate) databases: Databases,
+    /// The SQLite databases that a second pass must not read again.
+    pub(crate) first_pass: crate::sqlite::FirstPass,
     mounts: MountPoints,
     /// If the root is read from a file system snapshot, the mount points below the original.
     original_mounts: Option<MountPoints>,
@@ -80,6 +83,7 @@ impl Root {
             kept_files: AtomicU64::new(0),
             kept_bytes: AtomicU64::new(0),
             databases: Databases::default(),
+            first_pass: Default::default(),
             mounts: MountPoints::new(),
             original_mounts: None,
         })
@@ -109,6 +113,13 @@ pub struct Selection {
 }
 
 impl Selection {
+    /// Whether a SQLite database changed during the last pass, or was stored without its log. A repeated pass then adds
+    /// the newer files and that log.
+    #[must_use]
+    pub fn needs_second_pass(&self) -> bool {
+        self.roots.iter().any(|root| root.first_pass.needs_second_pass())
+    }
+
     /// Checks a source's settings against the allowed directories, and opens its roots. `own_dirs` are never read.
     ///
     /// # Errors
@@ -256,6 +267,7 @@ fn open_root(root: &str, patterns: &Patterns, allow: &[PathBuf]) -> Result<(Root
         kept_files: AtomicU64::new(0),
         kept_bytes: AtomicU64::new(0),
         databases: Databases::default(),
+        first_pass: Default::default(),
         mounts: MountPoints::new(),
         original_mounts: None,
     };

@@ -34,6 +34,7 @@ const QUIET_PERIOD: Duration = Duration::from_secs(2);
 const NANOS_PER_SECOND: i128 = 1_000_000_000;
 
 /// The result of `fstat`, and whether the file was settled at that time.
+#[derive(Debug)]
 pub(crate) struct SettledStat {
     pub stat: Stat,
     /// Whether any later change will update the ctime.
@@ -68,6 +69,21 @@ impl SettledStat {
             // Workers are dedicated threads that are never unparked, so this acts as a sleep.
             std::thread::park_timeout(POLL_INTERVAL);
         }
+    }
+}
+
+/// A reading of the clock from which the kernel takes file timestamps.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct FileTime(Timespec);
+
+impl FileTime {
+    pub fn now() -> Self {
+        Self(clock_gettime(ClockId::RealtimeCoarse))
+    }
+
+    /// Whether the file may have changed at or after this time.
+    pub fn precedes_change(self, stat: &Stat) -> bool {
+        ctime_nanos(stat) + granularity(stat).as_nanos() as i128 > nanos(self.0)
     }
 }
 
@@ -198,5 +214,18 @@ mod tests {
                 "{last_change:?}"
             );
         }
+    }
+
+    #[test]
+    fn a_change_long_after_a_time_follows_it() {
+        let stat = rustix::fs::stat("/").unwrap();
+        let precedes = |offset| {
+            FileTime(Timespec {
+                tv_sec: stat.st_ctime + offset,
+                tv_nsec: 0,
+            })
+            .precedes_change(&stat)
+        };
+        assert_eq!([-3600, 0, 3].map(precedes), [true, true, false]);
     }
 }

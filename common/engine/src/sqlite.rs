@@ -6,9 +6,13 @@
 
 mod copy;
 mod integrity;
+mod locks;
+mod passes;
 mod watchdog;
 
 pub(crate) use copy::is_self_contained;
+pub(crate) use locks::{LockedInodes, has_hidden_log};
+pub(crate) use passes::{FirstPass, Unmerged};
 
 use crate::cancel::CANCEL_POLL_INTERVAL;
 use clap::{Args, ValueEnum};

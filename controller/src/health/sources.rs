@@ -3,6 +3,7 @@
 
 use super::{
     Concern, Counts, HOUR_MS, Health, Kind, Protection, Report, SourceHealth, kinds,
+    partial::{partial_concern, unusable_database},
     proof::{decisive_test, found_only_schema_flaws},
     protection::{Copies, Evidence},
     reload,
@@ -428,7 +429,9 @@ fn add_backup_concerns(
                     .damage
                     .is_some_and(|damage| matches!(damage.now, Content::Present(_)))
         });
-        if (lost.count() as u64) < latest.stats.unreadable.max(1) {
+        if let Some(concern) = unusable_database(&latest) {
+            concerns.push(concern);
+        } else if (lost.count() as u64) < latest.stats.unreadable.max(1) {
             concerns.push(partial_concern(source, &latest));
         }
     }
@@ -520,31 +523,6 @@ fn expiry_concern(source: &Source, kept_until: Option<UnixMillis>, now: UnixMill
         "to keep them: `holdfastctl delete agent {} --keep-until forever`",
         name.agent
     )))
-}
-
-/// The concern for a source whose newest snapshot is partial.
-fn partial_concern(source: &Source, latest: &Snapshot) -> Concern {
-    let name = &source.source;
-    let example = latest.problems.first().map(|problem| {
-        let path = String::from_utf8_lossy(&problem.path);
-        format!(", for example {path}: {}", problem.reason)
-    });
-    let text = format!(
-        "its last backup is partial: {} could not be read{}",
-        count_of(latest.stats.unreadable, "path"),
-        example.unwrap_or_default()
-    );
-    let mut concern = Concern::new(
-        kinds::backup_partial(latest.id),
-        format!("partial {name}"),
-        name.to_string(),
-        text,
-    );
-    concern.since = latest.finished_at;
-    concern.with_remedy(format!(
-        "`describe snapshots {}` lists the paths; exclude any that do not need a backup",
-        latest.id
-    ))
 }
 
 #[cfg(test)]

@@ -67,6 +67,8 @@ kinds! {
         "on {agent}, check the agent with `systemctl status holdfast-agent`";
     backup_partial(snapshot): "Backup is incomplete",
         "`holdfastctl describe snapshots {snapshot}` lists the paths; exclude any that do not need a backup";
+    database_unusable(source): "Database was not backed up consistently",
+        "fix the cause or exclude the database, then run `holdfastctl backup run {source} --wait`";
     backup_warning(source): "Backup finished with a warning",
         "fix the cause, then run `holdfastctl backup run {source} --wait`";
     job_without_agent(agent): "Job cannot start",

@@ -1,8 +1,12 @@
 //! Records the data that applications were using during a run, and recognises the side files of SQLite databases.
 
-use super::Shared;
-use crate::selection::{Rules, open_beneath};
-use holdfast_core::Names;
+use super::{Shared, record_problem};
+use crate::{
+    selection::{Root, Rules, Selection, has_database_name, open_beneath},
+    settled_stat::FileTime,
+    sqlite::LockedInodes,
+};
+use holdfast_core::{Names, limits::LISTED_PROBLEMS_MAX};
 use holdfast_restore_core::sqlite;
 use parking_lot::Mutex;
 use rustix::{
@@ -12,8 +16,12 @@ use rustix::{
 };
 use std::{
     ffi::OsStr,
-    os::{fd::OwnedFd, unix::ffi::OsStrExt as _},
+    os::{
+        fd::{AsFd as _, OwnedFd},
+        unix::ffi::OsStrExt as _,
+    },
     path::{Path, PathBuf},
+    sync::OnceLock,
 };
 
 /// Maximum number of paths in each list.
@@ -40,14 +48,75 @@ impl PathList {
 
 /// What a run knows about data that is in use.
 #[derive(Default)]
-pub(super) struct LiveData {
+pub(crate) struct LiveData {
     /// The directory for the temporary copy of a SQLite database. It is locked while a copy exists, so that a run needs
     /// space for only one. Without it, databases are read like other files.
     pub copy_dir: Option<Mutex<PathBuf>>,
     /// The files that changed while they were read.
-    pub changed: PathList,
+    pub(super) changed: PathList,
     /// The data directories of running database servers.
-    pub server_dirs: PathList,
+    pub(super) server_dirs: PathList,
+    /// Whether the parent trees are those of this backup's first pass.
+    pub is_second_pass: bool,
+    pub started_at: FileTime,
+    locked: OnceLock<LockedInodes>,
+}
+
+impl LiveData {
+    /// Begins a pass over `selection`. `copy_dir` is a private path for temporary copies.
+    pub fn for_pass(selection: &Selection, copy_dir: PathBuf, is_second_pass: bool) -> Self {
+        for root in selection.roots.iter().filter(|_| !is_second_pass) {
+            root.first_pass.take_unmerged();
+        }
+        Self {
+            copy_dir: Some(Mutex::new(copy_dir)),
+            is_second_pass,
+            started_at: FileTime::now(),
+            ..Self::default()
+        }
+    }
+
+    /// Whether a file may be a database with commits in a hidden log, which change none of its timestamps.
+    pub(super) fn may_have_hidden_log(&self, dir: &OwnedFd, name: &[u8], stat: &Stat) -> bool {
+        sqlite::is_database_size(stat.st_size as u64)
+            && (has_database_name(name) || self.locked.get_or_init(LockedInodes::read).contains(stat.st_ino))
+            && sqlite::usage(dir, name) == sqlite::Usage::OpenWithHiddenLog
+    }
+}
+
+/// Opens the directory of the file at `path` below the directory of `root`. Also returns the file's name.
+pub(super) fn open_parent<'p>(root: &Root, path: &'p Path) -> rustix::io::Result<(OwnedFd, &'p [u8])> {
+    let parent = path.parent().unwrap_or(Path::new(""));
+    let dir = open_beneath(&root.dir, parent, OFlags::RDONLY | OFlags::DIRECTORY)?;
+    Ok((dir, path.file_name().unwrap_or_default().as_bytes()))
+}
+
+/// After a second pass, reports each database that does not match its separately stored log or journal.
+pub(super) fn check_unmerged(shared: &Shared) {
+    for root in shared
+        .settings
+        .selection
+        .roots
+        .iter()
+        .filter(|_| shared.live.is_second_pass)
+    {
+        for (path, unmerged) in root.first_pass.take_unmerged() {
+            let full_path = match root.file {
+                Some(_) => root.path.clone(),
+                None => holdfast_restore_core::join_path(&root.path, path.as_os_str().as_bytes()),
+            };
+            let (side_path, mut problems) =
+                ([&full_path, unmerged.suffix()].concat(), shared.problems.lock());
+            let is_read = problems.len() < LISTED_PROBLEMS_MAX
+                && problems.iter().all(|problem| problem.path != side_path);
+            if !is_read
+                || !open_parent(root, &path)
+                    .is_ok_and(|(dir, name)| unmerged.is_consistent(dir.as_fd(), name))
+            {
+                record_problem(&shared.stats, &mut problems, full_path, &unmerged.problem);
+            }
+        }
+    }
 }
 
 /// Whether each SQLite database below a root is stored as one consistent file.
@@ -98,18 +167,21 @@ pub(super) fn marks_running_server(dir: &OwnedFd, name: &[u8], stat: &Stat) -> b
     }
 }
 
-/// Whether the root at `index` is a side file of a database that is another root.
+/// Whether the root at `index` is a side file of a database that is another root, and includes its content.
 pub(super) fn is_side_file_root(shared: &Shared, index: usize) -> bool {
     let roots = &shared.settings.selection.roots;
     let Some(database) = sqlite::database_of(&roots[index].path) else {
         return false;
     };
     let mut databases = roots.iter().filter(|root| root.path == database);
+    let suffix = &roots[index].path[database.len()..];
     databases.any(|root| {
         merges_databases(shared, &root.rules)
-            && root
-                .file
-                .as_ref()
-                .is_some_and(|name| is_database(shared, &root.dir, name) == Ok(true))
+            && root.file.as_ref().is_some_and(|name| {
+                let path = Path::new(OsStr::from_bytes(name));
+                !(shared.live.is_second_pass
+                    && root.first_pass.claim_side_file(root.dir.as_fd(), path, suffix))
+                    && is_database(shared, &root.dir, name) == Ok(true)
+            })
     })
 }

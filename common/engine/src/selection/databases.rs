@@ -17,6 +17,10 @@ const DATE_DIGITS: usize = 4;
 /// Files are recognised by name, because unchanged ones are not opened.
 const EXTENSIONS: [&[u8]; 4] = [b".db", b".db3", b".sqlite", b".sqlite3"];
 
+pub(crate) fn has_database_name(name: &[u8]) -> bool {
+    EXTENSIONS.iter().any(|extension| name.ends_with(extension))
+}
+
 /// The database files that the engine has found in a root, each with its relative path and size.
 #[derive(Debug, Default)]
 pub(crate) struct Databases(Mutex<Vec<(PathBuf, u64)>>);
@@ -24,7 +28,7 @@ pub(crate) struct Databases(Mutex<Vec<(PathBuf, u64)>>);
 impl Databases {
     /// Records the file `name` in `dir`, which is relative to the root, if it is a database to track.
     pub fn note(&self, dir: &Path, name: &[u8], size: u64) {
-        if !EXTENSIONS.iter().any(|extension| name.ends_with(extension)) || dir.iter().count() > DEPTH_MAX {
+        if !has_database_name(name) || dir.iter().count() > DEPTH_MAX {
             return;
         }
         let path = dir.join(OsStr::from_bytes(name));

@@ -93,6 +93,7 @@ impl SnapshotWriter<'_> {
         let nothing_known = self.session.vault_empty
             && self.missing.is_empty()
             && matches!(pass, Pass::First | Pass::Database);
+        let is_repeat = matches!(pass, Pass::Repeat(_));
         let is_database = matches!(pass, Pass::Database)
             || (selection.roots.iter()).any(|root| root.rules.read_plan().is_some());
         let remote = Arc::new(
@@ -133,13 +134,14 @@ impl SnapshotWriter<'_> {
         };
         let (stats, cancel) = (Arc::clone(&context.stats), Arc::clone(&context.cancel));
         blocking(move || {
-            let copy_dir = Some(caches.with_extension("sqlite"));
+            let live =
+                engine::LiveData::for_pass(&settings.selection, caches.with_extension("sqlite"), is_repeat);
             let caches = if is_database {
                 Caches::open_for_database(&caches, &settings.parent)
             } else {
                 Caches::open(&caches, !settings.parent.is_empty())
             };
-            engine::run_in_agent(settings, producer, copy_dir, remote, caches, stats, cancel)
+            engine::run_in_agent(settings, producer, live, remote, caches, stats, cancel)
         })
         .await
     }

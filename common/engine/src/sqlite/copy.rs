@@ -15,7 +15,7 @@ use crate::settled_stat::{SettledStat, is_changed};
 use holdfast_core::format_size;
 use holdfast_fs::{open_file, parent_dir, place_of};
 use holdfast_restore_core::sqlite::{
-    JOURNAL, JOURNAL_MAGIC, SHM, WAL, has_pending, is_locked_against, pending, stat_file,
+    JOURNAL, JOURNAL_MAGIC, SHM, WAL, has_pending, is_in_wal_mode, is_locked_against, pending, stat_file,
 };
 use rusqlite::{Connection, OpenFlags};
 use rustix::{
@@ -56,9 +56,7 @@ const WAL_ATTEMPTS: usize = 3;
 /// The free space that a copy leaves for the agent's other state.
 const SPARE_BYTES: u64 = 64 << 20;
 /// The length of a log's header. It contains salts that change whenever the log is restarted.
-const WAL_HEADER_LEN: usize = 32;
-/// The offset of the byte in a database's header that is 2 in WAL mode.
-const READ_VERSION_OFFSET: u64 = 19;
+pub(super) const WAL_HEADER_LEN: usize = 32;
 
 /// Whether the file of the database `name` is consistent and complete without its side files, provided that it remains
 /// unchanged from before this call until it has been read.
@@ -171,11 +169,9 @@ impl Source<'_> {
         self.remove_copied_side_files();
         let started = Instant::now();
         while started.elapsed() < LOCK_WAIT {
-            let mut version = [0];
-            self.file.read_exact_at(&mut version, READ_VERSION_OFFSET)?;
-            let copied = match version {
-                [2] => watchdog.within(CHECKPOINTS_BLOCKED_MAX, || self.copy_in_wal_mode(&path))?,
-                _ => watchdog.within(WRITERS_BLOCKED_MAX, || self.copy_in_rollback_mode(&path))?,
+            let copied = match is_in_wal_mode(&self.file) {
+                true => watchdog.within(CHECKPOINTS_BLOCKED_MAX, || self.copy_in_wal_mode(&path))?,
+                false => watchdog.within(WRITERS_BLOCKED_MAX, || self.copy_in_rollback_mode(&path))?,
             };
             if let Some(is_consistent) = copied {
                 return Ok(is_consistent);
@@ -261,7 +257,7 @@ fn side_path(database: &Path, suffix: &[u8]) -> PathBuf {
     path.into()
 }
 
-fn wal_header(wal: &File) -> Option<[u8; WAL_HEADER_LEN]> {
+pub(super) fn wal_header(wal: &File) -> Option<[u8; WAL_HEADER_LEN]> {
     let mut header = [0; WAL_HEADER_LEN];
     wal.read_exact_at(&mut header, 0).ok().map(|()| header)
 }

@@ -20,8 +20,19 @@ const CHECK_TIME_BASE: Duration = Duration::from_secs(60);
 const CHECKED_BYTES_PER_SECOND: u64 = 1 << 20;
 /// Maximum memory that SQLite allocates.
 const HEAP_BYTES_MAX: u64 = 512 << 20;
-/// Parts of the messages with which SQLite reports that it could not verify something.
-const INCONCLUSIVE: [&str; 2] = ["unable to validate", "imprecise floating-point"];
+/// Parts of the messages with which SQLite reports that it could not verify something, or that a full-text index differs
+/// from its content. Versions of SQLite split the same content into different tokens.
+const INCONCLUSIVE: [&str; 4] = [
+    "unable to validate",
+    "imprecise floating-point",
+    "malformed inverted index",
+    "fts5: checksum mismatch",
+];
+/// Finds a key of an index that is an expression, has a collation, or is a virtual generated column.
+const COMPUTED_KEY_QUERY: &str = "\
+    SELECT 1 FROM pragma_index_xinfo(?1) WHERE cid = -2 OR upper(coll) != 'BINARY' OR cid IN (
+        SELECT cid FROM pragma_table_xinfo((SELECT tbl_name FROM sqlite_schema WHERE type = 'index' AND name = ?1))
+        WHERE hidden = 2)";
 
 /// Checks the database `name` in `dir`. If it has a pending log or journal, a copy at `copy_path` is checked.
 pub(super) fn run(
@@ -78,12 +89,13 @@ fn check(connection: &Connection, pragma: &str) -> Result<(), Failure> {
     result
 }
 
-/// Whether an intact database can cause this message. The keys of an index with an expression or a collation depend on
-/// the application's version of SQLite, and on the functions that it has redefined.
+/// Whether an intact database can cause this message. Computed keys depend on the application's version of SQLite,
+/// and on the functions that it has redefined.
 fn is_inconclusive(connection: &Connection, message: &str) -> bool {
     let has_computed_keys = |(_, index): (&str, &str)| {
-        let query = "SELECT 1 FROM pragma_index_xinfo(?1) WHERE cid = -2 OR upper(coll) != 'BINARY'";
-        connection.query_row(query, [index], |_| Ok(())).is_ok()
+        connection
+            .query_row(COMPUTED_KEY_QUERY, [index], |_| Ok(()))
+            .is_ok()
     };
     INCONCLUSIVE.iter().any(|part| message.contains(part))
         || message

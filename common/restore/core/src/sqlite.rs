@@ -4,7 +4,7 @@
 
 use rustix::{
     fs::{self, AtFlags, FileType, Stat},
-    process::{Flock, FlockType, fcntl_getlk},
+    process::{Flock, FlockType, Pid, fcntl_getlk},
 };
 use std::os::fd::AsFd;
 
@@ -22,6 +22,8 @@ pub const SUFFIXES: [&[u8]; 3] = [WAL, JOURNAL, SHM];
 pub const JOURNAL_MAGIC: &[u8] = b"\xd9\xd5\x05\xf9\x20\xa1\x63\xd7";
 /// The first bytes of a log. The next byte specifies the byte order of its checksums.
 const WAL_MAGIC: &[u8] = b"\x37\x7f\x06";
+/// The offset of the byte in a database's header that is 2 in WAL mode.
+const READ_VERSION_OFFSET: u64 = 19;
 /// Every page size is a multiple of this.
 const PAGE_SIZE_MIN: u64 = 512;
 
@@ -80,4 +82,71 @@ pub fn has_pending(dir: impl AsFd, name: &[u8]) -> bool {
 #[must_use]
 pub fn is_locked_against(file: impl AsFd, wanted: FlockType) -> bool {
     matches!(fcntl_getlk(file, &Flock::from(wanted)), Ok(Some(_)))
+}
+
+/// Whether an open database is in WAL mode.
+#[must_use]
+pub fn is_in_wal_mode(file: impl AsFd) -> bool {
+    let mut version = [0];
+    rustix::io::pread(file, &mut version, READ_VERSION_OFFSET).is_ok() && version == [2]
+}
+
+/// What SQLite's locks show about a database.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Usage {
+    /// No lock is held. An idle connection with a rollback journal holds none.
+    Unlocked,
+    /// A process has it open.
+    Open,
+    /// A process has it open in WAL mode, and the log is not beside it. SQLite puts the log beside the path that the
+    /// application opened, which differs in a container that mounts only this file. A connection that is being opened or
+    /// closed looks the same for a moment.
+    OpenWithHiddenLog,
+}
+
+/// Tests the locks of the database `name`, whichever of its files exist. This releases the caller's own locks on them.
+#[must_use]
+pub fn usage(dir: impl AsFd, name: &[u8]) -> Usage {
+    let open = |suffix: &[u8]| {
+        let name = [name, suffix].concat();
+        stat_file(&dir, &name).and_then(|_| holdfast_fs::open_file(&dir, &name).ok())
+    };
+    // The index remains locked if the database was deleted, or if its application lost that lock by copying the file.
+    if open(SHM).is_some_and(|index| is_locked_against(index, FlockType::WriteLock)) {
+        return Usage::Open;
+    }
+    let Some(file) = open(b"") else {
+        return Usage::Unlocked;
+    };
+    let Ok(Some(lock)) = fcntl_getlk(&file, &Flock::from(FlockType::WriteLock)) else {
+        return Usage::Unlocked;
+    };
+    // An encrypted database is recognised only by its side files.
+    if !starts_with(&file, HEADER) {
+        return if has_pending(&dir, name) {
+            Usage::Open
+        } else {
+            Usage::Unlocked
+        };
+    }
+    // A log here may be a leftover of a program on the host. A process in another container has no ID here.
+    let is_log_hidden = || {
+        stat_file(&dir, &[name, WAL].concat()).is_none()
+            || (lock.typ == FlockType::ReadLock && lock.pid.is_none_or(|pid| mounts_file(pid, name)))
+    };
+    if is_in_wal_mode(&file) && is_log_hidden() {
+        Usage::OpenWithHiddenLog
+    } else {
+        Usage::Open
+    }
+}
+
+/// Whether a process sees a bind mount of a file with this name. The fourth field of `mountinfo` is the mounted path.
+fn mounts_file(process: Pid, name: &[u8]) -> bool {
+    let table = std::fs::read(format!("/proc/{}/mountinfo", process.as_raw_nonzero())).unwrap_or_default();
+    let suffix = format!("/{}", String::from_utf8_lossy(name).replace(' ', "\\040"));
+    String::from_utf8_lossy(&table)
+        .lines()
+        .any(|line| line.split(' ').nth(3).is_some_and(|path| path.ends_with(&suffix)))
 }

@@ -1,68 +1,96 @@
 //! Stores a SQLite database as one consistent file, which includes the commits in its write-ahead log. The walk omits
-//! its side files.
+//! its side files, unless they could not be merged.
 
 use super::{
     reader::{FileReader, Reading},
     store_chunk::Sink,
 };
 use crate::{
+    engine::live::open_parent,
     error::Result,
-    selection::open_beneath,
+    selection::Root,
     settled_stat::SettledStat,
-    sqlite::{self, Failure},
+    sqlite::{self, Failure, Unmerged},
 };
+use holdfast_policy::selection::UNUSABLE_DATABASE;
 use holdfast_restore_core::sqlite::{WAL, pending};
-use rustix::fs::{OFlags, Stat};
+use rustix::fs::{Stat, fstat};
 use std::{
-    os::{
-        fd::{AsFd as _, OwnedFd},
-        unix::ffi::OsStrExt as _,
-    },
+    os::fd::{AsFd as _, OwnedFd},
     path::Path,
 };
 
-/// Reads the database at `path` below `root`: directly if it is idle and has no pending side file, and otherwise through
-/// a copy. If that fails, the file is stored as it is read, and the snapshot is partial.
-pub(super) fn read(reader: &FileReader<'_>, sink: &mut Sink, root: &OwnedFd, path: &Path) -> Result<()> {
+const HIDDEN_LOG: &str = "its application keeps the write-ahead log elsewhere, as in a container that mounts only this \
+    file; stop the application, and mount the file's directory instead";
+
+/// Reads the database at `path` below the directory of `root`. If no consistent copy can be made, the file is stored as
+/// it is read, with a problem. A second pass then adds its log or journal, which may resolve that problem.
+pub(super) fn read(reader: &FileReader<'_>, sink: &mut Sink, root: &Root, path: &Path) -> Result<()> {
+    let ((dir, name), live) = (open_parent(root, path)?, &reader.shared.live);
+    let has_hidden_log = sqlite::has_hidden_log(dir.as_fd(), name);
+    let result = match has_hidden_log {
+        true => Err(Failure::Incomplete(HIDDEN_LOG.into())),
+        false => read_consistently(reader, sink, &dir, name)?,
+    };
+    let (reading, unmerged) = match result {
+        Ok(reading) => (reading, None),
+        Err(failure) => {
+            let problem = format!("{UNUSABLE_DATABASE}, because no consistent copy could be made: {failure}");
+            let unmerged = Unmerged::observe(dir.as_fd(), name, problem.clone()).filter(|_| !has_hidden_log);
+            let mut reading = reader.read_once(sink, reader.fd, &SettledStat::wait_for(reader.fd)?)?;
+            reading.problems.push(problem);
+            reading.may_change_undetected = true;
+            (reading, unmerged)
+        }
+    };
+    if !live.is_second_pass && (reading.problems.is_empty() || unmerged.is_some()) {
+        // A checkpoint first changes the database and then deletes the log.
+        let stats = [pending(&dir, name, WAL), fstat(reader.fd).ok()];
+        let is_busy = stats
+            .iter()
+            .flatten()
+            .any(|stat| live.started_at.precedes_change(stat));
+        root.first_pass.add(path, unmerged, is_busy);
+    }
+    reader.finish(sink, reading)
+}
+
+/// Reads a database directly if it is idle and has no pending side file, and otherwise through a copy.
+fn read_consistently(
+    reader: &FileReader<'_>,
+    sink: &mut Sink,
+    dir: &OwnedFd,
+    name: &[u8],
+) -> Result<std::result::Result<Reading, Failure>> {
     let shared = reader.shared;
-    let name = path.file_name().unwrap_or_default().as_bytes();
-    let parent = path.parent().unwrap_or(Path::new(""));
-    let dir = open_beneath(root, parent, OFlags::RDONLY | OFlags::DIRECTORY)?;
     let before = SettledStat::wait_for(reader.fd)?;
     if before.is_settled && sqlite::is_self_contained(dir.as_fd(), name, reader.fd) {
         let reading = reader.read_once(sink, reader.fd, &before)?;
         if !reading.has_changed {
-            return reader.finish(sink, reading);
+            return Ok(Ok(reading));
         }
     }
-    let copy_dir = shared.live.copy_dir.as_ref().map(|copy_dir| copy_dir.lock());
-    let log = pending(&dir, name, WAL);
-    let copy = match &copy_dir {
-        Some(copy_dir) => sqlite::copy(dir.as_fd(), name, copy_dir, &shared.cancel),
-        None => Err(Failure::Incomplete("there is no directory for the copy".into())),
+    let Some(copy_dir) = shared.live.copy_dir.as_ref().map(|copy_dir| copy_dir.lock()) else {
+        return Ok(Err(Failure::Incomplete(
+            "there is no directory for the copy".into(),
+        )));
     };
+    let log = pending(dir, name, WAL);
+    let copy = sqlite::copy(dir.as_fd(), name, &copy_dir, &shared.cancel);
     shared.check_cancelled()?;
-    let reading = match copy {
-        Ok(copy) => {
-            let copy = OwnedFd::from(copy);
-            let stat = rustix::fs::fstat(&copy)?;
-            let is_settled = true;
-            let reading = reader.read_once(sink, &copy, &SettledStat { stat, is_settled })?;
-            drop(copy_dir);
-            as_original(reading, rustix::fs::fstat(reader.fd)?, log)
-        }
-        Err(failure) => {
-            drop(copy_dir);
-            let mut reading = reader.read_once(sink, reader.fd, &SettledStat::wait_for(reader.fd)?)?;
-            reading.problems.push(format!(
-                "this SQLite database may be corrupt or outdated in the snapshot, because no consistent copy could be \
-                 made: {failure}"
-            ));
-            reading.may_change_undetected = true;
-            reading
-        }
+    let copy = match copy {
+        Ok(copy) => OwnedFd::from(copy),
+        Err(failure) => return Ok(Err(failure)),
     };
-    reader.finish(sink, reading)
+    let reading = reader.read_once(
+        sink,
+        &copy,
+        &SettledStat {
+            stat: fstat(&copy)?,
+            is_settled: true,
+        },
+    )?;
+    Ok(Ok(as_original(reading, fstat(reader.fd)?, log)))
 }
 
 /// Gives the reading of a copy the metadata of the database, whose write-ahead log has the status `log`.

@@ -87,6 +87,16 @@ pub(crate) fn read_large(
         section.fill(index, None);
         return section.part_done(shared, sink);
     }
+    if section.directory.is_top()
+        && shared.live.is_second_pass
+        && root.first_pass.has(&path)
+        && let Some(tree) = shared.settings.parent.iter().find(|tree| tree.path == root.path)
+    {
+        add(&shared.stats.files, 1);
+        add(&shared.stats.bytes, tree.entry.size());
+        section.fill(index, Some(tree.entry.clone()));
+        return section.part_done(shared, sink);
+    }
     let flags = OFlags::RDONLY | OFlags::NONBLOCK;
     let open = |flags| open_beneath(&root.dir, &path, flags);
     let opened = shared.access_times.open(listed.uid, flags, open);
@@ -151,7 +161,7 @@ pub(crate) fn read_large(
         options: &options,
     };
     let result = match is_database {
-        true => database::read(&reader, sink, &root.dir, &path),
+        true => database::read(&reader, sink, root, &path),
         false => reader.read_until_stable(sink),
     };
     match result {

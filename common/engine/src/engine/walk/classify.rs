@@ -4,6 +4,8 @@
 //! A *section* is a range of one directory's names. The *parent snapshot* is the earlier snapshot that this backup is
 //! compared with; `previous` always denotes a file's entry in it.
 
+mod databases;
+
 use super::{
     directory::{Directory, Slot},
     entries::{ctime, entry_from_stat, file_kind, mtime},
@@ -78,7 +80,10 @@ impl<'c> Classifier<'c> {
             // `None` if the directory listing did not report the file type.
             let is_dir = (listed_kind != KIND_UNKNOWN).then_some(listed_kind == IS_DIR);
             // Apply excludes before `stat`, which can fail or hang on a network mount.
-            let name_action = is_dir.and_then(|is_dir| self.action_by_name(name, is_dir));
+            let is_unmerged = self.claim_side_file(name);
+            let name_action = is_dir
+                .filter(|_| !is_unmerged)
+                .and_then(|is_dir| self.action_by_name(name, is_dir));
             if name_action == Some(EntryAction::Leave) {
                 add(&shared.stats.skipped, 1);
                 continue;
@@ -112,11 +117,16 @@ impl<'c> Classifier<'c> {
             let kind = FileType::from_raw_mode(stat.st_mode);
             // Decide again if the listing reported a different file type than `stat`.
             let action = match name_action {
+                _ if is_unmerged => EntryAction::Take,
                 Some(action) if is_dir == Some(kind.is_dir()) => action,
                 _ => self.action(name, kind),
             };
             if merges_databases && kind.is_file() && action == EntryAction::Take {
-                if self.is_side_file(name) {
+                if !is_unmerged && self.is_side_file(name) {
+                    continue;
+                }
+                if let Some(database) = self.take_stored_database(&mut previous, &stat) {
+                    slots.push(Some(database));
                     continue;
                 }
                 if live::marks_running_server(self.dir, name, &stat) {
@@ -125,7 +135,9 @@ impl<'c> Classifier<'c> {
                         .server_dirs
                         .add(self.directory.full_path(shared, &self.path));
                 }
-                if let Some(previous) = previous.as_mut().filter(|_| has_log) {
+                if let Some(previous) = previous.as_mut()
+                    && (has_log || shared.live.may_have_hidden_log(self.dir, name, &stat))
+                {
                     previous.ctime = Timestamp::default();
                 }
             }
@@ -152,22 +164,6 @@ impl<'c> Classifier<'c> {
             return Some(EntryAction::Take);
         }
         rules.fate_by_name(|| self.path_of(name), is_dir)
-    }
-
-    /// Whether `name` is a side file of a SQLite database that is backed up. The database's entry includes its content.
-    fn is_side_file(&self, name: &[u8]) -> bool {
-        let database = holdfast_restore_core::sqlite::database_of(name);
-        let Some(database) =
-            database.filter(|name| self.action(name, FileType::RegularFile) == EntryAction::Take)
-        else {
-            return false;
-        };
-        live::is_database(self.shared, self.dir, database).unwrap_or_else(|_| {
-            let reason = "it may belong to a SQLite database that is leased to a client of a file server";
-            self.directory
-                .report_omitted(self.shared, &self.path_of(name), reason);
-            true
-        })
     }
 
     /// Returns an empty directory entry if `name` is a mount point that is skipped.

@@ -523,13 +523,11 @@ impl<'c> Cleaner<'c> {
             return Removal::Kept;
         }
         if !is_dir {
-            // Keep a file that was modified after the restore began.
-            if let Some(target) = self.target.filter(|target| !target.is_database_cluster)
-                && lookup::stat(dir, &name)
-                    .is_some_and(|stat| target.start_time.precedes_modification_of(&stat))
+            if let Some(error) = self
+                .target
+                .and_then(|target| inspect::in_use(target, dir, &name, &path))
             {
-                self.problems
-                    .add(path.path(), &RestoreError::Changed(shown(&path.path())));
+                self.problems.add(path.path(), &error);
                 return Removal::Kept;
             }
             let gone = self.unlink(dir, &name, &path, false);

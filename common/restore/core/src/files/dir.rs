@@ -132,6 +132,7 @@ impl Dir {
         let step = match collision {
             Some(first) => Step::Refuse(Conflict::NameCollision(first)),
             None if self.is_new || !target.in_place || target.is_database_cluster => Step::Create,
+            None if target.side_files.is_open(self.fd(), name) => Step::Keep,
             None if target.side_files.is_withheld(self.fd(), name) => Step::Keep,
             None => {
                 // Without a database to protect, remove them before the snapshot's own side files are restored.

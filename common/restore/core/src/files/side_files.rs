@@ -12,14 +12,13 @@ use crate::{
         file_segments,
         tree::{descend, resolve::ResolvedPath},
     },
-    sqlite,
+    sqlite::{self, Usage},
 };
 use holdfast_repo::{Entry, EntryKind, Segment};
 use parking_lot::Mutex;
 use rustix::{
     fs::{self, AtFlags},
     io::Errno,
-    process::FlockType,
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -41,6 +40,8 @@ enum Decision {
     },
     /// The existing database stays, so the snapshot's side files are not restored either.
     Keep,
+    /// The existing database is open and equals the stored one, so none of its files is written.
+    Open,
 }
 
 /// The decisions for the databases in the target.
@@ -64,45 +65,53 @@ impl SideFiles {
         }
     }
 
-    /// Records that `entry` is restored. `is_same` is set if the existing file has the same content. Returns false if
-    /// it is a database that must not be replaced, because it is in use.
+    /// Records that `entry` is restored. `is_same` is set if the `existing` file has the same content. Returns false if
+    /// it would replace a database that is in use.
     pub(super) fn plan_restore(
         &mut self,
         dir: BorrowedFd<'_>,
         entry: &Entry,
+        existing: Option<&fs::Stat>,
         is_same: bool,
         path: impl Fn() -> Vec<u8>,
     ) -> bool {
         let name = &entry.name[..];
-        if sqlite::database_of(name).is_some() && sqlite::stat_file(dir, name).is_some() {
+        if let Some(database) = sqlite::database_of(name)
+            && sqlite::stat_file(dir, name).is_some()
+        {
+            if !is_same && sqlite::usage(dir, database) != Usage::Unlocked {
+                return false;
+            }
             self.replaced.extend(key_of(dir, name));
         }
-        if !may_be_database(entry) {
+        if !may_be_database(entry)
+            && !existing.is_some_and(|stat| sqlite::is_database_size(stat.st_size as u64))
+        {
             return true;
         }
         let exists = |suffix: &&[u8]| sqlite::stat_file(dir, &[name, suffix].concat()).is_some();
         let stale: Vec<_> = sqlite::SUFFIXES.into_iter().filter(exists).collect();
-        if stale.is_empty() && is_same {
-            return true;
-        }
-        let is_database = sqlite::is_database(dir, name);
-        if is_database && !is_same {
-            self.databases.add(0, &path);
-        }
         let has_pending = !stale.is_empty() && sqlite::has_pending(dir, name);
-        if stale.is_empty() || !(has_pending || is_database) {
-            return true;
-        }
-        let exists = sqlite::stat_file(dir, name).is_some();
-        let is_locked = |file| sqlite::is_locked_against(file, FlockType::WriteLock);
-        let decision = match exists && holdfast_fs::open_file(dir, name).is_ok_and(is_locked) {
-            true if is_same && !has_pending => Decision::Keep,
-            true => return false,
-            false => Decision::Restore {
-                path: path(),
-                stale,
-                exists,
-            },
+        let is_unchanged = is_same && !has_pending;
+        let decision = match sqlite::usage(dir, name) {
+            Usage::Open if is_unchanged => Decision::Open,
+            Usage::Open | Usage::OpenWithHiddenLog => return false,
+            // Users who cannot write to the directory need the empty log and the index.
+            Usage::Unlocked if is_unchanged || !may_be_database(entry) => return true,
+            Usage::Unlocked => {
+                let is_database = sqlite::is_database(dir, name);
+                if is_database && !is_same {
+                    self.databases.add(0, &path);
+                }
+                if stale.is_empty() || !(has_pending || is_database) {
+                    return true;
+                }
+                Decision::Restore {
+                    path: path(),
+                    stale,
+                    exists: sqlite::stat_file(dir, name).is_some(),
+                }
+            }
         };
         let decisions = self.decisions.get_mut();
         decisions.extend(key_of(dir, name).map(|key| (key, decision)));
@@ -132,12 +141,19 @@ impl SideFiles {
         sqlite::database_of(name).is_some_and(|database| self.with(dir, database, is_kept))
     }
 
+    /// Whether `name` is an open, unchanged database, or one of its side files.
+    pub(super) fn is_open(&self, dir: BorrowedFd<'_>, name: &[u8]) -> bool {
+        self.with(dir, sqlite::database_of(name).unwrap_or(name), |decision| {
+            matches!(decision, Decision::Open)
+        })
+    }
+
     /// Removes the stale side files of the database `name`. Call this when the database is complete: until then, the
     /// previous database still needs them. Later calls do nothing.
     pub(super) fn remove_stale(&self, dir: BorrowedFd<'_>, name: &[u8]) -> rustix::io::Result<()> {
         let suffixes = self.with(dir, name, |decision| match decision {
             Decision::Restore { stale, .. } => std::mem::take(stale),
-            Decision::Keep => Vec::new(),
+            Decision::Keep | Decision::Open => Vec::new(),
         });
         for suffix in suffixes {
             match fs::unlinkat(dir, [name, suffix].concat(), AtFlags::empty()) {
@@ -186,8 +202,8 @@ pub(super) fn may_be_database(entry: &Entry) -> bool {
     matches!(entry.kind, EntryKind::File { size, .. } if sqlite::is_database_size(size))
 }
 
-/// Returns the log and the journal that the snapshot has for a selected database. Only older agents stored them
-/// separately.
+/// Returns the log and the journal that the snapshot has for a selected database. They are stored separately if
+/// the agent could not merge them.
 pub(super) fn stored_with(
     opener: &mut BlobOpener,
     snapshot: &Snapshot,

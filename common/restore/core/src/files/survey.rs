@@ -499,7 +499,7 @@ impl Visitor for Surveyor<'_> {
         });
         let (side_files, path) = (&mut self.result.side_files, || dir.path.path_of(&entry.name));
         if let (Some(fd), Ok(is_same)) = (dir.fd(), &is_same)
-            && !side_files.plan_restore(fd, &entry, *is_same, path)
+            && !side_files.plan_restore(fd, &entry, existing.as_ref(), *is_same, path)
         {
             // Restoring the other files would leave the running application with data from two times.
             return Err(RestoreError::Target {

@@ -1,4 +1,4 @@
-//! Tests of restores from snapshots that store the side files of a SQLite database separately, as older agents did.
+//! Tests of restores from snapshots that store the side files of a SQLite database separately.
 
 use crate::{RestoreOptions, plan::IfExists, restore, sqlite, testing::*};
 use std::fs;

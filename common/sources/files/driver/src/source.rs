@@ -89,7 +89,7 @@ pub async fn read_trees(writer: &SnapshotWriter<'_>, selection: &Arc<Selection>)
     items::reset(selection);
     let mut outcome = writer.files(Arc::clone(selection)).await?;
     let kept = items::take_kept(selection);
-    if stats.files_vanished.load(Ordering::Relaxed) > 0 {
+    if stats.files_vanished.load(Ordering::Relaxed) > 0 || selection.needs_second_pass() {
         items::reset(selection);
         outcome = rescan(writer, selection, outcome).await?;
     }
@@ -99,14 +99,15 @@ pub async fn read_trees(writer: &SnapshotWriter<'_>, selection: &Arc<Selection>)
     Ok(outcome)
 }
 
-/// Walks the selection again: a vanished file may have moved to a directory that was already read.
+/// Walks the selection again. A vanished file may have moved to a directory that was already read, and a database may
+/// refer to files that were created there later.
 async fn rescan(
     writer: &SnapshotWriter<'_>,
     selection: &Arc<Selection>,
     first_pass: Outcome,
 ) -> Result<Outcome> {
     let stats = &writer.context.stats;
-    tracing::debug!("files vanished during the backup; scanning again");
+    tracing::debug!("files vanished or databases changed during the backup; scanning again");
     // Keep the first pass's count of unchanged files. The second pass compares with the first, so it finds nearly
     // all files unchanged.
     let unchanged = stats.look_again();

@@ -1,7 +1,13 @@
 //! Checks of directory entries that decide whether they may be deleted.
 
-use crate::{BlobOpener, files::side_files::may_be_database, read::tree::child, sqlite};
-use holdfast_core::ChunkId;
+use crate::{
+    BlobOpener, RestoreError,
+    files::{lookup, side_files::may_be_database, target::Target},
+    read::tree::child,
+    shown,
+    sqlite::{self, Usage},
+};
+use holdfast_core::{ChunkId, PathLink};
 use holdfast_fs::open_dir_of_same_mount;
 use rustix::fs::{self, AtFlags, FileType, StatxAttributes, StatxFlags};
 use std::os::fd::BorrowedFd;
@@ -28,6 +34,28 @@ pub(super) fn is_side_file(opener: &mut BlobOpener, node: ChunkId, dir: Borrowed
         sqlite::stat_file(dir, name).is_some()
             && (sqlite::is_database(dir, database) || sqlite::has_pending(dir, database))
             && child(opener, node, database).map_or(true, |entry| entry.as_ref().is_some_and(may_be_database))
+    })
+}
+
+/// The reason to keep a file that was modified after the restore began, or that belongs to an open SQLite database.
+pub(super) fn in_use(
+    target: &Target,
+    dir: BorrowedFd<'_>,
+    name: &[u8],
+    path: &PathLink,
+) -> Option<RestoreError> {
+    if target.is_database_cluster {
+        return None;
+    }
+    let stat = lookup::stat(dir, name)?;
+    if target.start_time.precedes_modification_of(&stat) {
+        return Some(RestoreError::Changed(shown(&path.path())));
+    }
+    let database =
+        sqlite::database_of(name).or(sqlite::is_database_size(stat.st_size as u64).then_some(name))?;
+    (sqlite::usage(dir, database) != Usage::Unlocked).then(|| RestoreError::Target {
+        target: shown(&path.path()),
+        reason: "it belongs to a SQLite database that is in use, and was not deleted; stop its application",
     })
 }
 
