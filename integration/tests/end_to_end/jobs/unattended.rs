@@ -165,18 +165,30 @@ impl UnattendedCluster {
         }
     }
 
-    /// The oldest backup is retained without the WAL that follows it.
-    fn assert_expired_wal_is_explained(&self) {
+    /// Holds the oldest backup until the WAL after it expires. Deleted backups keep that WAL during their undo period.
+    fn assert_expired_wal_is_explained(&mut self) {
         let (_, oldest) = self.snapshots(DATABASE).pop().unwrap();
-        let (selector, to) = (format!("{DATABASE}@{oldest}"), self.archiving.path("refused"));
-        let refused = self
+        let _ = self
             .cluster()
-            .ctl(["restore", &selector, "--latest", "--to", to.to_str().unwrap()]);
-        assert!(
-            refused.code != 0 && refused.stderr.contains("has expired under the policy"),
-            "{}",
-            refused.stderr
-        );
+            .ctl(["snapshot", "hold", &oldest, "--reason", "audit"])
+            .ok();
+        for _ in 0..3 {
+            self.days += 8;
+            self.run_day();
+        }
+        let (selector, to) = (format!("{DATABASE}@{oldest}"), self.archiving.path("refused"));
+        let refused = wait::until("the WAL to expire", || {
+            let preview = self.cluster().ctl([
+                "restore",
+                &selector,
+                "--latest",
+                "--dry-run",
+                "--to",
+                to.to_str().unwrap(),
+            ]);
+            (preview.code != 0).then_some(preview.stderr)
+        });
+        assert!(refused.contains("has expired under the policy"), "{refused}");
     }
 
     /// The night and ID of each snapshot of `source`, newest first.
@@ -298,7 +310,6 @@ fn backups_run_unattended_for_weeks() {
     );
     let described = unattended.json(&["describe", "journal", DATABASE]);
     assert_eq!(described["items"][0]["missing"], serde_json::json!([]));
-    unattended.assert_expired_wal_is_explained();
     // The latest state and every retained backup can be restored.
     let mut restores = vec![(DATABASE.to_owned(), unattended.days)];
     for ((day, _), id) in unattended.snapshots(DATABASE) {
@@ -322,4 +333,5 @@ fn backups_run_unattended_for_weeks() {
     // The store grows only while the number of retained snapshots does.
     let (middle, end) = (sizes[sizes.len() / 2], sizes[sizes.len() - 1]);
     assert!(end < middle * 3 / 2, "the store kept growing: {sizes:?}");
+    unattended.assert_expired_wal_is_explained();
 }
