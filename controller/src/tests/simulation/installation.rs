@@ -98,12 +98,12 @@ impl Installation {
                 let store: Arc<dyn Store> = Arc::new(store.clone());
                 reconcilers.push((parts.health.sites.reconciler_with(&store).await, store));
             }
-            let result = work(&mut Controller {
+            let result = Box::pin(work(&mut Controller {
                 catalog,
                 parts,
                 clock: self.clock.clone(),
                 reconcilers,
-            })
+            }))
             .await;
             node.shutdown().await;
             result

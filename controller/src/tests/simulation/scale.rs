@@ -112,7 +112,12 @@ struct Meter<'a> {
 
 impl Meter<'_> {
     /// Returns the result of `work`, and its number of requests to the primary store.
-    async fn measure<T>(&self, name: &str, work: impl Future<Output = T>) -> (T, u64) {
+    fn measure<T>(&self, name: &str, work: impl Future<Output = T>) -> impl Future<Output = (T, u64)> {
+        // Nested copies of a large future would overflow the stack of an unoptimised build.
+        self.run_and_print(name, Box::pin(work))
+    }
+
+    async fn run_and_print<T>(&self, name: &str, work: impl Future<Output = T>) -> (T, u64) {
         let set_latency =
             |latency| [self.primary, self.secondary].map(|store| store.state().latency = latency);
         set_latency(self.latency);
