@@ -38,8 +38,23 @@ fn application(cluster: &Cluster, database: &Path, statements: &str, rest: &str)
     process
 }
 
-fn restore_in_place(cluster: &Cluster) -> Output {
-    ctl(cluster, &format!("restore {SOURCE} --to / --in-place"))
+/// The target is not `/`, because a restore locks its target against those of other tests.
+fn restore_in_place(cluster: &Cluster, options: &[&str]) -> Output {
+    let root = cluster.dir().join("agent-restores/app");
+    let root = root.to_str().unwrap();
+    cluster.ctl(
+        [
+            "restore",
+            SOURCE,
+            "--in-place",
+            "--to",
+            root,
+            "--strip-prefix",
+            root,
+        ]
+        .iter()
+        .chain(options),
+    )
 }
 
 fn rows(database: &Path) -> String {
@@ -60,7 +75,7 @@ fn a_database_with_a_hidden_log_is_neither_protected_nor_replaced() {
         (snapshots["items"][0]["stats"]["files_unchanged"] == 1).then_some(())
     });
     let running = application(&cluster, &alias, "DELETE FROM t WHERE rowid > 10", "");
-    assert_reports(restore_in_place(&cluster), EXIT_CONFLICT, IN_USE);
+    assert_reports(restore_in_place(&cluster, &[]), EXIT_CONFLICT, IN_USE);
     assert_reports(cluster.backup(SOURCE), 3, "keeps the write-ahead log elsewhere");
     assert_reports(
         ctl(&cluster, "status --check"),
@@ -78,7 +93,7 @@ fn a_database_with_a_hidden_log_is_neither_protected_nor_replaced() {
 fn a_restore_leaves_open_and_unchanged_databases_alone() {
     let (cluster, database) = with_database("app.db");
     sql_and_crash(&database, "SELECT count(*) FROM t");
-    let _ = restore_in_place(&cluster).ok();
+    let _ = restore_in_place(&cluster, &[]).ok();
     assert_eq!(side_files(&database), ["-shm", "-wal"]);
 
     // The snapshot lacks this database.
@@ -89,10 +104,7 @@ fn a_restore_leaves_open_and_unchanged_databases_alone() {
         "PRAGMA journal_mode = WAL; CREATE TABLE t (v)",
         "",
     );
-    let deleting = ctl(
-        &cluster,
-        &format!("restore {SOURCE} --to / --in-place --delete --yes"),
-    );
+    let deleting = restore_in_place(&cluster, &["--delete", "--yes"]);
     assert_reports(deleting, 3, "was not deleted");
     assert!(newer.exists() && side_files(&newer) == ["-shm", "-wal"]);
     drop(running);
@@ -100,15 +112,15 @@ fn a_restore_leaves_open_and_unchanged_databases_alone() {
     // Only the index is still locked.
     let running = application(&cluster, &database, "DELETE FROM t WHERE rowid > 10", "");
     fs::remove_file(&database).unwrap();
-    assert_reports(restore_in_place(&cluster), EXIT_CONFLICT, IN_USE);
+    assert_reports(restore_in_place(&cluster, &[]), EXIT_CONFLICT, IN_USE);
     drop(running);
-    let _ = restore_in_place(&cluster).ok();
+    let _ = restore_in_place(&cluster, &[]).ok();
     assert_eq!(rows(&database), "ok\n5000\n");
 
     // This transaction has no side file.
     let statements = "PRAGMA journal_mode = MEMORY; BEGIN; DELETE FROM t";
     let _running = application(&cluster, &database, statements, "");
-    assert_reports(restore_in_place(&cluster), EXIT_CONFLICT, IN_USE);
+    assert_reports(restore_in_place(&cluster, &[]), EXIT_CONFLICT, IN_USE);
 }
 
 /// Puts a file in the place of the directory for temporary copies, which is beside the source's node cache.
@@ -135,7 +147,7 @@ fn a_log_or_journal_that_cannot_be_merged_is_stored() {
     );
     let _ = cluster.backup(SOURCE).ok();
     for _ in 0..2 {
-        let _ = restore_in_place(&cluster).ok();
+        let _ = restore_in_place(&cluster, &[]).ok();
         assert_eq!(
             [side_files(&logged), side_files(&journaled)],
             [["-wal"], ["-journal"]]
