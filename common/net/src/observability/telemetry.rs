@@ -26,9 +26,9 @@ use std::{
     os::{fd::AsFd as _, unix::fs::MetadataExt as _},
     time::Duration,
 };
-use tracing::Level;
+use tracing::{Dispatch, Level};
 use tracing_subscriber::{
-    EnvFilter, Layer as _, filter::filter_fn, layer::SubscriberExt as _, util::SubscriberInitExt as _,
+    EnvFilter, Layer, Registry, filter::filter_fn, layer::SubscriberExt as _, util::SubscriberInitExt as _,
 };
 
 /// The environment variable that sets the log filter, such as `info,holdfast_agent=debug`.
@@ -244,28 +244,39 @@ fn install(
         LogForm::Json => log.json().flatten_event(true).boxed(),
         LogForm::Journald => log.with_ansi(false).event_format(journald::Journald).boxed(),
     };
-    let spans = provider.as_ref().map(|provider| {
-        // Only Holdfast's own spans leave the host. Log events can contain file names that are otherwise encrypted.
-        let exported = filter_fn(|item| {
-            item.is_span() && *item.level() <= Level::INFO && item.target().starts_with("holdfast")
-        });
-        tracing_opentelemetry::layer()
-            .with_tracer(provider.tracer("holdfast"))
-            .with_location(false)
-            .with_threads(false)
-            .with_target(false)
-            .with_tracked_inactivity(false)
-            .with_filter(exported.with_max_level_hint(Level::INFO))
-    });
-    tracing_subscriber::registry()
-        .with(spans)
-        .with(log.with_filter(filter(config)?))
+    subscriber(log, filter(config)?, provider.as_ref())
         .try_init()
         .map_err(|_| NetError::Conflict("logging is already initialised".into()))?;
     Ok(Guard {
         provider,
         flush_timeout,
     })
+}
+
+/// Combines the log with the export of spans.
+fn subscriber(
+    log: impl Layer<Registry> + Send + Sync,
+    filter: EnvFilter,
+    provider: Option<&SdkTracerProvider>,
+) -> Dispatch {
+    let registry = tracing_subscriber::registry();
+    // An absent `Option` layer would enable all call sites. A filtered layer beside it would then lose the event that
+    // follows a library's `enabled!` (tokio-rs/tracing#2519).
+    let Some(provider) = provider else {
+        return registry.with(log).with(filter).into();
+    };
+    // Only Holdfast's own spans leave the host. Log events can contain file names that are otherwise encrypted.
+    let exported = filter_fn(|item| {
+        item.is_span() && *item.level() <= Level::INFO && item.target().starts_with("holdfast")
+    });
+    let spans = tracing_opentelemetry::layer()
+        .with_tracer(provider.tracer("holdfast"))
+        .with_location(false)
+        .with_threads(false)
+        .with_target(false)
+        .with_tracked_inactivity(false)
+        .with_filter(exported.with_max_level_hint(Level::INFO));
+    registry.with(log.with_filter(filter)).with(spans).into()
 }
 
 /// Log levels of libraries that the filter does not mention. openraft logs several errors a second while a member is
@@ -317,6 +328,21 @@ fn writes_to_journal() -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_event_is_logged_after_a_library_has_tested_its_level() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let log = tracing_subscriber::fmt::layer().with_writer(file.reopen().unwrap());
+        let subscriber = subscriber(log, EnvFilter::new("info,own=debug"), None);
+        tracing::dispatcher::with_default(&subscriber, || {
+            for _ in 0..2 {
+                let _ = tracing::enabled!(target: "library", Level::DEBUG);
+                tracing::warn!("important");
+            }
+        });
+        let text = std::fs::read_to_string(file.path()).unwrap();
+        assert_eq!(text.matches("important").count(), 2);
+    }
 
     #[test]
     fn the_table_is_read_and_unknown_keys_are_refused() {
