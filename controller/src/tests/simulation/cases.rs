@@ -303,3 +303,19 @@ fn an_oversized_catalog_backup_is_announced_and_stops_no_copying() {
         oracle::assert_restorable(nas, &host, &[&host.snapshots[1]]);
     });
 }
+
+/// The seeded histories have so few packs that a scrub could read them all between two restarts.
+#[test]
+fn weekly_restarts_leave_no_pack_unread() {
+    let installation = Installation::new(&[]);
+    installation.run(async |controller| drop(host_with(controller, 80).await));
+    for _week in 0..15 {
+        installation.run(async |controller| {
+            for _day in 0..7 {
+                controller.advance(DAY_MS);
+                controller.run_duties(|duty| duty == "scrub").await;
+                oracle::assert_reread(&installation.stores[0], installation.now());
+            }
+        });
+    }
+}
