@@ -122,6 +122,7 @@ impl LogRestore {
         };
         let written = writer.write(&self.stored, &self.query).await?;
         Ok(Description {
+            has_no_files: false,
             summary: None,
             statement: Some(written.text(&self.to, dry_run)),
             messages: writer.messages.unwrap_or_default(),

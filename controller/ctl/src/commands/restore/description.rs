@@ -16,6 +16,8 @@ pub(crate) struct Description {
     pub(crate) summary: Option<String>,
     /// The result as a sentence, instead of `summary`, for kinds that have their own restore.
     pub(crate) statement: Option<String>,
+    /// Whether a restore of files has restored none.
+    pub(crate) has_no_files: bool,
     /// Failed paths, warnings and notes.
     pub(crate) messages: Vec<String>,
     pub(crate) outcome: Result<()>,
@@ -26,6 +28,7 @@ impl Description {
         Self {
             summary: None,
             statement: None,
+            has_no_files: false,
             messages: Vec::new(),
             outcome: Err(fault),
         }
@@ -35,6 +38,7 @@ impl Description {
         Self {
             summary: None,
             statement: Some(report.summary),
+            has_no_files: false,
             messages: report.notes.iter().map(|note| format!("note: {note}")).collect(),
             outcome: Ok(()),
         }
@@ -69,6 +73,7 @@ impl Description {
         );
         Self {
             summary: Some(summary),
+            has_no_files: report::has_no_files(report),
             statement: None,
             messages,
             outcome,
@@ -101,6 +106,7 @@ impl Description {
         }
         Self {
             summary: (has_result && statement.is_none()).then_some(summary),
+            has_no_files: statement.is_none() && on_agent::has_no_files(job),
             statement: statement.map(|statement| statement.why.clone()),
             messages,
             outcome,

@@ -43,10 +43,13 @@ pub(super) async fn run(
         );
     }
     crate::report::lines(&notes(&finished));
+    let is_empty = has_no_files(&finished) && !args.files.dry_run;
     if let Err(fault) = job::finish(finished, format) {
         return Err(original::advise(cluster, fault, (&plan.source, snapshot), args).await);
     }
-    if has_succeeded {
+    if has_succeeded && is_empty {
+        message!("{}", super::report::NO_FILES);
+    } else if has_succeeded {
         message!(
             "{} {}@{} to {} on {}",
             if args.files.dry_run {
@@ -61,6 +64,11 @@ pub(super) async fn run(
         );
     }
     Ok(())
+}
+
+/// Whether a restore of files has restored none.
+pub(super) fn has_no_files(job: &JobRow) -> bool {
+    job.postgres.is_none() && [job.stats.files, job.stats.symlinks, job.stats.others] == [0; 3]
 }
 
 /// Prints the result of a PostgreSQL restore job, and returns the same outcome that a local restore would have.

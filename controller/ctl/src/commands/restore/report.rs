@@ -13,6 +13,10 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use std::{path::Path, sync::Arc};
 
+/// The message for a successful restore of no file.
+pub(super) const NO_FILES: &str =
+    "warning: no file was restored, because the existing files were kept or the selection has none";
+
 /// The result of a restore, in its stable JSON form. The counters are those of `RestoreReport`.
 #[derive(Debug, Serialize)]
 struct RestoreOutput {
@@ -119,6 +123,11 @@ pub(super) fn summary(files: u64, size: u64, dirs: u64, symlinks: u64, others: u
     )
 }
 
+/// Whether a restore of files has restored and deleted none.
+pub(super) fn has_no_files(report: &RestoreReport) -> bool {
+    report.plan.is_some() && [report.files, report.symlinks, report.others, report.removed] == [0; 4]
+}
+
 /// Prints the report and its notes, and returns the command's outcome.
 pub(super) fn finish(
     report: RestoreReport,
@@ -129,7 +138,8 @@ pub(super) fn finish(
     cluster: Option<ClusterReportRow>,
     format: Format,
 ) -> Result<()> {
-    let (notes, outcome) = (notes(&report), outcome(&report.problems));
+    let (mut notes, outcome) = (notes(&report), outcome(&report.problems));
+    notes.extend((has_no_files(&report) && outcome.is_ok() && !dry_run).then(|| NO_FILES.into()));
     let RestoreReport {
         files,
         dirs,

@@ -43,11 +43,13 @@ fn a_deleted_file_is_put_back_after_following_the_previews_advice() {
     let accepted = preview(&refused).shows(&["Host db1 accepted a dry run", "new: 1"]);
     assert!(!file.exists());
     assert!(!accepted.text().contains("Missing directories"));
-    let started = console.submit(&accepted, &[]).expect(303);
-    let result = wait::until("the end of the restore", || {
-        Some(console.get(started.header("location").unwrap())).filter(|page| !page.reloads())
-    });
-    let _ = result.shows(&["Restore succeeded"]);
+    let run = |accepted: &Response| {
+        let started = console.submit(accepted, &[]).expect(303);
+        wait::until("the end of the restore", || {
+            Some(console.get(started.header("location").unwrap())).filter(|page| !page.reloads())
+        })
+    };
+    let _ = run(&accepted).shows(&["Restore succeeded"]);
     assert_eq!(fs::read_to_string(&file).unwrap(), "uploads");
 
     // The list omits the dry runs of the two previews.
@@ -56,6 +58,16 @@ fn a_deleted_file_is_put_back_after_following_the_previews_advice() {
         .shows(&["db1/files db1 Succeeded"])
         .links();
     assert_eq!(list.iter().filter(|link| link.contains("/job?id=")).count(), 1);
+
+    // By default, an overwritten file is kept. The result says so, and offers to replace it.
+    fs::write(&file, "overwritten").unwrap();
+    let kept = run(&preview(&console.get(&restore_links(&found)[0]))).shows(&["No file was restored"]);
+    let replace = kept
+        .links()
+        .into_iter()
+        .find(|link| link.contains("existing=replace"));
+    let _ = run(&preview(&console.get(&replace.unwrap()))).shows(&["Restore succeeded"]);
+    assert_eq!(fs::read_to_string(&file).unwrap(), "uploads");
 
     // The parent of both directories is not allowed, so each of them is proposed.
     let parts = restore_links(&console.get("/restore?source=db1/files&mode=original"));

@@ -285,6 +285,7 @@ fn result_view(description: Description) -> Value {
     context! {
         state => "finished",
         result,
+        has_no_files => description.has_no_files,
         summary => description.summary,
         statement => description.statement,
         messages => Serde(description.messages),
