@@ -12,6 +12,7 @@ mod instant;
 mod keys;
 mod maintenance;
 mod members;
+mod omissions;
 mod partial;
 pub(crate) mod proof;
 pub(crate) mod protection;

@@ -13,6 +13,7 @@ pub mod duty;
 pub mod fleet;
 pub mod health;
 pub mod jobs;
+mod linked_data;
 pub mod metrics;
 pub mod policies;
 mod problems;

@@ -5,6 +5,7 @@
 
 mod extras;
 pub mod groups;
+mod intact_copies;
 pub mod retired;
 pub mod streams;
 pub mod wal;
@@ -217,6 +218,10 @@ pub(super) fn retention_releasing(
         && !context.is_retired
     {
         keep_journal_bases(view, &record, policy, &mut decisions)?;
+    }
+    // This comes last, because an old intact copy must not take the place of the recovery window's base.
+    if !context.is_retired {
+        intact_copies::keep(view, source, &mut decisions)?;
     }
     Ok(RetentionPlan {
         fates: decisions,

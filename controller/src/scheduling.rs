@@ -7,7 +7,11 @@ mod group_forecast;
 mod members;
 mod nodes;
 
-use crate::{catalog::model::Source, fleet::Fleet};
+use crate::{
+    catalog::{Queries, model::Source},
+    error::Result,
+    fleet::Fleet,
+};
 pub use forecast::{ScheduleForecast, forecast_schedule};
 pub(crate) use forecast::{newest_restorable, waits_for_window};
 pub use group_forecast::{GroupOutlook, group_obstacle, group_outlook, next_group_run};
@@ -33,6 +37,12 @@ pub enum Wait {
     /// The limit of concurrent scheduled backups has been reached.
     #[error("the limit of {0} concurrent scheduled backups has been reached")]
     Queue(usize),
+}
+
+/// Whether all snapshots of a source are from an earlier host with its agent's name. The new host may still lack the data.
+pub(crate) fn awaits_backup_of_rebuilt_host(view: &impl Queries, source: &Source) -> Result<bool> {
+    let agent = view.agent(&source.source.agent)?;
+    Ok(agent.is_some_and(|agent| agent.incarnation > 1 && (1..agent.joined_at).contains(&source.latest_at)))
 }
 
 /// Returns the agent that would back up the source now.

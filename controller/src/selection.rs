@@ -1,6 +1,8 @@
 //! Gathers the catalog's information about snapshots for `holdfast_policy::selection`, which decides which one is
 //! restored.
 
+pub(crate) mod damage;
+
 use crate::{
     catalog::{
         Queries,

@@ -280,10 +280,9 @@ impl Cluster {
                 explicit.lock().insert(requested_id);
             }
             losses::narrow(&mut found, scope);
-            if purpose == Purpose::Restore
-                && let Some(warning) = latest::describe_doubts(&found)
-            {
-                self.notices.once(Notice::Warning(warning));
+            if purpose == Purpose::Restore {
+                let all = self.snapshots(Some(&address.source), false).await?;
+                latest::warn_of_doubts(&found, &all, &self.notices);
             }
             return Ok(found);
         }
@@ -297,7 +296,8 @@ impl Cluster {
         let Choice { snapshot, note } = self.choose(purpose, address, needs_complete, &all).await?;
         if let Some(note) = note {
             let mut considered = all.iter().filter(|row| row.sequence >= snapshot.sequence);
-            let has_loss = considered.any(|row| !row.lost_items.is_empty());
+            let has_loss = considered.any(|row| !row.lost_items.is_empty())
+                || latest::damage::describe(&snapshot, &all).is_some();
             let notice = if has_loss { Notice::Warning } else { Notice::Note };
             self.notices.once(notice(format!("using {note}")));
         }

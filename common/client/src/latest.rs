@@ -3,6 +3,8 @@
 //! [`select`] makes the choice. A [`Flaw`] is a reason to distrust a snapshot, and a [`Rule`] specifies which flaws are
 //! tolerated. This module converts the controller's snapshot rows for `select`, and turns the result into messages.
 
+pub(crate) mod damage;
+
 use crate::{
     Notice, Notices,
     address::At,
@@ -58,9 +60,10 @@ pub(crate) fn choose_by(
     let candidates: Vec<Candidate> = eligible.iter().map(|row| candidate(row, purpose)).collect();
     let selection = select(&candidates, rule);
     if let Some(index) = selection.chosen {
+        let damage = damage::describe(eligible[index], all).filter(|_| purpose == Purpose::Restore);
         return Ok(Choice {
             snapshot: eligible[index].clone(),
-            note: explain_choice(&eligible, index, &selection, rule),
+            note: explain_choice(&eligible, index, &selection, rule, damage),
         });
     }
     Err(match visible().next() {
@@ -145,6 +148,12 @@ pub(crate) fn explain_base(
     purpose: Purpose,
     notices: &Notices,
 ) {
+    if let Some(row) = rows
+        .iter()
+        .find(|row| row.id == used && purpose == Purpose::Restore)
+    {
+        warn_of_damage(row, rows, notices);
+    }
     let is_first = bases(rows, rule, purpose)
         .first()
         .is_some_and(|row| row.id == used);
@@ -152,7 +161,7 @@ pub(crate) fn explain_base(
     let candidates: Vec<Candidate> = rows.iter().map(|row| candidate(row, purpose)).collect();
     let selection = select(&candidates, rule);
     let chosen = selection.chosen.filter(|index| rows[*index].id == used);
-    if let Some(note) = chosen.and_then(|index| explain_choice(&rows, index, &selection, rule)) {
+    if let Some(note) = chosen.and_then(|index| explain_choice(&rows, index, &selection, rule, None)) {
         notices.once(Notice::Note(format!("using {note}")));
     }
 }
@@ -170,8 +179,8 @@ fn describe_anomaly_or_failed_test(row: &SnapshotRow) -> Option<String> {
     Some(format!("snapshot {} of {} {flaws}", row.id, row.source))
 }
 
-/// The warning for a snapshot that the user has named, if it has an anomaly, a lost item or a failed test restore.
-pub(crate) fn describe_doubts(row: &SnapshotRow) -> Option<String> {
+/// Warns about all that is known against a snapshot that the user has named. `all` has the snapshots of its source.
+pub(crate) fn warn_of_doubts(row: &SnapshotRow, all: &[SnapshotRow], notices: &Notices) {
     let refilled = || {
         Some(format!(
             "snapshot {} of {} {}",
@@ -180,7 +189,24 @@ pub(crate) fn describe_doubts(row: &SnapshotRow) -> Option<String> {
             losses::delivered(row)?
         ))
     };
-    describe_anomaly_or_failed_test(row).or_else(refilled)
+    if let Some(mut warning) = describe_anomaly_or_failed_test(row).or_else(refilled) {
+        // The description of a lost item names its last copy.
+        if row.lost_items.is_empty() {
+            warning = format!("{warning} ({})", damage::describe_last_intact(row, all));
+        }
+        notices.once(Notice::Warning(warning));
+    }
+    warn_of_damage(row, all, notices);
+}
+
+/// Warns about the known damage within a snapshot. `all` has the snapshots of its source.
+pub(crate) fn warn_of_damage(row: &SnapshotRow, all: &[SnapshotRow], notices: &Notices) {
+    if let Some(damage) = damage::describe(row, all) {
+        notices.once(Notice::Warning(format!(
+            "snapshot {} of {} {damage}",
+            row.id, row.source
+        )));
+    }
 }
 
 /// Converts a row into the input of [`select`]. Flaws that matter only for a restore are omitted for
@@ -215,9 +241,10 @@ fn explain_choice(
     chosen_index: usize,
     selection: &Selection,
     rule: Rule,
+    damage: Option<String>,
 ) -> Option<String> {
     let chosen = rows[chosen_index];
-    let about_chosen = flaws_clause(chosen, &selection.doubts);
+    let about_chosen = flaws_clause(chosen, &selection.doubts, damage);
     let about_skipped = match selection.skipped.first() {
         Some(&(index, flaw)) => skipped_clause(rows[index], flaw, chosen, rule),
         None => String::new(),
@@ -235,8 +262,10 @@ fn explain_choice(
 }
 
 /// Lists the chosen snapshot's flaws, as in ", which failed its test restore, and …". Empty if it has none.
-fn flaws_clause(chosen: &SnapshotRow, flaws: &[Flaw]) -> String {
-    describe_flaws(chosen, flaws).map_or_else(String::new, |list| format!(", which {list}"))
+fn flaws_clause(chosen: &SnapshotRow, flaws: &[Flaw], damage: Option<String>) -> String {
+    let clauses = describe_flaws(chosen, flaws).into_iter().chain(damage);
+    let list = clauses.reduce(|all, next| format!("{all}, and {next}"));
+    list.map_or_else(String::new, |list| format!(", which {list}"))
 }
 
 /// Describes the flaws and the lost items of a snapshot, as the predicate of a sentence.

@@ -208,7 +208,7 @@ pub struct Outcome {
     pub problems: Vec<Problem>,
     /// The number of unreadable paths that are missing from the trees entirely. A directory counts as one.
     pub left_out: u64,
-    /// The mount points that were skipped on purpose. The list is capped.
+    /// The mount points that were skipped on purpose, and the uncovered targets of links. The list is capped.
     pub mounts_left_out: Vec<Problem>,
     /// The exclude patterns that had no effect. The list is capped.
     pub unused_excludes: Vec<String>,

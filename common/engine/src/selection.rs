@@ -5,12 +5,14 @@ mod databases;
 mod excludes;
 pub mod git;
 mod left_out;
+mod links;
 mod mounts;
 pub mod postgres;
 mod read_from;
 mod rules;
 
 pub use excludes::Excludes;
+pub use links::is_system_path;
 pub use mounts::is_pseudo;
 pub(crate) use mounts::unescape as unescape_mount_field;
 pub(crate) use read_from::Absent;
@@ -28,7 +30,7 @@ use std::{
     ffi::OsStr,
     os::{fd::OwnedFd, unix::ffi::OsStrExt as _},
     path::{Path, PathBuf},
-    sync::atomic::AtomicU64,
+    sync::{Arc, atomic::AtomicU64},
 };
 
 /// Maximum number of roots of one source.
@@ -50,6 +52,8 @@ pub struct Root {
     pub(crate) kept_files: AtomicU64,
     pub(crate) kept_bytes: AtomicU64,
     pub(crate) databases: Databases,
+    /// Shared with the copies of this root in file system snapshots.
+    pub(crate) links: Arc<links::OutwardLinks>,
     /// The SQLite databases that a second pass must not read again.
     pub(crate) first_pass: crate::sqlite::FirstPass,
     mounts: MountPoints,
@@ -83,6 +87,7 @@ impl Root {
             kept_files: AtomicU64::new(0),
             kept_bytes: AtomicU64::new(0),
             databases: Databases::default(),
+            links: Arc::default(),
             first_pass: Default::default(),
             mounts: MountPoints::new(),
             original_mounts: None,
@@ -267,6 +272,7 @@ fn open_root(root: &str, patterns: &Patterns, allow: &[PathBuf]) -> Result<(Root
         kept_files: AtomicU64::new(0),
         kept_bytes: AtomicU64::new(0),
         databases: Databases::default(),
+        links: Arc::default(),
         first_pass: Default::default(),
         mounts: MountPoints::new(),
         original_mounts: None,

@@ -191,6 +191,24 @@ impl History {
         assessment
     }
 
+    /// Removes a temporary peak from the baseline if the next `backup` of an SQL database has its usual size again, as it
+    /// does when the staging table of an import is dropped. A size is usual if it is at least half of the median.
+    pub fn forget_peak(&mut self, backup: &Backup) {
+        let now = Profile::after(None, backup);
+        let counts = || (now.kind.units().iter()).filter_map(|&unit| Some((unit, now.count(unit)?)));
+        let is_usual = matches!(now.kind, DataKind::Postgres | DataKind::Dump)
+            && self.suspect.is_none()
+            && now.items.is_some()
+            && self.median(Unit::Rows) >= SIGNIFICANT_ITEMS
+            && counts().all(|(unit, count)| count >= self.median(unit) / 2);
+        let is_peak = |profile: &Profile| {
+            counts().any(|(unit, count)| lost_most(profile.count(unit).unwrap_or(0), count))
+        };
+        while is_usual && self.normal.len() > 1 && self.normal.last().is_some_and(is_peak) {
+            self.normal.pop();
+        }
+    }
+
     /// Whether the last backup was a normal extra backup.
     #[must_use]
     pub fn has_extra(&self) -> bool {

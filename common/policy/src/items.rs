@@ -168,6 +168,25 @@ impl ItemHistory {
         }
     }
 
+    /// Like [`crate::History::forget_peak`], for each dumped database of the next `backup`.
+    pub fn forget_peaks(&mut self, backup: &Observation<'_>) {
+        for item in backup
+            .inventory
+            .items
+            .iter()
+            .filter(|_| backup.unit == Unit::Rows)
+        {
+            let Some(sizes) = self.sizes.get_mut(&item.path) else {
+                continue;
+            };
+            let (usual, count) = (median(sizes).count, item.size.count);
+            let is_usual = usual >= backup.unit.significant() && count >= usual / 2;
+            while is_usual && sizes.last().is_some_and(|last| lost_most(last.count, count)) {
+                sizes.pop();
+            }
+        }
+    }
+
     /// Forgets the sizes, because a backup has reported none.
     pub fn restart(&mut self) {
         (self.selection, self.sizes) = (0, BTreeMap::new());

@@ -56,6 +56,9 @@ pub const INCREMENTS: u8 = 9;
 pub const SOURCE_MEMBERS: u8 = 10;
 /// The level that adds the record of maintenance, the removal of tombstones, and scrub schedules of secondary stores.
 pub const MAINTENANCE: u8 = 11;
+/// The level that records the damage that tests find, tolerates a database's return to its usual size, and releases the
+/// names of deleted agents without backups.
+pub const KNOWN_DAMAGE: u8 = 12;
 
 /// Returns the level at which entries are applied. A single controller always uses the highest level that its version
 /// supports.

@@ -32,6 +32,7 @@ pub(super) fn for_commit(
     Ok(Some(Comparison {
         is_exempt: is_exempt(view, source)?,
         tracks_items,
+        forgets_peaks: level::in_force(view)? >= level::KNOWN_DAMAGE,
         measures: Measures {
             zeroed: Zeroed {
                 files: zeroed(&measures.files),

@@ -1,21 +1,32 @@
 //! Concerns about a newest snapshot that is partial.
 
 use super::{Concern, kinds};
-use crate::catalog::model::{Snapshot, Source};
+use crate::{
+    catalog::{
+        CatalogView,
+        model::{Snapshot, Source},
+    },
+    error::Result,
+    selection::damage::copy_clause,
+};
 use holdfast_core::count_of;
 use holdfast_policy::selection::UNUSABLE_DATABASE;
 
 /// A source is at risk if one of its databases may not be restorable.
-pub(super) fn unusable_database(latest: &Snapshot) -> Option<Concern> {
+pub(super) fn unusable_database(view: &CatalogView, latest: &Snapshot) -> Result<Option<Concern>> {
     let name = &latest.source;
     let problem = latest
         .problems
         .iter()
-        .find(|problem| problem.reason.starts_with(UNUSABLE_DATABASE))?;
+        .find(|problem| problem.reason.starts_with(UNUSABLE_DATABASE));
+    let Some(problem) = problem else {
+        return Ok(None);
+    };
     let text = format!(
-        "its last backup is partial: {}: {}",
+        "its last backup is partial: {}: {}{}",
         String::from_utf8_lossy(&problem.path),
-        problem.reason
+        problem.reason,
+        copy_clause(view, name, latest.id)?
     );
     let mut concern = Concern::new(
         kinds::database_unusable(name),
@@ -24,10 +35,10 @@ pub(super) fn unusable_database(latest: &Snapshot) -> Option<Concern> {
         text,
     );
     concern.since = latest.finished_at;
-    Some(concern.broken().with_remedy(format!(
+    Ok(Some(concern.broken().with_remedy(format!(
         "`describe snapshots {}` lists all affected paths",
         latest.id
-    )))
+    ))))
 }
 
 /// The concern for a source whose newest snapshot is partial.

@@ -58,6 +58,7 @@ pub(crate) fn is_test_due(source: &Source, now: UnixMillis) -> bool {
         && !source.is_deleted()
         && source.last_test.as_ref().is_none_or(|test| {
             now.abs_diff(test.at) >= TEST_INTERVAL_MS
+                || (source.newer_failed_test.is_some() && source.latest_at > test.at)
                 || ((test.verdict != Verdict::Ok || skipped_stream(test))
                     && source.latest != Some(test.snapshot))
         })
@@ -68,9 +69,12 @@ fn skipped_stream(test: &TestSummary) -> bool {
     test.not_run.iter().any(|check| check == "stream")
 }
 
-/// The test whose verdict applies to a source. That is its last one, except that a pass that skipped the stream does not
-/// clear the failure of a retained snapshot.
+/// The test whose verdict applies to a source. That is its last one, except that a failure is not cleared by a test of an
+/// older snapshot, or by one that skipped the stream.
 pub(crate) fn decisive_test(view: &CatalogView, source: &Source) -> Result<Option<TestSummary>> {
+    if let Some(test) = source.newer_failed_test.as_deref() {
+        return Ok(Some(test.clone()));
+    }
     let is_partial_pass = |test: &TestSummary| test.verdict == Verdict::Ok && skipped_stream(test);
     if !source.last_test.as_ref().is_some_and(is_partial_pass) {
         return Ok(source.last_test.clone());
@@ -92,12 +96,9 @@ pub(super) fn found_only_schema_flaws(view: &CatalogView, test: &TestSummary) ->
     }
     let outcome = view.job(test.job)?.and_then(|job| job.outcome);
     Ok(outcome.is_some_and(|outcome| {
-        // Only the first findings are listed, so the other checks must also have had none.
-        let mut checks = outcome.test.iter().flat_map(|report| &report.checks);
         !outcome.findings.is_empty()
             && outcome.findings.iter().all(|finding| finding.is_about_schema())
-            && checks
-                .all(|check| check.state != "findings" || matches!(&*check.name, "indexes" | "constraints"))
+            && outcome.test.iter().all(|report| report.has_passed_data_checks())
     }))
 }
 
@@ -139,7 +140,7 @@ impl Health {
                 .concerns
                 .extend(attempt.and_then(inconclusive_test_concern));
             let is_restorable = match &source.last_test {
-                Some(test) => found_only_schema_flaws(view, test)?,
+                Some(test) => source.newer_failed_test.is_none() && found_only_schema_flaws(view, test)?,
                 None => false,
             };
             let has_failed = decisive_test(view, &source)?.is_some_and(|test| test.verdict != Verdict::Ok);

@@ -27,6 +27,7 @@ use crate::{
         ScheduleForecast, Wait, backup_agent, forecast_schedule, newest_restorable, waits_for_window,
     },
     scope::Scope,
+    selection::damage::copy_clause,
 };
 use holdfast_core::{Name, UnixMillis, count_of};
 use holdfast_policy::items::Content;
@@ -419,6 +420,7 @@ fn add_backup_concerns(
         && !is_retired
     {
         concerns.extend(agent_warning(view, latest)?);
+        super::omissions::add_concerns(view, source, concerns)?;
     }
     if let Some(latest) = latest.filter(|latest| latest.partial && !is_retired) {
         // A lost item has its own concern.
@@ -429,7 +431,7 @@ fn add_backup_concerns(
                     .damage
                     .is_some_and(|damage| matches!(damage.now, Content::Present(_)))
         });
-        if let Some(concern) = unusable_database(&latest) {
+        if let Some(concern) = unusable_database(view, &latest)? {
             concerns.push(concern);
         } else if (lost.count() as u64) < latest.stats.unreadable.max(1) {
             concerns.push(partial_concern(source, &latest));
@@ -448,9 +450,14 @@ fn add_backup_concerns(
         } else {
             let text = if source.last_test.as_ref() == Some(test) {
                 format!("its last test restore did not pass: {findings}")
+            } else if source.newer_failed_test.is_some() {
+                format!(
+                    "a test restore did not pass, and the later ones examined older snapshots: {findings}"
+                )
             } else {
                 format!("a test restore did not pass, and the later ones skipped the stream: {findings}")
             };
+            let text = text + &copy_clause(view, name, test.snapshot)?;
             Concern::new(kinds::test_failed(test.job), key, name.to_string(), text).broken()
         };
         concern.since = test.at;

@@ -69,6 +69,10 @@ kinds! {
         "`holdfastctl describe snapshots {snapshot}` lists the paths; exclude any that do not need a backup";
     database_unusable(source): "Database was not backed up consistently",
         "fix the cause or exclude the database, then run `holdfastctl backup run {source} --wait`";
+    linked_data(agent, path, item): "Linked data is not backed up",
+        "on {agent}, run `holdfast-agent protect files {path}`, or dismiss this with `holdfastctl discover ignore {item}`";
+    on_change_paused(source): "Backups on change are paused",
+        "when the host has its data again, run `holdfastctl backup run {source} --wait`";
     backup_warning(source): "Backup finished with a warning",
         "fix the cause, then run `holdfastctl backup run {source} --wait`";
     job_without_agent(agent): "Job cannot start",

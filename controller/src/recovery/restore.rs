@@ -26,7 +26,7 @@ use crate::{
     },
     cluster::mirror::tail_spans::TailSpans,
     error::{Error, Result},
-    selection::backup_started_at,
+    selection::{backup_started_at, damage},
 };
 use choice::SnapshotChoice;
 use holdfast_core::{ErrorKind, Name, SourceRef, UnixMillis};
@@ -182,6 +182,7 @@ pub(crate) fn resolve_with_tails(
         }
         require_keys(view, agent, &snapshot)?;
         warnings.extend(warning);
+        warnings.extend(damage::warning(view, &snapshot)?);
         let work = if restore.is_cluster() {
             let recovery = postgres::recovery_target(view, tails, &restore, &snapshot, warnings)?;
             if replay == Replay::Latest && group_members.as_ref().is_some_and(|members| members.len() > 1) {

@@ -97,6 +97,7 @@ pub fn wire_test_report(report: &TestReport) -> v1::TestReport {
 pub fn wire_test_summary(summary: &TestSummary) -> v1::TestSummary {
     convert!(summary, TestSummary => v1::TestSummary {
         job, snapshot, agent, verdict, at, duration_ms, recovered, databases, tables, rows, findings, not_run,
+        damage, is_data_intact,
     })
 }
 

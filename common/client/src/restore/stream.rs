@@ -187,6 +187,9 @@ async fn select_before(
                 .await
                 .map_err(lift)?
         {
+            if !matches!(address.at, At::Snapshot(_)) {
+                latest::warn_of_damage(row, &rows, &cluster.notices);
+            }
             let options = ReplayOptions {
                 before: Some(position),
                 accept_loss: request.recovery.accept_loss,

@@ -67,7 +67,7 @@ row! {
         /// `None` for a snapshot that a controller imported from its store, because only the agent knew the statistics.
         pub stats: Option<Stats>,
         pub problems: Vec<ProblemRow>,
-        /// Mount points of other file systems that the source's settings exclude.
+        /// Mount points of other file systems that the source's settings exclude, and uncovered targets of links.
         pub left_out: Vec<ProblemRow>,
         /// Exclude patterns that had no effect.
         pub unused_excludes: Vec<String>,

@@ -61,6 +61,12 @@ row! {
         pub findings: u64,
         /// Checks that could not be run.
         pub not_run: Vec<String>,
+        /// The first findings about the snapshot's data.
+        #[serde(skip_serializing_if = "String::is_empty")]
+        pub damage: String,
+        /// Whether there are findings, but none about the snapshot's data.
+        #[serde(skip)]
+        pub is_data_intact: bool,
         #[serde(skip)]
         pub at_millis: u64 = at,
     }

@@ -63,7 +63,7 @@ pub(crate) struct LiveData {
 }
 
 impl LiveData {
-    /// Begins a pass over `selection`. `copy_dir` is a private path for temporary copies.
+    /// Begins a scan of `selection`. `copy_dir` is a private path for temporary copies.
     pub fn for_pass(selection: &Selection, copy_dir: PathBuf, is_second_pass: bool) -> Self {
         for root in selection.roots.iter().filter(|_| !is_second_pass) {
             root.first_pass.take_unmerged();

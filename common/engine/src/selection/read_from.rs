@@ -125,6 +125,7 @@ fn redirect(original: &Root, snapshots: &BTreeMap<PathBuf, PathBuf>, mounts: &Mo
         kept_files: 0.into(),
         kept_bytes: 0.into(),
         databases: super::Databases::default(),
+        links: original.links.clone(),
         first_pass: Default::default(),
     })
 }

@@ -380,3 +380,55 @@ fn extra_backups_do_not_hide_a_gradual_loss() {
         assert_eq!(with_extras.has_extra(), !is_suspect);
     }
 }
+
+#[test]
+fn a_database_may_return_to_its_usual_size_after_an_import() {
+    use crate::items::{Inventory, Item, ItemHistory, Observation, Size};
+    for (counts, is_loss) in [
+        (&[5000, 5000, 105_000, 5500][..], false),
+        (&[5000, 5000, 5000, 105_000, 205_000, 4000], false),
+        (&[5000, 5000, 105_000, 1000], true),
+        (&[5000, 105_000, 5500], true),
+        (&[5000, 5000, 105_000, 105_000, 105_000, 5500], true),
+        (&[20, 20, 20, 105_000, 20], true),
+    ] {
+        let (mut history, mut items) = (History::default(), ItemHistory::default());
+        let (mut anomalies, mut losses) = (Vec::new(), Vec::new());
+        for &count in counts {
+            let (kind, bytes) = (DataKind::Dump, count * 100);
+            let mut backup = Backup {
+                kind,
+                bytes,
+                ..Backup::default()
+            };
+            backup.measures.items = Some(count);
+            history.forget_peak(&backup);
+            anomalies.extend(history.assess(&backup).anomaly());
+
+            let item = Item {
+                size: Size { count, bytes },
+                ..Item::default()
+            };
+            let observation = Observation {
+                at: 0,
+                previous: None,
+                unit: Unit::Rows,
+                inventory: &Inventory {
+                    items: vec![item],
+                    ..Inventory::default()
+                },
+                reported: &[],
+                unreadable: &[],
+                new_bytes: 0,
+                grown_bytes: 0,
+            };
+            items.forget_peaks(&observation);
+            items.note(&mut losses, &observation);
+        }
+        assert_eq!(
+            [anomalies.len(), losses.len()],
+            [usize::from(is_loss); 2],
+            "{counts:?}"
+        );
+    }
+}

@@ -5,6 +5,7 @@
 //!
 //! The *inventory* lists what the store should contain, according to the newest catalog backup in it.
 
+mod damage;
 mod export;
 mod exported;
 mod gaps;

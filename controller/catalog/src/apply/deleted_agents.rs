@@ -6,6 +6,7 @@ use crate::{
     command::Reply,
     keys,
     kv::Read,
+    level,
     model::{Agent, Retirement, Source},
     paged,
     query::Queries,
@@ -93,7 +94,7 @@ pub(super) fn restart_retirement<R: Read>(cx: &mut Context<'_, '_, R>, source: &
 /// Returns the deleted agent that last had `name`, which no current agent has. The next host with that name continues
 /// its vault and its incarnation count.
 ///
-/// Refuses if the deleted agent used another vault, or if `replace` is set and there is no agent to replace.
+/// Refuses if the deleted agent has backups in another vault, or if `replace` is set and there is no agent to replace.
 pub(super) fn predecessor<R: Read>(
     cx: &Context<'_, '_, R>,
     name: &Name,
@@ -101,7 +102,7 @@ pub(super) fn predecessor<R: Read>(
     replace: bool,
 ) -> Outcome<Option<Agent>> {
     match cx.txn.deleted_agent(name)? {
-        Some(deleted) if deleted.vault != vault => {
+        Some(deleted) if deleted.vault != vault && !may_change_vault(cx, name)? => {
             let vault_name = cx.txn.vault(deleted.vault)?.map(|vault| vault.name);
             let vault_name = vault_name.map_or_else(|| deleted.vault.to_string(), |name| name.to_string());
             refuse::conflict(format!(
@@ -112,4 +113,12 @@ pub(super) fn predecessor<R: Read>(
         None if replace => refuse::not_found(format!("there is no agent {name} to replace; omit --replace")),
         deleted => Ok(deleted),
     }
+}
+
+/// Whether the next agent with this name may use another vault, because nothing was ever stored under the name.
+pub(super) fn may_change_vault<R: Read>(cx: &Context<'_, '_, R>, name: &Name) -> Outcome<bool> {
+    let is_unused = |source: &Source| {
+        source.next_sequence <= 1 && source.journal.is_none() && source.agents().count() == 1
+    };
+    Ok(level::in_force(&*cx.txn)? >= level::KNOWN_DAMAGE && cx.txn.sources_of(name)?.iter().all(is_unused))
 }

@@ -220,6 +220,12 @@ fn check_name<R: Read>(
         return deleted_agents::predecessor(cx, name, vault, replace);
     };
     match &agent {
+        agent if agent.vault != vault && deleted_agents::may_change_vault(cx, name)? => {
+            refuse::conflict(format!(
+                "agent {name} already exists in another vault, but has no backups; to move its host, run `holdfastctl \
+             delete agent {name}`, repeat this command, and join again with an empty state directory"
+            ))
+        }
         _ if !replace => refuse::conflict(format!(
             "agent {name} already exists; for a rebuilt host, run: holdfastctl token create {name} --replace"
         )),

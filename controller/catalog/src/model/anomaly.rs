@@ -34,4 +34,7 @@ pub struct Comparison {
     /// Whether the rules of cluster level 7 apply: clean-ups are recognised, and each item has its own history.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub tracks_items: bool,
+    /// Whether the rule of cluster level 12 applies: a database may return to its usual size after a peak.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub forgets_peaks: bool,
 }

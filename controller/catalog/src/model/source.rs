@@ -58,6 +58,9 @@ pub struct Source {
     /// The last test restore of any of its snapshots that reached a verdict.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_test: Option<TestSummary>,
+    /// A test that did not pass, and that `last_test` does not supersede because it examined an older snapshot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub newer_failed_test: Option<Box<TestSummary>>,
     /// The recoveries of its data, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub successions: Vec<Succession>,
@@ -95,6 +98,7 @@ impl Source {
             journal: None,
             system_id: None,
             last_test: None,
+            newer_failed_test: None,
             successions: Vec::new(),
             origin: None,
             timings: Vec::new(),

@@ -1,19 +1,25 @@
 //! The parameters, reports and summaries of test restores.
 
-use super::{Job, JobWork, Recovered, RecoverySpec, Source, TableRows, TestCheck, names::wire_names};
+use super::{
+    CheckFinding, Job, JobWork, Recovered, RecoverySpec, Source, TableRows, TestCheck, names::wire_names,
+};
 use crate::actor::Actor;
 use holdfast_core::{JobId, Name, SnapshotId, UnixMillis};
 use serde::{Deserialize, Serialize};
 
 /// How long a successful test restore counts as evidence that the source can be restored.
 const TEST_AGE_MAX_MS: u64 = 90 * 24 * 3600 * 1000;
+/// Maximum number of characters with which a summary describes damage.
+const DAMAGE_LEN_MAX: usize = 600;
+/// The checks whose findings do not concern the snapshot's data.
+const SCHEMA_CHECKS: [&str; 2] = ["indexes", "constraints"];
 
 impl Source {
     /// Whether its last test restore passed, and is recent enough to count.
     #[must_use]
     pub fn is_tested(&self, now: UnixMillis) -> bool {
-        self.last_test
-            .as_ref()
+        (self.newer_failed_test.as_deref())
+            .or(self.last_test.as_ref())
             .is_some_and(|test| test.verdict == Verdict::Ok && now.saturating_sub(test.at) <= TEST_AGE_MAX_MS)
     }
 }
@@ -90,6 +96,10 @@ pub struct TestSummary {
     pub rows: u64,
     pub findings: u64,
     pub not_run: Vec<String>,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub damage: String,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_data_intact: bool,
 }
 
 impl TestSummary {
@@ -113,6 +123,31 @@ impl TestSummary {
             rows: report.rows,
             findings: report.findings,
             not_run: not_run.map(|check| check.name.clone()).collect(),
+            damage: String::new(),
+            is_data_intact: false,
         }
+    }
+
+    /// Records what the findings say about the snapshot's data, because their job expires before the snapshot.
+    pub(crate) fn record_damage(&mut self, report: &TestReport, findings: &[CheckFinding]) {
+        if self.verdict != Verdict::Findings {
+            return;
+        }
+        let about_data = (findings.iter())
+            .filter(|finding| !finding.is_about_schema() && !matches!(&*finding.what, "WAL" | "note"))
+            // Such a finding concerns the disk on which the test ran.
+            .filter(|finding| !finding.fix.contains("`scratch`"))
+            .map(|finding| format!("{}: {}", finding.what, finding.why));
+        let text = about_data.collect::<Vec<_>>().join("; ");
+        self.damage = text.chars().take(DAMAGE_LEN_MAX).collect();
+        self.is_data_intact = text.is_empty() && !findings.is_empty() && report.has_passed_data_checks();
+    }
+}
+
+impl TestReport {
+    /// Whether only checks of the schema have findings. A job lists only its first findings, so they cannot show this.
+    #[must_use]
+    pub fn has_passed_data_checks(&self) -> bool {
+        (self.checks.iter()).all(|check| check.state != "findings" || SCHEMA_CHECKS.contains(&&*check.name))
     }
 }

@@ -138,8 +138,9 @@ impl SnapshotList for ClusterSnapshots {
 
     fn open(&self, id: SnapshotId) -> Result<Snapshot, RestoreError> {
         wait(async {
+            let address = Address::new(self.source.clone(), At::Snapshot(id));
             Opener::shared(&self.cluster)
-                .open(&self.cluster.snapshot(id).await?)
+                .open(&self.cluster.resolve(&address).await?)
                 .await
         })
     }
@@ -190,6 +191,9 @@ impl SnapshotList for StoreSnapshots {
     }
 
     fn open(&self, id: SnapshotId) -> Result<Snapshot, RestoreError> {
+        if let Some(warning) = self.repository.damage_warning(id) {
+            message!("warning: {warning}");
+        }
         Handle::current().block_on(self.repository.snapshot(id))
     }
 }

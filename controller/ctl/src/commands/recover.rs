@@ -138,6 +138,9 @@ pub(crate) async fn run(args: &RecoverArgs) -> Result<()> {
     }
     let snapshot = opened.map_err(|error| findings::add_cause_hint(&repository, id, lift(error)))?;
     findings::warn_gaps(&repository.missing_roots(), Some(&snapshot.root().clear.source));
+    if let Some(warning) = repository.damage_warning(id) {
+        message!("warning: {warning}");
+    }
     let replay = stream_replay(args, &repository, &snapshot).await?;
     let recover_to = match replay {
         Some(_) => None,

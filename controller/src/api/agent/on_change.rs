@@ -10,6 +10,7 @@ use crate::{
     fleet::Fleet as _,
     jobs::Hub,
     raft::Catalog,
+    scheduling::awaits_backup_of_rebuilt_host,
     wire::{wire_files, wire_opaque_spec},
 };
 use holdfast_core::{JobId, Name, SourceRef, UnixMillis};
@@ -113,5 +114,7 @@ impl<'a> OnChange<'a> {
 }
 
 fn is_watched(view: &CatalogView, source: &Source) -> Result<bool> {
-    Ok(source.on_change().is_some() && !view.registration(&source.source)?.is_withdrawn)
+    Ok(source.on_change().is_some()
+        && !view.registration(&source.source)?.is_withdrawn
+        && !awaits_backup_of_rebuilt_host(view, source)?)
 }

@@ -8,17 +8,20 @@ use crate::{
         keys,
         model::{Agent, Source},
         paged,
-        registration::RegistrationQueries as _,
     },
     error::{Error, Result},
     fleet::{NotScanned, Scanned},
+    linked_data::{is_served, uncovered_targets},
     scope::Scope,
     wire::{invalid, wire_files, wire_opaque_spec, wire_postgres},
 };
 use holdfast_core::{ErrorKind, Name};
 use holdfast_proto::v1;
 use prost::Message as _;
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 use tokio::time::Instant;
 
 /// Maximum size of the hosts in one response. It is below the message limit, and above the size of any one host.
@@ -30,6 +33,8 @@ const RECONNECT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 struct Host {
     agent: Name,
     scan: Result<Scanned, NotScanned>,
+    /// The uncovered targets of links, except those that the scan has also found.
+    link_targets: Vec<v1::DiscoveredItem>,
     ignored: Vec<String>,
 }
 
@@ -45,14 +50,20 @@ impl Control {
             name => vec![self.existing_agent(&view, &actor, name)?],
         };
         let (mut response, mut bytes) = (v1::DiscoverResponse::default(), 0);
-        for Host { agent, scan, ignored } in self.scan_hosts(&view, agents, request.is_fresh).await? {
+        for Host {
+            agent,
+            scan,
+            link_targets,
+            ignored,
+        } in self.scan_hosts(&view, agents, request.is_fresh).await?
+        {
             let state = scan.as_ref().map_or_else(|reason| reason.as_str(), |_| "scanned");
             let (report, scanned_at) = scan.unwrap_or_default();
             let host = v1::HostDiscovery {
                 agent: agent.to_string(),
                 state: state.into(),
                 scanned_at,
-                items: report.items.clone(),
+                items: [report.items.clone(), link_targets].concat(),
                 gaps: report.gaps.clone(),
                 ignored,
             };
@@ -108,6 +119,13 @@ impl Control {
                 Ok(_) | Err(NotScanned::NoAnswer) => summary.hosts_incomplete += 1,
                 Err(_) => summary.hosts_not_scanned += 1,
             }
+            for item in &host.link_targets {
+                if host.ignored.contains(&item.key()) {
+                    summary.ignored += 1;
+                } else {
+                    summary.link_targets += 1;
+                }
+            }
             let items = host.scan.iter().flat_map(|(report, _)| &report.items);
             for item in items.filter(|item| item.sources.is_empty()) {
                 if host.ignored.contains(&item.key()) {
@@ -133,6 +151,13 @@ impl Control {
     /// Refuses an item that the host does not report, so that a typing error is noticed.
     async fn check_discovered(&self, view: &CatalogView, agent: &Name, item: &str) -> Result<()> {
         let host = self.scan_hosts(view, vec![agent.clone()], true).await?.pop();
+        if host
+            .iter()
+            .flat_map(|host| &host.link_targets)
+            .any(|found| found.key() == item)
+        {
+            return Ok(());
+        }
         let (kind, text) = match host.map_or(Err(NotScanned::Offline), |host| host.scan) {
             Ok((report, _)) if report.items.iter().any(|found| found.key() == item) => return Ok(()),
             Ok(_) => (ErrorKind::NotFound, format!("{agent}:{item} was not found")),
@@ -154,7 +179,14 @@ impl Control {
             .map(|(agent, sources)| async move {
                 let scan = self.scan_host(&agent, &sources, is_fresh).await;
                 let ignored = view.ignored_items(&agent)?;
-                Ok(Host { agent, scan, ignored })
+                let scanned = scan.as_ref().map_or(&[][..], |(report, _)| &report.items);
+                let link_targets = link_targets(view, &agent, scanned)?;
+                Ok(Host {
+                    agent,
+                    scan,
+                    link_targets,
+                    ignored,
+                })
             });
         futures::future::try_join_all(scans).await
     }
@@ -181,6 +213,21 @@ impl Control {
     }
 }
 
+/// The uncovered targets of the links in an agent's sources, without duplicates and without the `scanned` items.
+fn link_targets(
+    view: &CatalogView,
+    agent: &Name,
+    scanned: &[v1::DiscoveredItem],
+) -> Result<Vec<v1::DiscoveredItem>> {
+    let mut keys: BTreeSet<String> = scanned.iter().map(v1::DiscoveredItem::key).collect();
+    let mut items = Vec::new();
+    for source in view.sources_of(agent)? {
+        items.extend(uncovered_targets(view, &source)?);
+    }
+    items.retain(|item| keys.insert(item.key()));
+    Ok(items)
+}
+
 fn visible_agents(view: &CatalogView, scope: &Scope) -> Result<Vec<Name>> {
     let agents: Vec<Agent> = view.all(&[keys::AGENT])?;
     let visible = agents.into_iter().filter(|agent| scope.has_vault(agent.vault));
@@ -203,8 +250,7 @@ fn sources_by_agent(view: &CatalogView, agents: Vec<Name>) -> Result<BTreeMap<Na
 
 /// The settings of a source, unless it is deleted or withdrawn.
 pub(super) fn served(view: &CatalogView, source: &Source) -> Result<Option<v1::ServedSource>> {
-    let is_served = !source.is_deleted() && !view.registration(&source.source)?.is_withdrawn;
-    Ok(is_served.then(|| v1::ServedSource {
+    Ok(is_served(view, source)?.then(|| v1::ServedSource {
         source: source.source.to_string(),
         files: source.files.as_ref().map(wire_files),
         postgres: source.postgres.as_ref().map(wire_postgres),

@@ -148,6 +148,7 @@ impl Location<'_> {
         let mut mounts = snapshot
             .left_out
             .iter()
+            .filter(|entry| !entry.reason.starts_with(holdfast_policy::selection::LINK_TARGET))
             .map(|mount| OsStr::from_bytes(&mount.path));
         mounts.any(|mount| dirs.iter().any(|dir| dir.starts_with(mount)))
     }

@@ -370,15 +370,16 @@ fn hash_findings(view: &CatalogView, source: &Source, hasher: &mut DefaultHasher
     }
     plan.map(|plan| (plan.lost_since, plan.usual.surged_at))
         .hash(hasher);
-    let has_failed_test = source
+    let failed_test = source
         .last_test
         .as_ref()
-        .is_some_and(|test| test.verdict != Verdict::Ok);
+        .filter(|test| test.verdict != Verdict::Ok)
+        .map(|test| test.snapshot);
     let refused = source
         .journal
         .as_ref()
         .and_then(|journal| journal.refused.as_ref());
-    (has_failed_test, refused.map(|file| &file.name)).hash(hasher);
+    (failed_test, refused.map(|file| &file.name)).hash(hasher);
     Ok(())
 }
 

@@ -3,6 +3,7 @@
 //! Exit code 3 means a partial backup or restore, and 4 a warning.
 
 mod btrfs;
+mod damage;
 mod locks;
 
 use crate::sources::redis::{assert_reports, ctl};

@@ -4,6 +4,7 @@ mod console;
 mod files;
 mod host_lists;
 mod postgres;
+mod rebuilt;
 mod reconcile;
 mod redis;
 mod remote;

@@ -219,6 +219,10 @@ impl<'c> Classifier<'c> {
                 let entry = entry_from_stat(name.to_vec(), stat, EntryKind::Symlink { target });
                 let entry = self.special_file_entry(entry, stat, previous.as_ref())?;
                 self.report_link_to_data(&entry, previous.as_ref());
+                if let EntryKind::Symlink { target } = &entry.kind {
+                    let root = &self.shared.settings.selection.roots[self.directory.root];
+                    root.links.note(&root.path, &self.path_of(name), target);
+                }
                 add(&self.shared.stats.symlinks, 1);
                 entry
             }

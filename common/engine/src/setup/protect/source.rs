@@ -10,9 +10,10 @@ use super::{
 };
 use crate::error::Result;
 use holdfast_core::{ErrorKind, Name};
+use holdfast_policy::selection::LINK_TARGET;
 use holdfast_proto::{
     job_state,
-    v1::{GetOwnSourceResponse, JoinClusterRequest},
+    v1::{CheckFinding, GetOwnSourceResponse, JoinClusterRequest},
 };
 use std::cell::Cell;
 
@@ -245,9 +246,18 @@ async fn back_up(host: &Host, name: Name) -> Result<()> {
         return Err(refusal(ErrorKind::Findings, text, next));
     }
     // The state concerns only the selected data, so the warnings must not scroll out of sight.
-    let findings = job.iter().flat_map(|job| &job.findings);
-    for finding in findings.filter(|finding| finding.what == "warning") {
+    let mut findings = job.iter().flat_map(|job| &job.findings);
+    let is_link = |finding: &CheckFinding| finding.why.contains(LINK_TARGET);
+    for finding in findings
+        .clone()
+        .filter(|finding| finding.what == "warning" || is_link(finding))
+    {
         print(&format!("Warning: {}", finding.why));
+    }
+    if findings.any(is_link) {
+        print(
+            "Backups do not follow links. To include that data, run `holdfast-agent protect files` with its path. `holdfastctl status` shows how to dismiss the warning.",
+        );
     }
     Ok(())
 }

@@ -312,6 +312,9 @@ impl VerifiedExport {
                 finished_at: clear.finished_at,
                 deleted_at: 0,
                 root_len: encoded.len() as u64,
+                problems: Vec::new(),
+                last_test: None,
+                anomaly: None,
             });
             replace(store, &name, encoded).await?;
         }

@@ -57,6 +57,26 @@ pub(super) struct SnapshotRecord {
     pub finished_at: UnixMillis,
     pub deleted_at: UnixMillis,
     pub root_len: u64,
+    #[serde(default, skip_serializing)]
+    pub problems: Vec<ProblemRecord>,
+    #[serde(default, skip_serializing)]
+    pub last_test: Option<TestRecord>,
+    #[serde(default, skip_serializing)]
+    pub anomaly: Option<serde::de::IgnoredAny>,
+}
+
+#[derive(Deserialize)]
+pub(super) struct ProblemRecord {
+    pub path: Vec<u8>,
+    pub reason: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct TestRecord {
+    pub verdict: String,
+    pub damage: String,
+    pub is_data_intact: bool,
 }
 
 #[derive(Serialize, Deserialize)]

@@ -2,6 +2,7 @@
 
 mod amend;
 mod in_place;
+mod repeat;
 
 use crate::KIND;
 use async_trait::async_trait;
@@ -56,9 +57,7 @@ impl Service for FilesArgs {
             return amend::plan(host, self);
         }
         if self.paths.is_empty() {
-            return Err(AgentError::Invalid(
-                "specify the files or directories to back up".into(),
-            ));
+            return repeat::arguments(host, self).await?.plan(host).await;
         }
         let paths = paths::normalized(&self.paths);
         let describe = |plan: &mut Plan<'a>, roots: Vec<String>| self.describe(host, plan, &paths, roots);

@@ -1,5 +1,6 @@
 //! The source kind `files`, which backs up directory trees and single files.
 
+mod links;
 pub mod live;
 mod lost;
 
@@ -22,7 +23,8 @@ use holdfast_engine::{
         writer::{Pass, SnapshotWriter},
     },
 };
-use holdfast_proto::v1::FilesSpec;
+use holdfast_proto::v1::{FilesSpec, Problem};
+use holdfast_restore_core::shown;
 use std::sync::{Arc, atomic::Ordering};
 
 impl AgentDriver for Driver {
@@ -53,6 +55,7 @@ impl SourceKind for Files {
         let selection = blocking(move || Selection::open(&spec, &allow, &agent_dirs)).await?;
         Ok(Box::new(FilesCapture {
             selection: Arc::new(selection),
+            notes: Vec::new(),
             warnings: Vec::new(),
         }))
     }
@@ -60,6 +63,7 @@ impl SourceKind for Files {
 
 struct FilesCapture {
     selection: Arc<Selection>,
+    notes: Vec<String>,
     warnings: Vec<String>,
 }
 
@@ -68,8 +72,22 @@ impl Capture for FilesCapture {
     async fn read(&mut self, writer: &SnapshotWriter<'_>) -> Result<Outcome> {
         let mut outcome = read_trees(writer, &self.selection).await?;
         self.warnings = Vec::from_iter(live::server_warning(writer, &outcome).await?);
+        let targets = links::uncovered(writer.context, &self.selection).await;
+        let describe = |target: &Problem| {
+            format!(
+                "no source covers {}, which is {}",
+                shown(&target.path),
+                target.reason
+            )
+        };
+        self.notes = targets.iter().map(describe).collect();
+        outcome.mounts_left_out.splice(..0, targets);
         ancestors::record_ancestors(&mut outcome.trees);
         Ok(outcome)
+    }
+
+    fn notes(&self) -> Vec<String> {
+        self.notes.clone()
     }
 
     fn warnings(&self) -> Vec<String> {

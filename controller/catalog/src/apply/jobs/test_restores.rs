@@ -5,7 +5,8 @@ use crate::{
     command::Reply,
     keys,
     kv::Read,
-    model::{Job, JobOutcome, JobWork, TestSummary},
+    level,
+    model::{Job, JobOutcome, JobWork, SnapshotState, TestSummary, Verdict},
     query::Queries,
 };
 use holdfast_core::SourceRef;
@@ -37,13 +38,27 @@ pub(super) fn record_verdict<R: Read>(
     let (JobWork::TestRestore(spec), Some(report)) = (&job.work, &outcome.test) else {
         return Ok(());
     };
-    let summary = TestSummary::of(report, job.id, spec.snapshot, &job.agent, cx.now);
+    let mut summary = TestSummary::of(report, job.id, spec.snapshot, &job.agent, cx.now);
+    let records_damage = level::in_force(&*cx.txn)? >= level::KNOWN_DAMAGE;
+    if records_damage {
+        summary.record_damage(report, &outcome.findings);
+    }
     if let Some(mut snapshot) = cx.txn.snapshot(spec.snapshot)? {
         snapshot.last_test = Some(summary.clone());
         cx.txn.put(keys::snapshot(snapshot.id), &snapshot)?;
     }
     if let Some(mut source) = cx.txn.source(&job.source)? {
-        source.last_test = Some(summary);
+        let earlier = source.newer_failed_test.take();
+        let earlier = earlier.or(source.last_test.replace(summary).map(Box::new));
+        if let Some(failed) =
+            earlier.filter(|test| records_damage && test.verdict != Verdict::Ok && !test.is_data_intact)
+            && let (Some(bad), Some(tested)) =
+                (cx.txn.snapshot(failed.snapshot)?, cx.txn.snapshot(spec.snapshot)?)
+            && bad.state == SnapshotState::Visible
+            && bad.sequence > tested.sequence
+        {
+            source.newer_failed_test = Some(failed);
+        }
         cx.txn.put(keys::source(&job.source), &source)?;
     }
     Ok(())

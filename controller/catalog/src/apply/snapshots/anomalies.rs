@@ -63,6 +63,9 @@ pub(super) fn assess<R: Read>(
     let mut current = detector_input(&source, &snapshot.stats, comparison.measures);
     current.new_bytes = shortfalls::new_bytes(cx, snapshot.job, &snapshot.stats)?;
     current.allows_clean_up = comparison.tracks_items;
+    if comparison.forgets_peaks {
+        state.history.forget_peak(&current);
+    }
     let assessment = if snapshot.is_extra {
         state.history.assess_extra(&current)
     } else {

@@ -87,6 +87,9 @@ pub(super) fn update_losses<R: Read>(
                     new_bytes,
                     grown_bytes: details.stats.bytes.saturating_sub(previous_bytes),
                 };
+                if comparison.is_some_and(|found| found.forgets_peaks) {
+                    items.forget_peaks(&backup);
+                }
                 items.note(losses, &backup);
             }
             None => items.restart(),

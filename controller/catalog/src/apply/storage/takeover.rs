@@ -118,6 +118,7 @@ fn update_existing_source<R: Read>(
     let tested_at = |source: &Source| source.last_test.as_ref().map(|test| test.at);
     if tested_at(imported) > tested_at(&existing) {
         existing.last_test.clone_from(&imported.last_test);
+        existing.newer_failed_test.clone_from(&imported.newer_failed_test);
     }
     cx.txn.put(keys::source(&existing.source), &existing)?;
     add_findings(cx, &existing, findings)?;

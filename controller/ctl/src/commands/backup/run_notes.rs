@@ -60,7 +60,10 @@ fn lines(snapshot: &SnapshotRow, previous: Option<&SnapshotRow>) -> Vec<String> 
         .collect();
     let mut left_out: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for ProblemRow { path, reason, .. } in &snapshot.left_out {
-        left_out.entry(reason).or_default().push(path);
+        // The job has a note for each target of a link.
+        if !reason.starts_with(holdfast_policy::selection::LINK_TARGET) {
+            left_out.entry(reason).or_default().push(path);
+        }
     }
     for (reason, paths) in left_out {
         lines.push(format!(

@@ -18,7 +18,9 @@ const WARNINGS_MAX: usize = 20;
 pub(in super::super) fn warn_refused(refused: &[Refused]) {
     warn(refused.iter().map(|refused| {
         let note = match refused.cause {
-            Cause::OtherKit => " (it belongs to another recovery kit, as is normal after a takeover)",
+            Cause::OtherKit => {
+                " (it belongs to another recovery kit, such as the one from before a takeover)"
+            }
             _ => "",
         };
         format!("skipping {}: {}{note}", refused.object, refused.reason)

@@ -11,6 +11,7 @@ row! {
     pub(crate) struct Discovery {
         pub(crate) servers: u64,
         pub(crate) file_systems: u64,
+        link_targets: u64,
         ignored: u64,
         hosts_scanned: u64,
         hosts_not_scanned: u64,
@@ -45,14 +46,17 @@ impl Discovery {
     }
 
     fn uncovered(&self) -> Option<String> {
-        let counts = [(self.servers, "server"), (self.file_systems, "file system")];
+        let counts = [
+            (self.servers, "server"),
+            (self.file_systems, "file system"),
+            (self.link_targets, "linked path"),
+        ];
+        let total = counts
+            .iter()
+            .fold(0, |sum: u64, (count, _)| sum.saturating_add(*count));
         let counts = counts.into_iter().filter(|(count, _)| *count > 0);
         let counts: Vec<String> = counts.map(|(count, noun)| count_of(count, noun)).collect();
-        let verb = if self.servers.saturating_add(self.file_systems) == 1 {
-            "has"
-        } else {
-            "have"
-        };
+        let verb = if total == 1 { "has" } else { "have" };
         (!counts.is_empty()).then(|| format!("{} {verb} no source", counts.join(" and ")))
     }
 

@@ -2,6 +2,7 @@
 
 use super::{CANCEL_POLL_INTERVAL, cancelled, recreated};
 use crate::{
+    address::{Address, At},
     cli::UndoArgs,
     cluster::{Cluster, bytes_of},
     commands::{backup::job, restore::by_kind::submit},
@@ -50,6 +51,10 @@ pub(super) async fn prepare(cluster: &Cluster, args: &UndoArgs, id: SnapshotId) 
         let text = format!("the backups of {source} do not contain event {event}");
         return Err(not_found(text).with_hint(format!("holdfastctl events {source}")));
     };
+    // This warns about any known damage in the snapshot from which the files are restored.
+    cluster
+        .resolve(&Address::new(source.clone(), At::Snapshot(id)))
+        .await?;
     let opener = Opener::new(cluster).await?;
     let (snapshot, mut previous) = (opener.open(first).await?, opener.open(second).await?);
     let restore = format!("holdfastctl restore {source} --before {event}");

@@ -125,3 +125,40 @@ fn paths_and_exclusions_are_added_by_the_host_and_an_administrator() {
     let _ = host.protect("files first second --undo").ok();
     assert!(host.source_files().is_empty());
 }
+
+#[test]
+fn linked_data_is_reported_until_it_is_protected_or_dismissed() {
+    let host = Host::join("");
+    let [_, pictures, cache, _] = ["app", "pictures", "cache", "covered"].map(|name| directory(&host, name));
+    for (link, target) in [
+        ("pictures", "../pictures"),
+        ("cache", &cache),
+        ("covered", "../covered/a"),
+        ("inner", "a"),
+        ("shell", "/bin/sh"),
+        ("dangling", "../missing"),
+    ] {
+        std::os::unix::fs::symlink(target, host.path("app").join(link)).unwrap();
+    }
+    let _ = host.protect("files covered --name covered").ok();
+    let printed = host.protect("files app").ok().text();
+    assert_eq!(printed.matches("no source covers").count(), 2, "{printed}");
+    let uncovered = || host.ctl("status -o json").json()["discovery"]["link_targets"].clone();
+    let status = host.ctl("status").ok().text();
+    assert!(
+        status.lines().next().unwrap().contains("2 linked paths"),
+        "{status}"
+    );
+
+    let (protect, dismiss) = (
+        format!("files {pictures}"),
+        format!("discover ignore db1:files:{cache}"),
+    );
+    assert!(status.contains(&protect) && status.contains(&dismiss), "{status}");
+    let _ = host.protect(&protect).ok();
+    assert_eq!(uncovered(), 1);
+    let _ = host.ctl(&dismiss).ok();
+    let _ = host.cluster.backup("db1/files").ok();
+    assert_eq!(uncovered(), 0);
+    assert!(!host.ctl("status").ok().text().contains("symbolic link"));
+}

@@ -23,7 +23,7 @@ const OLD_HASH: &str = "5e884898da28047151d0e56f8dc6292773603d0d6aabbdd62a11ef72
 
 impl Host {
     /// Gives the host a new identity. `token` is the agent's name, followed by the options of its token.
-    fn rejoin(&mut self, token: &str) {
+    pub(super) fn rejoin(&mut self, token: &str) {
         self.agent.kill();
         fs::remove_dir_all(self.path("state")).unwrap();
         self.agent = Self::enrol(&self.cluster, token, "");

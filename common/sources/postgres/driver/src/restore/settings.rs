@@ -12,7 +12,7 @@ use super::{
     plan::owner_view::OwnerView,
     saved_config::{FILE_SETTINGS, LOCATION_SETTINGS, MAIN_CONF},
 };
-use holdfast_core::limits::PG_SETTINGS_MAX;
+use holdfast_core::{limits::PG_SETTINGS_MAX, shell};
 use holdfast_postgres::{
     ConfigSyntax, FlatConfig, Isolation, Location, PRODUCTION_NOTE, PgError, Recovery, RecoveryMode,
     ServerRole, SettingsFile, StandbyLimits, adjust_settings_for,
@@ -309,12 +309,43 @@ impl ConfigWriter<'_> {
         for (setting, name) in tls_files {
             main.set(setting, name).map_err(invalid_settings)?;
         }
+        let next = match self.service_config_dir(saved) {
+            Some(config_dir) => {
+                // The service finds its data directory only through this setting. The advised command removes the
+// file afterwards, because a copy of the data directory would otherwise refer to this one.
+                main.set("data_directory", &self.plan.dir.to_string_lossy()).map_err(invalid_settings)?;
+                let [from, to] = [&*self.plan.dir, config_dir].map(|dir| shell::word(&dir.to_string_lossy()));
+                format!(
+                    "the service would use the different settings in {to}. To replace them, stop the server and run: \
+                     cp -p --backup=numbered {from}/postgresql.conf {from}/pg_hba.conf {from}/pg_ident.conf {to} && \
+                     chmod a+r {to}/postgresql.conf && rm {from}/postgresql.conf"
+                )
+            }
+            None => "a service that reads /etc/postgresql does not use these files: copy the settings there before it starts this server".into(),
+        };
         self.note(
-            format!("the original server's configuration is now in {}: postgresql.conf, pg_hba.conf and \
-                 pg_ident.conf, with all included files", self.plan.dir.display()),
-            "a service that reads /etc/postgresql does not use these files: copy the settings there before it starts this server",
+            format!(
+                "the original server's configuration is now in {}: postgresql.conf, pg_hba.conf and \
+                 pg_ident.conf, with all included files",
+                self.plan.dir.display()
+            ),
+            next,
         );
         self.replace(MAIN_CONF, main.render())
+    }
+
+    /// The directory from which a service reads its settings, if the cluster returns to its original location and that
+    /// directory exists, as it does after a new installation.
+    fn service_config_dir<'c>(&self, saved: &'c SavedConfig) -> Option<&'c Path> {
+        // Incomplete or generated files must not replace the host's.
+        let main = saved
+            .paths
+            .files
+            .get("config_file")
+            .filter(|_| saved.unread.is_empty())?;
+        let is_original = is_same_path(self.path, &saved.paths.data_directory);
+        (main.parent())
+            .filter(|dir| is_original && dir.join(MAIN_CONF).is_file() && !is_same_path(dir, self.path))
     }
 
     /// Writes a file. An existing file with different content is kept as `NAME.original`.

@@ -9,7 +9,7 @@ use crate::{
     cli::TokenArgs,
     cluster::{Cluster, Control, bytes_of, request_id},
     commands::get,
-    error::{Result, denied, internal, lift_display},
+    error::{Result, denied, internal, lift_display, not_found},
     keyring::VaultNotes,
     rows::{AgentRow, VaultRow},
 };
@@ -67,12 +67,13 @@ pub(super) async fn find_or_create(cluster: &Cluster, args: &TokenArgs) -> Resul
         Some(found) => existing_keys(cluster, found, &args.name, is_agents_current_vault).await?,
         None => {
             let name = args.vault.clone().unwrap_or_else(|| args.name.clone());
+            refuse_name_of_agent(&name, &agents, &vaults)?;
             (create_vault(cluster, &name).await?, name)
         }
     };
-    cluster
-        .context
-        .note_vault(keys.vault(), &name, Some(&args.name))?;
+    // The controllers refuse to move an existing agent, so its recorded vault must not change.
+    let is_move = existing_agent.is_some_and(|agent| agent.vault != keys.vault());
+    (cluster.context).note_vault(keys.vault(), &name, (!is_move).then_some(&args.name))?;
     let shares_vault = |agent: &&AgentRow| agent.vault == keys.vault() && agent.name != args.name.as_str();
     let others = agents.iter().filter(shares_vault).map(|agent| agent.name.clone());
     Ok(AgentVault {
@@ -80,6 +81,16 @@ pub(super) async fn find_or_create(cluster: &Cluster, args: &TokenArgs) -> Resul
         keys,
         name,
     })
+}
+
+/// Refuses to create a vault with the name of an agent, because the user probably means that agent's vault.
+fn refuse_name_of_agent(name: &Name, agents: &[AgentRow], vaults: &[VaultRow]) -> Result<()> {
+    let agent = agents.iter().find(|agent| agent.name == name.as_str());
+    match agent.and_then(|agent| vaults.iter().find(|vault| vault.id == agent.vault)) {
+        Some(vault) => Err(not_found(format!("{name} is an agent, not a vault"))
+            .with_hint(format!("to share its keys, pass --vault {}", vault.name))),
+        None => Ok(()),
+    }
 }
 
 /// Returns the keys and name of an existing vault, after verifying its identity.
