@@ -13,6 +13,9 @@ use crate::{
 };
 use std::path::PathBuf;
 
+/// Maximum number of characters of a path in a source's default name.
+const SUFFIX_LEN_MAX: usize = 57;
+
 /// Plans the set-up of `paths`, which are normalized. `given` is their spelling on the command line. `describe`
 /// receives them as text, checks them, adds its notes and returns the source.
 pub async fn plan<'a>(
@@ -39,11 +42,8 @@ pub async fn plan_with<'a>(
         path.metadata().map_err(AgentError::io("open", path))?;
         roots.push(path_text(path)?.to_owned());
     }
-    let suffix = paths
-        .first()
-        .and_then(|path| path.file_name()?.to_str())
-        .unwrap_or("root");
-    let mut record = selector::record(host, kind, suffix, |record| record.paths == paths)?;
+    let suffix = name_suffix(host, kind, paths);
+    let mut record = selector::record(host, kind, &suffix, |record| record.paths == paths)?;
     record.paths = paths.to_vec();
     let mut plan = Plan::new(format!(
         "Protect {} as {}:",
@@ -55,7 +55,7 @@ pub async fn plan_with<'a>(
             .any(|part| part.components().as_path().is_symlink())
     }) {
         plan.note(format!(
-            "{} leads through a symbolic link. If that is changed, its new target is not backed up.",
+            "{} leads through a symbolic link. If that is changed, its new target is not backed up. To cover both, protect a directory that contains them.",
             link.display()
         ));
     }
@@ -64,6 +64,28 @@ pub async fn plan_with<'a>(
     configure(host, &mut plan, &record, &targets)?;
     source::register(host, &mut plan, &record, data).await?;
     Ok(plan)
+}
+
+/// Derives the end of a valid and unused source name from the first path.
+fn name_suffix(host: &Host, kind: &str, paths: &[PathBuf]) -> String {
+    let name = paths.first().and_then(|path| path.file_name()?.to_str());
+    let is_invalid = |c: char| !c.is_ascii_alphanumeric() && !"_.".contains(c);
+    let base = name.unwrap_or("root").to_lowercase().replace(is_invalid, "-");
+    let numbered = |number: usize| {
+        let end = if number > 1 {
+            format!("-{number}")
+        } else {
+            String::new()
+        };
+        format!("{}{end}", &base[..base.len().min(SUFFIX_LEN_MAX - end.len())])
+    };
+    let is_free = |suffix: &String| {
+        format!("{kind}-{suffix}")
+            .parse()
+            .is_ok_and(|name| selector::is_free(host, &name))
+    };
+    let free = (1..=host.records.len() + 1).map(numbered).find(is_free);
+    free.unwrap_or(base)
 }
 
 /// Adds the steps that save `record`, and allow backups of its paths and restores below `restore_targets`. Both settings

@@ -162,3 +162,19 @@ fn linked_data_is_reported_until_it_is_protected_or_dismissed() {
     assert_eq!(uncovered(), 0);
     assert!(!host.ctl("status").ok().text().contains("symbolic link"));
 }
+
+#[test]
+fn each_directory_gets_a_valid_and_unused_name() {
+    let host = Host::join("");
+    for (dir, name) in [
+        ("a", "files"),
+        ("My+Pics", "files-my-pics"),
+        ("my-pics", "files-my-pics-2"),
+    ] {
+        let printed = host
+            .protect(&format!("files {}", directory(&host, dir)))
+            .ok()
+            .text();
+        assert!(printed.contains(&format!("db1/{name} is protected")), "{printed}");
+    }
+}
