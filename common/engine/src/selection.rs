@@ -4,6 +4,7 @@
 mod databases;
 mod excludes;
 pub mod git;
+mod headerless;
 mod left_out;
 mod links;
 mod mounts;
@@ -12,6 +13,7 @@ mod read_from;
 mod rules;
 
 pub use excludes::Excludes;
+pub use headerless::has_lost_header;
 pub use links::is_system_path;
 pub use mounts::is_pseudo;
 pub(crate) use mounts::unescape as unescape_mount_field;

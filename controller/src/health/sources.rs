@@ -29,7 +29,7 @@ use crate::{
     scope::Scope,
     selection::damage::copy_clause,
 };
-use holdfast_core::{Name, UnixMillis, count_of};
+use holdfast_core::{Name, UnixMillis, count_of, escape};
 use holdfast_policy::items::Content;
 use jiff::tz::{Offset, TimeZone};
 
@@ -457,7 +457,9 @@ fn add_backup_concerns(
             } else {
                 format!("a test restore did not pass, and the later ones skipped the stream: {findings}")
             };
-            let text = text + &copy_clause(view, name, test.snapshot)?;
+            let separator = if test.damage.is_empty() { "" } else { ": " };
+            let (damage, copy) = (escape(&test.damage), copy_clause(view, name, test.snapshot)?);
+            let text = format!("{text}{separator}{damage}{copy}");
             Concern::new(kinds::test_failed(test.job), key, name.to_string(), text).broken()
         };
         concern.since = test.at;

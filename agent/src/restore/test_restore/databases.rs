@@ -6,6 +6,7 @@ use holdfast_engine::{
     blocking::blocking,
     error::{AgentError, Result},
     job_context::JobContext,
+    selection::has_lost_header,
     sqlite::{self, Failure},
 };
 use holdfast_fs::{open_dir, place_of};
@@ -68,7 +69,7 @@ impl Checked {
     pub fn record(&self, findings: &mut Findings) {
         let count_before = findings.count;
         if let Some(failure) = self.failure() {
-            let fix = "check the original with `PRAGMA integrity_check`; repair, restore or exclude it, and back up again";
+            let fix = "check the original with `PRAGMA integrity_check`; repair, restore or exclude it, then repeat the backup and the test";
             findings.add(CHECK_NAME, failure, fix);
         }
         let mut detail = format!("{} passed `integrity_check`", count_of(self.intact, "database"));
@@ -122,6 +123,11 @@ fn check_below(top: &File, work_dir: &Path, cancel: &AtomicBool) -> Result<Check
                         Err(Failure::Corrupt(reason)) => checked.corrupt.add(&path, &reason),
                         Err(failure) => checked.unchecked.add(&path, &failure.to_string()),
                     }
+                }
+                Ok(FileType::RegularFile) if has_lost_header(dir.as_fd(), name) => {
+                    checked
+                        .corrupt
+                        .add(&join_path(&dir_path, name), "its header is destroyed");
                 }
                 _ => {}
             }

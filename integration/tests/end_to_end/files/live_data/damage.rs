@@ -54,6 +54,7 @@ fn every_restore_names_known_damage_and_the_intact_copy_is_retained() {
         ),
         recover,
         "plan run p --dry-run".into(),
+        "status".into(),
     ] {
         let output = run(line);
         let printed = output.text() + &output.stderr;
@@ -118,4 +119,27 @@ fn an_inconsistent_copy_is_named_without_a_controller() {
             .contains(&advice)
             .then_some(())
     });
+}
+
+#[test]
+fn a_database_without_its_header_fails_the_test() {
+    let (cluster, root) = setup();
+    cluster.apply(&source_document(SOURCE, &root, &[]));
+    let database = root.join("app.db");
+    sql(&database, "CREATE TABLE t AS SELECT 1");
+    let file = fs::File::options().write(true).open(&database).unwrap();
+    file.write_all_at(&[0; 4096], 0).unwrap();
+    let mut encrypted = vec![0; 1 << 20];
+    seed::Rng::new(seed::of_run("headerless")).fill(&mut encrypted);
+    fs::write(root.join("encrypted.db"), encrypted).unwrap();
+    let _ = cluster.backup(SOURCE).ok();
+    let finding = format!(
+        "1 SQLite database failed `integrity_check`: {}",
+        database.display()
+    );
+    assert_reports(
+        ctl(&cluster, &format!("verify {SOURCE} --test-restore --wait")),
+        4,
+        &finding,
+    );
 }
