@@ -45,6 +45,8 @@ struct Surplus {
     roots: Vec<(ObjectKind, Option<UnixMillis>)>,
     /// Each with its length in bytes.
     packs: Vec<(ObjectKind, u64)>,
+    /// Whether the store also holds backups of a vault that no policy places there any more.
+    has_other_vaults: bool,
 }
 
 impl Surplus {
@@ -61,7 +63,13 @@ impl Surplus {
                 state.uncommitted_roots.clone(),
             )
         };
-        let mut surplus = Self::default();
+        let is_of_other_vault =
+            |kind: &ObjectKind| matches!(kind, ObjectKind::Root(vault, _) if !vaults.contains(vault));
+        let mut surplus = Self {
+            has_other_vaults: inventory.iter().any(|(kind, _)| is_of_other_vault(kind))
+                || replica.state.lock().damaged.iter().any(is_of_other_vault),
+            ..Self::default()
+        };
         // Scan packs first, because the catalog forgets a root before it deletes the packs that the root references.
         for (kind, len) in &inventory {
             if let ObjectKind::Pack(id) = kind
@@ -255,7 +263,11 @@ impl StoreSet {
     ) -> Result<Surplus> {
         let (view, replica, placed) = (self.catalog.view(), Arc::clone(replica), vaults.clone());
         let mut surplus = blocking(move || Surplus::find(&view, &replica, &placed)).await?;
-        // A vault that no policy places here any more receives no rewritten packs, so it must keep the old ones.
+        if !surplus.has_other_vaults {
+            return Ok(surplus);
+        }
+        // A vault that no policy places here any more receives no rewritten packs, so it must keep the old ones. A pack
+        // with a corrupt header may be one of them.
         let mut headers = stream::iter(std::mem::take(&mut surplus.packs))
             .map(|(kind, len)| async move { (kind, len, store.get_range(&kind.into(), 0, HEADER_LEN).await) })
             .buffered(objects::reads_at_once(store));

@@ -132,6 +132,26 @@ fn a_tombstone_remains_until_no_store_holds_its_object() {
 }
 
 #[test]
+fn an_expired_pack_with_a_corrupt_header_is_deleted_from_a_secondary_store() {
+    let installation = Installation::new(&["nas"]);
+    installation.run(async |controller| {
+        let (mut host, nas) = (host_with(controller, 3).await, &installation.stores[1]);
+        delete_oldest(controller, &mut host).await;
+        delete_oldest(controller, &mut host).await;
+        collect(controller).await;
+        let mut expired: Vec<_> = nas.state().area(Area::Packs).keys().cloned().collect();
+        expired.retain(|pack| installation.stores[0].state().object(pack).is_err());
+        let mut bytes = nas.state().object(&expired[0]).unwrap().bytes.to_vec();
+        bytes[0] ^= 1;
+        nas.state().object(&expired[0]).unwrap().bytes = bytes.into();
+
+        controller.advance(DAY_MS / 2);
+        controller.reconcile().await;
+        assert!(nas.state().object(&expired[0]).is_err());
+    });
+}
+
+#[test]
 fn tombstones_remain_for_a_year_after_a_store_is_removed() {
     let installation = Installation::new(&["nas", "cloud"]);
     installation.run(async |controller| {

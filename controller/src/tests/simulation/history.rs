@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     catalog::{
-        Actor, Command,
+        Actor, Command, Queries as _,
         access::{AccessChange, UserRole, UserSpec},
         model::{Admin, AdminKey},
     },
@@ -218,6 +218,10 @@ impl History<'_> {
             2 if self.hosts.len() > 1 => {
                 let host = self.hosts.remove(chosen);
                 self.log(&format!("{} leaves", host.name));
+                for job in controller.view().active_jobs(Some(&name(&host.name))).unwrap() {
+                    self.log(&format!("its job is cancelled: {:?}", job.work));
+                    controller.propose(Command::CancelJob { job: job.id }).await;
+                }
                 let keep_until = self.installation.now() + 30 * DAY_MS;
                 controller
                     .propose(Command::DeleteAgent {
