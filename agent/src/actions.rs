@@ -2,6 +2,7 @@
 
 mod check;
 mod command;
+mod host;
 mod ledger;
 mod monitor;
 mod obstacles;
@@ -22,6 +23,7 @@ use holdfast_engine::{
     error::{AgentError, Result},
     job_context::{JobContext, Phase, succeeded},
 };
+use holdfast_policy::host_recovery::COMMANDS;
 use holdfast_proto::v1::{ActionWork, JobResult, action_work::Action};
 use std::time::Duration;
 
@@ -35,7 +37,11 @@ pub(crate) async fn run(context: &JobContext, work: &ActionWork) -> Result<JobRe
     let summary = match &work.action {
         Some(Action::Command(name)) => {
             context.set_phase(Phase::Run);
-            command::run(context, name, drill, timeout).await?
+            if drill.is_none() && COMMANDS.contains(&name.as_str()) {
+                host::run(context, name, timeout).await?
+            } else {
+                command::run(context, name, drill, timeout).await?
+            }
         }
         Some(Action::Check(name)) => {
             context.set_phase(Phase::Check);

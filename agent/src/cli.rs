@@ -8,6 +8,7 @@ use crate::{
     join::{Join, join_as, remove_token},
     protect::{self, ProtectArgs},
     restore::{
+        consent::{Consent, Scope},
         instant::{self, InstantCommand},
         service::RestoreService,
     },
@@ -61,6 +62,29 @@ enum Command {
         /// Also install and start the agent's systemd service.
         #[arg(long)]
         install_unit: bool,
+        /// Allow the recovery of this lost host here. `holdfastctl host recover` prints the complete command.
+        #[arg(long, value_name = "HOST")]
+        recover: Option<holdfast_core::Name>,
+        #[command(flatten)]
+        scope: Scope,
+    },
+    /// Allow the recovery of a lost host on a host that has already joined.
+    ///
+    /// `holdfastctl host recover` prints the complete command. The recovery may replace the listed paths, restart the
+    /// services that use them, and protect them. The permission ends when it has succeeded.
+    #[command(after_help = ALLOW_RECOVERY_EXAMPLES)]
+    AllowRecovery {
+        /// Name of the lost host.
+        #[arg(value_name = "HOST", required_unless_present = "revoke")]
+        recover: Option<holdfast_core::Name>,
+        #[command(flatten)]
+        scope: Scope,
+        /// Withdraw the permission.
+        #[arg(long, conflicts_with = "recover")]
+        revoke: bool,
+        /// Configuration file.
+        #[arg(long, default_value = "/etc/holdfast/agent.toml")]
+        config: PathBuf,
     },
     /// Set up backups of a service on this host.
     ///
@@ -148,6 +172,10 @@ enum WalCommand {
 const JOIN_EXAMPLES: &str = "Examples:
   holdfast-agent join --token-file db1.token --install-unit
   holdfast-agent join --token-file web1.token --allow /srv --install-unit";
+
+const ALLOW_RECOVERY_EXAMPLES: &str = "Examples:
+  holdfast-agent allow-recovery web1 --files /srv/uploads
+  holdfast-agent allow-recovery --revoke";
 
 const RUN_EXAMPLES: &str = "Examples:
   holdfast-agent run --config /etc/holdfast/agent.toml
@@ -314,6 +342,8 @@ async fn run(command: Command) -> Result<()> {
             config,
             state_dir,
             install_unit,
+            recover,
+            scope,
         } => {
             let absolute =
                 |path: PathBuf| std::path::absolute(&path).map_err(AgentError::io("resolve", &path));
@@ -331,7 +361,22 @@ async fn run(command: Command) -> Result<()> {
                 state_dir: absolute(state_dir)?,
             };
             let restore_to = restore_to.into_iter().map(absolute).collect::<Result<Vec<_>>>()?;
-            run_join(&request, name.as_ref(), &restore_to, install_unit).await
+            let consent = recover
+                .map(|host| Consent::new(&request.state_dir, host, scope))
+                .transpose()?;
+            run_join(&request, name.as_ref(), &restore_to, install_unit, consent).await
+        }
+        Command::AllowRecovery {
+            recover,
+            scope,
+            config,
+            revoke: _,
+        } => {
+            let state_dir = Config::load(&config)?.state_dir;
+            match recover {
+                Some(host) => allow_recovery(&Consent::new(&state_dir, host, scope)?),
+                None => Consent::revoke(&state_dir).map(|()| report("this host allows no recovery\n")),
+            }
         }
         Command::Instant(command) => instant::run(command).await,
         Command::Protect(args) => protect::run(args).await,
@@ -360,12 +405,22 @@ async fn run(command: Command) -> Result<()> {
     }
 }
 
+fn allow_recovery(consent: &Consent) -> Result<()> {
+    consent.save()?;
+    report(&format!(
+        "allowed the recovery of {}; `holdfastctl host recover` continues it\n",
+        consent.host
+    ));
+    Ok(())
+}
+
 /// Joins the cluster, installs the systemd units if requested, and prints what was done.
 async fn run_join(
     request: &Join,
     name: Option<&holdfast_core::Name>,
     restore_to: &[PathBuf],
     install_unit: bool,
+    consent: Option<Consent>,
 ) -> Result<()> {
     let units = if install_unit {
         Some(Units::prepare(&request.config, &request.state_dir)?)
@@ -378,6 +433,7 @@ async fn run_join(
         drop_in::create_dir(dir, drop_in::RESTORE_DIR_MODE)?;
     }
     let (membership, is_config_new) = join_as(request, name).await?;
+    consent.as_ref().map_or(Ok(()), allow_recovery)?;
     let disallowed = if is_config_new {
         Vec::new()
     } else {
@@ -422,7 +478,7 @@ async fn run_join(
             request.config.display()
         )),
     }
-    if is_config_new && request.allow.is_empty() {
+    if is_config_new && request.allow.is_empty() && consent.is_none() {
         output.push_str("to back up a service: holdfast-agent protect postgres|redis|files|git\n");
     }
     report(&output);

@@ -12,7 +12,7 @@ use crate::{
     jobs::backup::Work,
     on_change::Watches,
     restore::{
-        by_kind, history,
+        by_kind, history, host,
         job::{self, cluster},
         service::RestoreService,
         test_restore,
@@ -538,6 +538,9 @@ async fn dispatch(
     source_lock: &tokio::sync::Mutex<()>,
 ) -> Result<JobResult> {
     use job_offer::Work as Kind;
+    if let Some(result) = Box::pin(host::run(context, offer, source_of(offer).ok())).await? {
+        return Ok(result);
+    }
     match &offer.work {
         Some(Kind::Backup(work)) => {
             let (source, work) = (source_of(offer)?, backup_work(work)?);

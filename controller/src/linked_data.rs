@@ -17,7 +17,7 @@ pub(crate) fn uncovered_targets(view: &CatalogView, source: &Source) -> Result<V
     };
     latest
         .left_out
-        .retain(|entry| entry.reason.starts_with(LINK_TARGET));
+        .retain(|entry| entry.reason.starts_with(LINK_TARGET) && entry.path.starts_with(b"/"));
     if latest.left_out.is_empty() || !is_served(view, source)? {
         return Ok(Vec::new());
     }

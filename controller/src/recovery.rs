@@ -10,6 +10,7 @@ pub(crate) mod launch;
 mod notify;
 mod omissions;
 mod prediction;
+pub(crate) mod preview;
 pub(crate) mod readiness;
 pub(crate) mod recovered;
 pub(crate) mod repetition;

@@ -8,7 +8,7 @@ run_lints() {
     need_rust_component fmt rustfmt
     need shellcheck shellcheck
     step "format" cargo fmt --all --check
-    step "shell lints" shellcheck --external-sources .ci/* deploy/*.sh deploy/*/*.sh deploy/examples/*/*.sh integration/*.sh \
+    step "shell lints" shellcheck --external-sources .ci/* deploy/*.sh deploy/*/*.sh deploy/examples/*/*.sh integration/{,lost-host/}*.sh \
         integration/applications/*.sh integration/containers/*.sh integration/helm/*.sh docs/*.sh
     # These files share variables, so they are checked together.
     step "shell lints of integration/run" shellcheck --external-sources --check-sourced integration/run.sh \

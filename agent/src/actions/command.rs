@@ -102,12 +102,12 @@ pub(super) fn invocation(
     }
 }
 
-fn log_path(context: &JobContext, name: &str) -> PathBuf {
+pub(super) fn log_path(context: &JobContext, name: &str) -> PathBuf {
     context.state.dir().join(LOG_SUBDIR).join(format!("{name}.log"))
 }
 
 /// Opens and truncates the log. It is opened for appending, because a daemon from an earlier run may still write to it.
-fn open_log(path: &Path) -> Result<File> {
+pub(super) fn open_log(path: &Path) -> Result<File> {
     path.parent().map_or(Ok(()), durable::create_private_dir)?;
     let opened = OpenOptions::new()
         .create(true)

@@ -7,6 +7,8 @@
 //! A check has three kinds of result. An *error* means that the step cannot succeed. An *obstacle* makes it fail now,
 //! but an earlier step may remove it. A *warning* does not block the plan. Each is reported as a *finding* of the job.
 
+mod host;
+
 use super::{
     check, command,
     projection::{Overlap, Projection},
@@ -14,6 +16,7 @@ use super::{
 };
 use crate::restore::{
     by_kind,
+    consent::Consent,
     job::{self, OpenSnapshot, allowed_targets, check_target, cluster},
 };
 use holdfast_core::{ErrorKind, HasKind as _, SnapshotId};
@@ -25,7 +28,10 @@ use holdfast_engine::{
     job_context::{JobContext, succeeded},
     sources::finding,
 };
-use holdfast_policy::RestoreStep;
+use holdfast_policy::{
+    RestoreStep,
+    host_recovery::{COMMANDS, STOP},
+};
 use holdfast_process::RunAs;
 use holdfast_proto::v1::{
     ActionWork, BuildStandbyAction, CheckFinding, ClusterRestoreSpec, JobResult, RestoreSpec,
@@ -47,6 +53,7 @@ const WARNING_PREFIX: &str = "warning: ";
 pub(super) async fn run(context: &JobContext, steps: &[StepRequirement]) -> Result<JobResult> {
     let mut preflight = Preflight {
         context,
+        recovery: None,
         built_standbys: BTreeSet::new(),
         projection: Projection::default(),
         endpoints: Vec::new(),
@@ -58,11 +65,11 @@ pub(super) async fn run(context: &JobContext, steps: &[StepRequirement]) -> Resu
         if context.is_cancelled() {
             return Err(AgentError::Interrupted("the job was cancelled".into()));
         }
-        match preflight
-            .check_step(step)
-            .await
-            .map_err(AgentError::or_interruption)
-        {
+        let outcome = match preflight.recovery.clone() {
+            Some(consent) => Box::pin(preflight.check_recovery_step(step, consent)).await,
+            None => preflight.check_step(step).await,
+        };
+        match outcome.map_err(AgentError::or_interruption) {
             Ok(()) => {}
             // An unreachable controller is not a problem of the step.
             Err(error) if error.kind() == ErrorKind::Interrupted => return Err(error),
@@ -75,6 +82,10 @@ pub(super) async fn run(context: &JobContext, steps: &[StepRequirement]) -> Resu
                 // By convention, a message has the form "problem; remedy".
                 let (why, fix) = text.split_once("; ").unwrap_or((text.as_str(), ""));
                 findings.push(finding(step.step.clone(), why, fix));
+                // Without the consent to a recovery, every restore would only report a forbidden target.
+                if step.step == STOP && preflight.recovery.is_none() {
+                    break;
+                }
             }
         }
         // Obstacles are marked with a prefix, because only the controller knows whether an earlier step may remove
@@ -112,6 +123,8 @@ fn limit_findings(mut findings: Vec<CheckFinding>, mut warnings: Vec<CheckFindin
 /// The state of a preflight check, carried from step to step.
 struct Preflight<'c> {
     context: &'c JobContext,
+    /// Set once a step has begun the recovery of a lost host. It has the progress that the earlier steps would make.
+    recovery: Option<Consent>,
     /// The names of the standbys that earlier steps build.
     built_standbys: BTreeSet<String>,
     /// The directories and disk space that the earlier steps will occupy.
@@ -141,6 +154,13 @@ impl Preflight<'_> {
     async fn check_action(&mut self, work: &ActionWork, bytes: u64) -> Result<()> {
         let (context, drill) = (self.context, work.drill.as_deref());
         match &work.action {
+            Some(Action::Command(name)) if drill.is_none() && COMMANDS.contains(&name.as_str()) => {
+                let consent = Consent::require(&context.config.state_dir)?;
+                if name == STOP {
+                    self.warnings = super::host::preview(self.recovery.insert(consent)).await?;
+                }
+                Ok(())
+            }
             Some(Action::Command(name)) => {
                 let section = actions::action(&context.config, name, drill)?;
                 if let Some(plan) = drill {
@@ -265,7 +285,7 @@ impl Preflight<'_> {
             spec,
             spec.target.clone().into(),
             &opened,
-            true,
+            self.recovery.is_none(),
         )
         .await?;
         self.check_data_directory(&opened, &backup, request.clone(), &spec.tablespaces, bytes)
@@ -279,7 +299,7 @@ impl Preflight<'_> {
             // The original server would be down in a disaster, unlike any other that uses the address.
             if report.is_original_running {
                 self.warnings.extend(report.conflict());
-            } else {
+            } else if !self.stops_postgres() {
                 self.obstacles.extend(report.conflict());
             }
         }

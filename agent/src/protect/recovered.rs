@@ -4,8 +4,11 @@
 //! The controllers list that data. The host accepts only what its own history of restores confirms.
 
 use super::args::subcommand;
-use crate::restore::history::{self, Restored};
-use holdfast_core::{ErrorKind, HasKind as _, Name, count_of, escape, shell};
+use crate::restore::{
+    consent::Consent,
+    history::{self, Restored},
+};
+use holdfast_core::{ErrorKind, HasKind as _, Name, SourceRef, count_of, escape, shell};
 use holdfast_engine::{
     error::{AgentError, Result},
     setup::protect::{
@@ -35,7 +38,7 @@ pub(super) async fn run(options: Options, plan: Option<&Name>) -> Result<()> {
     }
     // This instance takes no lock, because each set-up opens its own, with the configuration that the last one left.
     let host = open_host(&options, true).await?;
-    let mut items = host.registrar.list_recovered(plan).await?;
+    let mut items = list(&host, plan).await?;
     if items.is_empty() {
         let text = "no recovery plan has restored data on this host, or its run was undone, dismissed or followed by another";
         return Err(refusal(ErrorKind::NotFound, text, "see: holdfastctl plan runs"));
@@ -80,7 +83,7 @@ pub(super) async fn run(options: Options, plan: Option<&Name>) -> Result<()> {
         }
         problems.extend(response.problems.iter().map(|problem| escape(problem)));
     }
-    for item in host.registrar.list_recovered(plan).await? {
+    for item in list(&host, plan).await? {
         let is_own = |name: &Name| host.registrar.source(name).to_string() == item.source;
         let is_set_up = set_ups.iter().any(|set_up| set_up.item.key == item.key)
             || host.records.iter().any(|record| is_own(&record.name));
@@ -106,6 +109,22 @@ pub(super) async fn run(options: Options, plan: Option<&Name>) -> Result<()> {
     outcome(problems)?;
     print("The recovered data on this host is protected.");
     Ok(())
+}
+
+/// Lists the recovered data. During the recovery of a host, that of other hosts' plans is ignored.
+async fn list(host: &Host, plan: Option<&Name>) -> Result<Vec<RecoveredSource>> {
+    let mut items = host.registrar.list_recovered(plan).await?;
+    if let Some(consent) = Consent::read(&host.config.state_dir)? {
+        items.retain(|item| key(item).original.starts_with(&format!("{}/", consent.host)));
+    }
+    Ok(items)
+}
+
+/// The name of an item's source if this host, which is recovered under its old name, continues that source.
+fn continued_name(host: &Host, item: &RecoveredSource) -> Option<Name> {
+    Consent::read(&host.config.state_dir).ok()??;
+    let original: SourceRef = key(item).original.parse().ok()?;
+    (host.registrar.source(&original.source) == original).then_some(original.source)
 }
 
 /// Prints the plan for one item. `earlier` are the set-ups that will run before it.
@@ -147,7 +166,9 @@ async fn open_host(options: &Options, dry_run: bool) -> Result<Host> {
 impl SetUp<'_> {
     async fn open(&self, dry_run: bool) -> Result<Host> {
         let mut host = open_host(&self.options, dry_run).await?;
-        host.registrar.recovered.clone_from(&self.item.key);
+        if continued_name(&host, self.item).is_none() {
+            host.registrar.recovered.clone_from(&self.item.key);
+        }
         Ok(host)
     }
 }
@@ -174,7 +195,7 @@ async fn verify(host: &Host, item: &RecoveredSource, restores: &[Restored]) -> R
 
 /// The first free name that the controllers offer. Data that is already set up keeps its name instead.
 fn name(host: &Host, item: &RecoveredSource, service: &dyn Service, earlier: &[SetUp<'_>]) -> Result<Name> {
-    if let Some(name) = service.name() {
+    if let Some(name) = continued_name(host, item).or_else(|| service.name()) {
         return Ok(name);
     }
     let is_taken = |name: &Name| {

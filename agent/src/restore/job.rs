@@ -375,9 +375,15 @@ pub(crate) async fn track_progress(context: &JobContext, progress: &Progress) ->
     }
 }
 
+tokio::task_local! {
+    /// The data directories that a restore may also write to, because it belongs to the recovery of a lost host.
+    pub(crate) static RECOVERED_DIRS: Vec<std::path::PathBuf>;
+}
+
 /// The directories on this host that restores may write to.
 pub(crate) fn allowed_targets(context: &JobContext) -> AllowedTargets {
-    AllowedTargets::new(&context.config.restore_targets)
+    let recovered = RECOVERED_DIRS.try_with(Vec::clone).unwrap_or_default();
+    AllowedTargets::new(&[&context.config.restore_targets[..], &recovered].concat())
 }
 
 /// Rejects a target that is outside the allowed directories once all symlinks in its path are resolved. This runs

@@ -1,7 +1,7 @@
 //! Selects a snapshot when the user specifies no ID, and explains the choice.
 //!
-//! [`select`] makes the choice. A [`Flaw`] is a reason to distrust a snapshot, and a [`Rule`] specifies which flaws are
-//! tolerated. This module converts the controller's snapshot rows for `select`, and turns the result into messages.
+//! The [`planner`] makes the choice. A [`Flaw`] is a reason to distrust a snapshot, and a [`Rule`] specifies which flaws
+//! are tolerated. This module converts the controller's snapshot rows for the planner, and its result into messages.
 
 pub(crate) mod damage;
 
@@ -16,7 +16,10 @@ use crate::{
 use holdfast_core::{SnapshotId, SourceRef};
 use holdfast_restore::latest::{
     LatestRule, Scope,
-    selection::{Candidate, Counts, Flaw, Measure, Rule, Selection, select},
+    selection::{
+        Candidate, Counts, Flaw, Measure, Rule, Selection,
+        planner::{self, Facts, Plan, Request},
+    },
 };
 
 /// The consequence of skipping a snapshot that lacks an item.
@@ -56,9 +59,11 @@ pub(crate) fn choose_by(
     all: &[SnapshotRow],
 ) -> Result<Choice> {
     let visible = || all.iter().filter(|row| row.is_visible());
-    let eligible: Vec<&SnapshotRow> = visible().filter(|row| matches_address(row, at)).collect();
-    let candidates: Vec<Candidate> = eligible.iter().map(|row| candidate(row, purpose)).collect();
-    let selection = select(&candidates, rule);
+    let (eligible, time): (Vec<&SnapshotRow>, _) = match at {
+        At::Time(time) => (visible().collect(), Some(time)),
+        _ => (visible().filter(|row| matches_address(row, at)).collect(), None),
+    };
+    let selection = plan(eligible.iter().copied(), Request::new(rule, time), purpose).selection;
     if let Some(index) = selection.chosen {
         let damage = damage::describe(eligible[index], all).filter(|_| purpose == Purpose::Restore);
         return Ok(Choice {
@@ -130,14 +135,13 @@ pub fn is_base(row: &SnapshotRow) -> bool {
 /// Returns the base snapshots to try for a replay: the one that `rule` selects, then the older usable ones that lack
 /// no changes. `rows` must be visible and sorted newest first.
 pub(crate) fn bases(rows: &[SnapshotRow], rule: Rule, purpose: Purpose) -> Vec<SnapshotRow> {
-    let candidates: Vec<Candidate> = rows.iter().map(|row| candidate(row, purpose)).collect();
-    let index = select(&candidates, rule).chosen.unwrap_or(rows.len());
-    rows.iter()
-        .enumerate()
-        .skip(index)
-        .filter(|(position, row)| is_base(row) && (*position == index || !row.findings.missed_changes))
-        .map(|(_, row)| row.clone())
-        .collect()
+    let bases = plan(rows, Request::new(rule, None), purpose).bases;
+    bases.into_iter().map(|index| rows[index].clone()).collect()
+}
+
+fn plan<'r>(rows: impl IntoIterator<Item = &'r SnapshotRow>, request: Request, purpose: Purpose) -> Plan {
+    let facts = rows.into_iter().map(|row| Facts::from(candidate(row, purpose)));
+    planner::plan(&Vec::from_iter(facts), request)
 }
 
 /// Notes the flaws of `used`, one of the [`bases`] of `rows`. If it is the first, also notes why newer rows were skipped.
@@ -158,8 +162,7 @@ pub(crate) fn explain_base(
         .first()
         .is_some_and(|row| row.id == used);
     let rows: Vec<&SnapshotRow> = rows.iter().filter(|row| is_first || row.id == used).collect();
-    let candidates: Vec<Candidate> = rows.iter().map(|row| candidate(row, purpose)).collect();
-    let selection = select(&candidates, rule);
+    let selection = plan(rows.iter().copied(), Request::new(rule, None), purpose).selection;
     let chosen = selection.chosen.filter(|index| rows[*index].id == used);
     if let Some(note) = chosen.and_then(|index| explain_choice(&rows, index, &selection, rule, None)) {
         notices.once(Notice::Note(format!("using {note}")));
@@ -169,17 +172,19 @@ pub(crate) fn explain_base(
 /// Returns a sentence such as "snapshot ID of SOURCE failed its test restore" if the snapshot has an anomaly or a
 /// failed test restore. Automatic selection avoids such a snapshot.
 fn describe_anomaly_or_failed_test(row: &SnapshotRow) -> Option<String> {
-    let selection = select(
-        &[candidate(row, Purpose::Restore)],
-        Rule::interactive(Measure::Files),
-    );
+    let selection = plan(
+        [row],
+        Request::new(Rule::interactive(Measure::Files), None),
+        Purpose::Restore,
+    )
+    .selection;
     let mut flaws = selection.doubts.into_iter();
     let flaw = flaws.find(|flaw| matches!(flaw, Flaw::FailedTest | Flaw::Anomaly | Flaw::MissedChanges))?;
     let flaws = describe_flaws(row, &[flaw])?;
     Some(format!("snapshot {} of {} {flaws}", row.id, row.source))
 }
 
-/// Warns about all that is known against a snapshot that the user has named. `all` has the snapshots of its source.
+/// Warns about all that is known against a snapshot that the planner has not chosen. `all` has the snapshots of its source.
 pub(crate) fn warn_of_doubts(row: &SnapshotRow, all: &[SnapshotRow], notices: &Notices) {
     let refilled = || {
         Some(format!(
@@ -200,7 +205,7 @@ pub(crate) fn warn_of_doubts(row: &SnapshotRow, all: &[SnapshotRow], notices: &N
 }
 
 /// Warns about the known damage within a snapshot. `all` has the snapshots of its source.
-pub(crate) fn warn_of_damage(row: &SnapshotRow, all: &[SnapshotRow], notices: &Notices) {
+fn warn_of_damage(row: &SnapshotRow, all: &[SnapshotRow], notices: &Notices) {
     if let Some(damage) = damage::describe(row, all) {
         notices.once(Notice::Warning(format!(
             "snapshot {} of {} {damage}",
@@ -209,7 +214,7 @@ pub(crate) fn warn_of_damage(row: &SnapshotRow, all: &[SnapshotRow], notices: &N
     }
 }
 
-/// Converts a row into the input of [`select`]. Flaws that matter only for a restore are omitted for
+/// Converts a row into the input of the planner. Flaws that matter only for a restore are omitted for
 /// `Purpose::Examine`.
 fn candidate(row: &SnapshotRow, purpose: Purpose) -> Candidate {
     let is_restore = purpose == Purpose::Restore;

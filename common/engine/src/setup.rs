@@ -4,6 +4,7 @@ pub mod coverage;
 pub mod discovery;
 pub mod endpoint;
 pub mod protect;
+pub mod server;
 
 use crate::{config::Config, error::Result};
 use async_trait::async_trait;
@@ -34,6 +35,11 @@ pub trait SetupDriver: Sync {
     /// The directories in which running servers write, so that a copy of their files may be unusable.
     fn live_directories(&self) -> Vec<PathBuf> {
         Vec::new()
+    }
+
+    /// Set if the data of this kind belongs to a server, which a recovered host must run.
+    fn server(&self) -> Option<&'static dyn server::ServerSetup> {
+        None
     }
 
     /// The subcommand of `protect`, if the kind has one.

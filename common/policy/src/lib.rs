@@ -14,6 +14,7 @@ mod extra_backups;
 mod file_loss;
 mod frequency;
 mod group;
+pub mod host_recovery;
 pub mod items;
 mod local_time;
 mod policy;

@@ -5,6 +5,7 @@
 //! *tolerates* some flaws, which are then only reported. Any other flaw makes `select` prefer an older snapshot.
 
 pub mod damage;
+pub mod planner;
 
 use crate::FileCountBaseline;
 use holdfast_core::UnixMillis;

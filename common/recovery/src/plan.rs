@@ -111,6 +111,15 @@ pub struct Step {
 }
 
 impl RecoveryPlan {
+    /// Whether the plan recovers a lost host. Such a plan can run only while the owner of the new host consents.
+    #[must_use]
+    pub fn recovers_host(&self) -> bool {
+        let commands = self.steps.iter().filter_map(|step| step.command.as_ref());
+        commands
+            .map(|command| command.name.as_str())
+            .any(|name| name == holdfast_policy::host_recovery::STOP)
+    }
+
     /// Whether any step uses an instant restore.
     #[must_use]
     pub fn has_instant_restore(&self) -> bool {

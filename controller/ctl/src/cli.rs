@@ -12,6 +12,7 @@ mod examples;
 mod fleet;
 mod forced;
 mod groups;
+pub(crate) mod host;
 mod keys;
 mod logs;
 mod members;
@@ -319,6 +320,9 @@ pub(crate) enum Command {
     /// Rotate the keys that encrypt backups.
     #[command(subcommand)]
     Key(KeyCommand),
+    /// Recover a lost host.
+    #[command(subcommand)]
+    Host(host::HostCommand),
     /// Check, run and control recovery plans.
     #[command(subcommand)]
     Plan(PlanCommand),

@@ -4,7 +4,8 @@ use crate::{
     address::Address,
     cli::{
         AdminCommand, BackupCommand, Cli, Command, DiffArgs, DrillCommand, JobCommand, JournalCommand,
-        PlanCommand, RetentionCommand, SnapshotCommand, StoreCommand, settings::PolicyCommand,
+        PlanCommand, RetentionCommand, SnapshotCommand, StoreCommand, host::HostCommand,
+        settings::PolicyCommand,
     },
     cluster::Cluster,
     commands::{
@@ -258,6 +259,9 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             plan::drill::verify(config_dir, &file, ca.as_deref(), output.output)
         }
         Command::Plan(command) => plan::run(&connect(config_dir).await?, command).await,
+        Command::Host(HostCommand::Recover(args)) => {
+            plan::host::run(&connect(config_dir).await?, &args).await
+        }
         Command::Export(args) => export::run(&connect(config_dir).await?, &args).await,
         Command::Takeover(args) => takeover::run(&connect(config_dir).await?, &args).await,
         Command::Key(command) => key::run(&connect(config_dir).await?, command).await,

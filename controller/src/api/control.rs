@@ -29,6 +29,9 @@ mod takeover;
 mod users;
 mod vaults;
 
+#[cfg(test)]
+pub(crate) use lists::snapshot_with_findings;
+
 use super::authorise::{Right, require};
 use crate::{
     catalog::{
@@ -459,6 +462,7 @@ control_service! {
     put_recovery_plan: PutRecoveryPlanRequest -> PutRecoveryPlanResponse;
     delete_recovery_plan: DeleteRecoveryPlanRequest -> DeleteRecoveryPlanResponse;
     list_recovery_plans: ListRecoveryPlansRequest -> ListRecoveryPlansResponse;
+    plan_restore: PlanRestoreRequest -> PlanRestoreResponse;
     find_successor: FindSuccessorRequest -> FindSuccessorResponse;
     start_recovery_run: StartRecoveryRunRequest -> StartRecoveryRunResponse;
     control_recovery_run: ControlRecoveryRunRequest -> ControlRecoveryRunResponse;

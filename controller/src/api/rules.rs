@@ -48,6 +48,7 @@ const CONTROL: &[Rule] = &[
     ("Discover", Viewers, OwnVaults),
     ("ListAgents", Viewers, OwnVaults),
     ("ListApprovals", Viewers, OwnVaults),
+    ("PlanRestore", Viewers, OwnVaults),
     ("FindSuccessor", Viewers, OwnVaults),
     ("GetDrillReport", Viewers, AllVaults),
     ("ListDrillReports", Viewers, AllVaults),

@@ -79,6 +79,7 @@ pub(super) fn concerns(context: &PlanCheckContext<'_>) -> Result<Vec<Concern>> {
             continue;
         }
         let problems = match record.plan() {
+            Ok(plan) if plan.recovers_host() => continue,
             Ok(plan) => context.readiness(&plan)?.problems,
             Err(error) => vec![error.to_string()],
         };

@@ -93,7 +93,7 @@ impl Duty for PlanChecks {
             // Skip a plan whose document is invalid. `holdfastctl status` already reports that problem.
             let Ok(plan) = record.plan() else { continue };
             let context = self.check_context(&view, leader.now());
-            if !is_due(&context, &context.current(&plan)?.plan)? {
+            if plan.recovers_host() || !is_due(&context, &context.current(&plan)?.plan)? {
                 continue;
             }
             let run = context.new_check(RunId::generate(), &plan, ReplacedAgents::default())?;

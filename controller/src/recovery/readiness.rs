@@ -49,7 +49,10 @@ impl PlanCheckContext<'_> {
     /// `Refused` for a real run with a required step that cannot start. An offline agent is not an error, because it
     /// may still connect in time.
     pub fn prepare(&self, run: &mut Run) -> Result<()> {
-        for finding in current::findings(self.view, run)? {
+        for finding in current::findings(self.view, run)?
+            .into_iter()
+            .chain(self.running_original(run))
+        {
             if finding.is_blocking && run.kind == RunKind::Real {
                 let text = format!("plan {} was not started: {finding}", run.plan.name);
                 return Err(Error::conflict(text));
@@ -84,6 +87,12 @@ impl PlanCheckContext<'_> {
             .filter(|step| step.state == StepState::Pending)
         {
             step.state = StepState::Planned;
+        }
+        // No host consents in advance.
+        if run.kind == RunKind::Check && run.plan.recovers_host() {
+            let remedy = "a dry run does that, once the host has allowed the recovery";
+            run.add_finding(Finding::new("new host", "it was not checked", remedy, false));
+            return Ok(());
         }
         for (agent, is_required) in agents {
             if self.fleet.is_connected(&agent) && self.view.agent(&agent)?.is_some() {
@@ -246,6 +255,24 @@ impl PlanCheckContext<'_> {
             fleet: self.fleet,
             now: self.now,
         }
+    }
+
+    /// The recovery of a host starts its databases and services, which must not run twice.
+    fn running_original(&self, run: &Run) -> Option<Finding> {
+        let restores = run.steps.iter().filter_map(|step| match &step.task.operation {
+            Operation::Restore(restore) if run.plan.recovers_host() => Some(restore.targets()),
+            _ => None,
+        });
+        let old = restores.flatten().find_map(|target| {
+            let old = target.source?.agent;
+            (target.agent? != old && self.fleet.is_connected(&old)).then_some(old)
+        })?;
+        Some(Finding::new(
+            &format!("agent {old}"),
+            "its host is still running",
+            "it must be shut down before the recovery",
+            run.kind == RunKind::Real,
+        ))
     }
 
     fn offline_agents(&self, run: &Run) -> Result<Vec<Finding>> {

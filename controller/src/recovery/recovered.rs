@@ -14,6 +14,7 @@ use crate::{
     fleet::Fleet,
 };
 use holdfast_core::{Name, SourceRef, UnixMillis};
+use holdfast_policy::host_recovery::PROTECT;
 use holdfast_recovery::{Finding, Operation, Phase, Run, RunId, RunKind, RunState, StepRun, StepState};
 use location::Location;
 use std::path::PathBuf;
@@ -64,10 +65,13 @@ impl RecoveredData {
 pub(crate) fn find(view: &CatalogView, fleet: &dyn Fleet, plan: &Name) -> Result<Vec<RecoveredData>> {
     let (mut found, mut sources) = (Vec::<RecoveredData>::new(), None::<Vec<Source>>);
     let heads = view.recovery_runs(plan)?.into_iter();
-    let heads = heads.filter(|head| head.kind == RunKind::Real && head.state.is_over());
     let mut newest = None;
-    for head in heads {
-        let (run, newest) = (view.recovery_run(head.id)?, *newest.get_or_insert(head.id));
+    for head in heads.filter(|head| head.kind == RunKind::Real) {
+        let run = view.recovery_run(head.id)?;
+        if !head.state.is_over() && !run.as_ref().is_some_and(is_protecting) {
+            continue;
+        }
+        let newest = *newest.get_or_insert(head.id);
         let Some(run) = run.filter(|run| !is_revoked(run)) else {
             break;
         };
@@ -80,15 +84,32 @@ pub(crate) fn find(view: &CatalogView, fleet: &dyn Fleet, plan: &Name) -> Result
                 continue;
             }
             for target in targets(fleet, &run, step) {
+                // A host that returns under its name continues each source, even if another one covers the same data.
+                let continued = sources.iter().find(|source| {
+                    Some(&source.source) == target.source.as_ref()
+                        && Some(&source.source.agent) == target.agent.as_ref()
+                });
+                let sources = continued
+                    .filter(|_| run.plan.recovers_host())
+                    .map_or(sources, std::slice::from_ref);
                 found.extend(examine(view, sources, newest, step, &target)?);
             }
         }
         // This run executed every step, so older runs add nothing.
-        if run.state == RunState::Succeeded && run.steps.iter().all(|step| step.state != StepState::Skipped) {
+        let is_complete = run.state == RunState::Succeeded || is_protecting(&run);
+        if is_complete && run.steps.iter().all(|step| step.state != StepState::Skipped) {
             break;
         }
     }
     Ok(found)
+}
+
+/// Whether the recovery of a host has reached the step that protects its data. That step needs the run's results.
+fn is_protecting(run: &Run) -> bool {
+    run.steps.iter().any(|step| {
+        step.attempts > 0
+            && matches!(&step.task.operation, Operation::Command(command) if command.name.as_str() == PROTECT)
+    })
 }
 
 /// Records that the data of a run needs no backup. Returns whether that changed the run.

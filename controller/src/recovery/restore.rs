@@ -71,6 +71,10 @@ pub(crate) struct Goal<'a> {
     pub is_consistent: bool,
     /// The consistent point; `None` while it is being determined, or if the run restores no files.
     pub point: Option<&'a ConsistentPoint>,
+    /// Whether only the choice is wanted, so that the step's agent need not exist.
+    pub is_preview: bool,
+    /// Whether the source's host is lost, and any WAL spool with it.
+    pub is_host_lost: bool,
 }
 
 impl<'a> Goal<'a> {
@@ -81,6 +85,8 @@ impl<'a> Goal<'a> {
             at: run.at.filter(|_| run.phase == Phase::Main),
             is_consistent: run.plan.consistent && is_main,
             point: run.consistent_point.as_ref().filter(|_| is_main),
+            is_preview: false,
+            is_host_lost: run.plan.recovers_host(),
         }
     }
 }
@@ -168,6 +174,7 @@ pub(crate) fn resolve_with_tails(
                 target: stop_at.or(target),
                 known_until,
             },
+            accepts_spool_loss: settings.accept_loss || goal.is_host_lost,
             may_end_early: settings.accept_loss || stop_at.is_some(),
         };
         let (mut snapshot, stream_replay) = match (&group_members, stop_at) {
@@ -180,7 +187,9 @@ pub(crate) fn resolve_with_tails(
         if let Some(point) = fixed {
             snapshot = fixed_snapshot(view, point)?;
         }
-        require_keys(view, agent, &snapshot)?;
+        if !goal.is_preview {
+            require_keys(view, agent, &snapshot)?;
+        }
         warnings.extend(warning);
         warnings.extend(damage::warning(view, &snapshot)?);
         let work = if restore.is_cluster() {
@@ -223,6 +232,8 @@ struct SourceRestore<'a> {
     bounds: Bounds,
     /// Whether the replay of a stream may end before its target. Any earlier state is consistent with the files too.
     may_end_early: bool,
+    /// Whether WAL that is still in a spool may be left out.
+    accepts_spool_loss: bool,
 }
 
 impl SourceRestore<'_> {

@@ -14,6 +14,11 @@ fn first_day_tutorial_works_on_two_hosts() {
     run_script("first-day.sh");
 }
 
+#[test]
+fn lost_host_is_recovered_three_times() {
+    run_script("lost-host.sh");
+}
+
 fn run_script(name: &str) {
     let mut command = Command::new(format!("{}/{name}", env!("CARGO_MANIFEST_DIR")));
     command.arg(Binaries::find().dir());

@@ -29,6 +29,7 @@ common/recovery/src/task.rs command: a type of step in a plan
 common/restore/core/src/events/id.rs redis: the prefix of the event IDs that hold a Redis stream position
 common/version/src/lib.rs git: the program
 controller/ctl/src/cli/groups.rs logs: a subcommand
+controller/ctl/src/commands/plan/host.rs command: a type of step in a plan
 controller/ctl/src/lib.rs command: a tracing span
 controller/src/storage/store_maintenance.rs bucket: the label of a primary store";
 

@@ -188,7 +188,7 @@ async fn select_before(
                 .map_err(lift)?
         {
             if !matches!(address.at, At::Snapshot(_)) {
-                latest::warn_of_damage(row, &rows, &cluster.notices);
+                latest::warn_of_doubts(row, &rows, &cluster.notices);
             }
             let options = ReplayOptions {
                 before: Some(position),

@@ -47,6 +47,43 @@ pub trait ClientDriver: Sync {
     fn location(&self, _snapshot: &Snapshot, _opener: &mut BlobOpener) -> crate::Result<Location> {
         Ok(Location::default())
     }
+
+    /// Reads the paths to which the recovery of a lost host restores a snapshot. It runs on a thread that may block.
+    ///
+    /// # Errors
+    /// `Invalid`, with the reason, if the data must be restored separately.
+    fn place(&self, _snapshot: &Snapshot, _opener: &mut BlobOpener) -> crate::Result<Place> {
+        Err(crate::RestoreError::Invalid(
+            "this kind of source is restored separately",
+        ))
+    }
+}
+
+/// The paths that a database or a set of repositories occupied on its host.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Place {
+    /// The target of the restore.
+    pub dir: PathBuf,
+    /// Further directories that the restore fills, such as tablespaces.
+    pub other_dirs: Vec<PathBuf>,
+    /// The configuration files outside these directories.
+    pub settings: Vec<PathBuf>,
+    /// Whether `dir` is known to have held other data too, such as working trees.
+    pub has_other_data: bool,
+}
+
+impl Place {
+    /// A single directory.
+    #[must_use]
+    pub fn new(dir: PathBuf) -> Self {
+        Self {
+            dir,
+            other_dirs: Vec::new(),
+            settings: Vec::new(),
+            has_other_data: false,
+        }
+    }
 }
 
 /// The options of `restore` or `recover` that a kind's restorer may use.

@@ -32,7 +32,7 @@ mod worker;
 use crate::{
     AllowedTargets, BlobOpener, ChunkReader, Progress, RestoreError, RestoreReport, Result, Snapshot,
     bounds::CONTENT_IN_FLIGHT,
-    path::{PathLink, join_path, names, shown},
+    path::{PathLink, join_path, shown},
     plan::{DiskSpace, IfExists, Mapping, OnPlan, Paths, Plan, Rules},
     pool::{Pool, worker_count},
     read::{
@@ -60,6 +60,9 @@ use survey::{RestoreLocation, Survey};
 pub use target::Destination;
 use target::Target;
 use worker::Worker;
+
+/// If the approval of a plan takes longer, the SQLite databases that it replaces are examined again.
+const SURVEY_AGE_MAX: std::time::Duration = std::time::Duration::from_secs(1);
 
 /// How snapshot paths map to paths below the target.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -206,7 +209,7 @@ pub fn run(
         opener,
         snapshot,
         selection,
-        has_nested_trees(snapshot),
+        selection::has_nested_trees(snapshot),
         destination,
         options,
     )
@@ -316,7 +319,14 @@ fn run_selected(
         if is_empty && surveyed.inodes > free_inodes && !options.no_space_check {
             return Err(out_of_inodes_error(&location, surveyed.inodes, free_inodes));
         }
+        let asked_at = std::time::Instant::now();
         approve_plan(&plan, options)?;
+        // While a person read the plan, an application may have opened a database or left a log.
+        if plan.databases.count > 0 && !options.dry_run && asked_at.elapsed() > SURVEY_AGE_MAX {
+            let owner_map = find_owner_map(opener);
+            surveyed.side_files =
+                survey::survey(opener, &selected_trees, &location, &owner_map, options)?.side_files;
+        }
         surveyed.report.plan = Some(plan);
     }
     if options.dry_run {
@@ -368,19 +378,6 @@ fn run_selected(
         plan: surveyed.report.plan,
         is_delete_withheld: options.delete && !has_deleted,
         ..target.report()
-    })
-}
-
-/// Whether one tree of the snapshot is inside another. Such trees overlap in the target, where the later one replaces
-/// the shared files with identical ones.
-fn has_nested_trees(snapshot: &Snapshot) -> bool {
-    let trees = &snapshot.root().sealed.trees;
-    trees.iter().enumerate().any(|(index, tree)| {
-        let path = names(&tree.path);
-        trees[index + 1..].iter().any(|other| {
-            let other = names(&other.path);
-            other.starts_with(&path) || path.starts_with(&other)
-        })
     })
 }
 

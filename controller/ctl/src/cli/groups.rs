@@ -29,7 +29,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Access commands", &["user", "approve"]),
     (
         "Disaster recovery commands",
-        &["plan", "export", "recover", "takeover"],
+        &["host", "plan", "export", "recover", "takeover"],
     ),
 ];
 

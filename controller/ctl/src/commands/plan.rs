@@ -5,6 +5,7 @@
 
 pub(crate) mod drill;
 mod follow;
+pub(crate) mod host;
 mod protect;
 mod summary;
 

@@ -51,6 +51,7 @@ pub(super) fn routes(restores: Arc<restore::Runs>, undos: Arc<undo::Runs>) -> Ro
         .route("/reload", post(preferences::set_reload))
         .route("/zone", get(preferences::show_zones).post(preferences::set_zone))
         .route("/hosts", get(hosts::list))
+        .route("/hosts/recover", get(hosts::show_recovery))
         .route("/hosts/add", get(hosts::show_form).post(hosts::create_token))
         .merge(channels::routes())
         .merge(files::routes())

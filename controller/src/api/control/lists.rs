@@ -216,30 +216,39 @@ fn with_findings<'s>(
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(new) => new.insert(SnapshotFacts::read(view, &snapshot.source)?),
         };
-        let candidate = facts.candidate(snapshot);
-        let lacking = facts.missing_items(snapshot).map(|loss| lost_item(loss, false));
-        let refilled = facts.refilled_items(snapshot).map(|loss| lost_item(loss, true));
-        let mut lost_items: Vec<_> = lacking.chain(refilled).take(LOST_ITEMS_MAX + 1).collect();
-        let is_list_complete = (1..=LOST_ITEMS_MAX).contains(&lost_items.len());
-        lost_items.truncate(LOST_ITEMS_MAX);
-        all.push(v1::Snapshot {
-            findings: Some(v1::SnapshotFindings {
-                damaged_root: candidate.damaged_root,
-                damaged_packs: candidate.damaged_packs,
-                missed_changes: candidate.missed_changes,
-                loss_accepted: candidate.loss_accepted,
-                follows_anomaly: candidate.follows_anomaly,
-                only_items_suspect: is_list_complete && snapshot.anomaly.is_none(),
-                only_items_refilled: is_list_complete && !facts.follows_incident(snapshot),
-                complete_until: crate::selection::complete_until(view, fleet, snapshot)?,
-            }),
-            // Older clients know nothing of items, but skip a snapshot that has an anomaly.
-            anomaly: facts.suspect_reason(snapshot).unwrap_or_default(),
-            lost_items,
-            ..wire_snapshot(snapshot)
-        });
+        let complete_until = crate::selection::complete_until(view, fleet, snapshot)?;
+        all.push(snapshot_with_findings(snapshot, facts, complete_until));
     }
     Ok(all)
+}
+
+pub(crate) fn snapshot_with_findings(
+    snapshot: &Snapshot,
+    facts: &SnapshotFacts,
+    complete_until: u64,
+) -> v1::Snapshot {
+    let candidate = facts.candidate(snapshot);
+    let lacking = facts.missing_items(snapshot).map(|loss| lost_item(loss, false));
+    let refilled = facts.refilled_items(snapshot).map(|loss| lost_item(loss, true));
+    let mut lost_items: Vec<_> = lacking.chain(refilled).take(LOST_ITEMS_MAX + 1).collect();
+    let is_list_complete = (1..=LOST_ITEMS_MAX).contains(&lost_items.len());
+    lost_items.truncate(LOST_ITEMS_MAX);
+    v1::Snapshot {
+        findings: Some(v1::SnapshotFindings {
+            damaged_root: candidate.damaged_root,
+            damaged_packs: candidate.damaged_packs,
+            missed_changes: candidate.missed_changes,
+            loss_accepted: candidate.loss_accepted,
+            follows_anomaly: candidate.follows_anomaly,
+            only_items_suspect: is_list_complete && snapshot.anomaly.is_none(),
+            only_items_refilled: is_list_complete && !facts.follows_incident(snapshot),
+            complete_until,
+        }),
+        // Older clients know nothing of items, but skip a snapshot that has an anomaly.
+        anomaly: facts.suspect_reason(snapshot).unwrap_or_default(),
+        lost_items,
+        ..wire_snapshot(snapshot)
+    }
 }
 
 fn lost_item(loss: &Loss, is_refilled: bool) -> v1::LostItem {

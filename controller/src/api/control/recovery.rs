@@ -1,5 +1,5 @@
 //! The calls behind `holdfastctl plan`, which manage recovery plans and their runs. A plan can span vaults, so `rules`
-//! admits only callers with access to all of them.
+//! admits only callers with access to all of them. `PlanRestore` concerns one source.
 
 use super::{
     Control,
@@ -33,6 +33,27 @@ const NAME_MAX: usize = 100;
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
 impl Control {
+    pub(super) async fn plan_restore(
+        &self,
+        actor: Actor,
+        request: v1::PlanRestoreRequest,
+    ) -> Result<v1::PlanRestoreResponse> {
+        let (view, source) = (
+            self.catalog.read().await?,
+            request.source.parse::<SourceRef>().map_err(invalid)?,
+        );
+        self.scope(&actor)?.check_source(&source)?;
+        let tails = TailSpans::of(&self.health.member);
+        crate::recovery::preview::plan_restore(
+            &view,
+            &tails,
+            &*self.fleet,
+            &source,
+            &request,
+            self.catalog.now(),
+        )
+    }
+
     pub(super) async fn put_recovery_plan(
         &self,
         actor: Actor,

@@ -18,7 +18,10 @@ use holdfast_policy::{
     IfSuspect,
     consistency::rounded_up,
     items::Scope,
-    selection::{Candidate, Flaw, Measure, Rule, Selection, select},
+    selection::{
+        Flaw, Measure, Rule, Selection,
+        planner::{self, Facts, Plan, Request},
+    },
 };
 use holdfast_recovery::Finding;
 
@@ -28,8 +31,8 @@ const LOST_FILES_SUFFIX: &str = "now; check that its disk is mounted";
 /// The snapshots of a source within the bounds, newest first.
 pub(super) struct SnapshotChoice {
     pub snapshots: Vec<Snapshot>,
-    /// One candidate for each snapshot.
-    pub candidates: Vec<Candidate>,
+    /// The planner's input for each snapshot.
+    pub inputs: Vec<Facts>,
     pub rule: Rule,
     source: SourceRef,
     facts: SnapshotFacts,
@@ -57,7 +60,11 @@ impl SnapshotChoice {
         })?;
         let facts = SnapshotFacts::read(view, name)?.limited_to(scope);
         Ok(Self {
-            candidates: facts.candidates(&snapshots),
+            inputs: facts
+                .candidates(&snapshots)
+                .into_iter()
+                .map(Facts::from)
+                .collect(),
             snapshots,
             rule: Rule::complete(selection::measure_of(source)).accepting_loss(accepts_loss),
             source: name.clone(),
@@ -83,7 +90,7 @@ impl SnapshotChoice {
         )?;
         choice.is_decided = step.if_suspect.is_some();
         if step.if_suspect == Some(IfSuspect::Newest) {
-            for (candidate, snapshot) in choice.candidates.iter_mut().zip(&choice.snapshots) {
+            for (Facts { candidate, .. }, snapshot) in choice.inputs.iter_mut().zip(&choice.snapshots) {
                 if lacks_only_lost_files(snapshot) {
                     (candidate.partial, candidate.anomaly) = (false, true);
                 }
@@ -95,29 +102,31 @@ impl SnapshotChoice {
     /// The snapshots that can be selected, with their indexes.
     pub fn usable(&self) -> impl Iterator<Item = (usize, &Snapshot)> {
         let all = self.snapshots.iter().enumerate();
-        all.filter(|(index, _)| self.candidates[*index].is_usable(self.rule))
+        all.filter(|(index, _)| self.inputs[*index].candidate.is_usable(self.rule))
     }
 
-    /// Keeps only the snapshots at `indexes`. Unusable snapshots are also kept, so that the selection can still report
-    /// why they were skipped.
+    /// Excludes all snapshots but those at `indexes` from the selection.
     pub fn restrict(&mut self, indexes: &[usize]) {
-        let all = self
-            .snapshots
-            .drain(..)
-            .zip(self.candidates.drain(..))
-            .enumerate();
-        let rule = self.rule;
-        let kept =
-            all.filter(|(index, (_, candidate))| indexes.contains(index) || !candidate.is_usable(rule));
-        (self.snapshots, self.candidates) = kept.map(|(_, pair)| pair).unzip();
+        for (index, facts) in self.inputs.iter_mut().enumerate() {
+            facts.is_excluded = !indexes.contains(&index);
+        }
     }
 
-    /// Returns the index of the selected snapshot and the full selection result, and appends warnings.
-    pub fn select(&self, warnings: &mut Vec<String>) -> Result<(usize, Selection)> {
-        let selection = select(&self.candidates, self.rule);
+    /// Plans the restore as if the snapshot at `newest` were the newest one.
+    fn plan_from(&self, newest: usize) -> Plan {
+        planner::plan(
+            &self.inputs[newest..],
+            Request::new(self.rule, self.bounds.target),
+        )
+    }
+
+    /// Returns the index of the selected snapshot and the planner's result, and appends warnings.
+    pub fn select(&self, warnings: &mut Vec<String>) -> Result<(usize, Plan)> {
+        let plan = self.plan_from(0);
+        let selection = &plan.selection;
         let Some(chosen) = selection.chosen else {
             let reason = selection.reasons().next();
-            let reason = reason.map(|(index, flaw)| format!(" ({})", self.describe(&selection, index, flaw)));
+            let reason = reason.map(|(index, flaw)| format!(" ({})", self.describe(selection, index, flaw)));
             return Err(not_found(format!(
                 "{0} has no complete snapshot{1}{2}; see `holdfastctl get snapshots {0}`",
                 self.source,
@@ -140,7 +149,7 @@ impl SnapshotChoice {
             };
             warnings.push(format!(
                 "{prefix}{}, so an older snapshot is restored, from {} earlier{advice}",
-                self.describe(&selection, index, flaw),
+                self.describe(selection, index, flaw),
                 rounded_up(
                     skipped
                         .finished_at
@@ -157,10 +166,10 @@ impl SnapshotChoice {
             };
             warnings.push(format!(
                 "{}; {consequence}",
-                self.describe(&selection, chosen, *flaw)
+                self.describe(selection, chosen, *flaw)
             ));
         }
-        Ok((chosen, selection))
+        Ok((chosen, plan))
     }
 
     pub fn take_selected(mut self, warnings: &mut Vec<String>) -> Result<Snapshot> {
@@ -240,8 +249,8 @@ pub(crate) fn first_covering(
     for (index, snapshot) in choice.snapshots.iter().enumerate().rev() {
         let at = selection::complete_until(view, fleet, snapshot)?;
         if at >= time
-            && choice.candidates[index].is_sound(choice.rule)
-            && select(&choice.candidates[index..], choice.rule).chosen == Some(0)
+            && choice.inputs[index].candidate.is_sound(choice.rule)
+            && choice.plan_from(index).selection.chosen == Some(0)
         {
             return Ok(Some(RecoveryPoint {
                 snapshot: snapshot.id,
@@ -284,7 +293,7 @@ pub(super) fn warn_about_member(
     let Some(index) = choice.snapshots.iter().position(|found| found.id == snapshot.id) else {
         return Ok(());
     };
-    let selection = select(&choice.candidates, choice.rule);
+    let selection = choice.plan_from(0).selection;
     let mut flaws = Vec::new();
     for (skipped, flaw) in &selection.skipped {
         if *skipped == index {

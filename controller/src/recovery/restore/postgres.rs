@@ -4,7 +4,7 @@ use super::{Bounds, SourceRestore, choice::SnapshotChoice};
 use crate::{
     catalog::{
         Queries, keys,
-        model::{JournalFile, RecoverySpec, Replay, ReplayedWal, RestoreStep, Snapshot, Source},
+        model::{JournalFile, RecoverySpec, Replay, ReplayedWal, Snapshot, Source},
         paged,
     },
     cluster::mirror::tail_spans::TailSpans,
@@ -42,8 +42,8 @@ pub(super) fn select(
         .take(BASE_CANDIDATES_MAX)
         .collect();
     for &index in &examined {
-        choice.candidates[index].gap = is_dead_end(view, tails, &choice.snapshots[index], bounds)?;
-        if choice.candidates[index].is_sound(choice.rule) {
+        choice.inputs[index].candidate.gap = is_dead_end(view, tails, &choice.snapshots[index], bounds)?;
+        if choice.inputs[index].candidate.is_sound(choice.rule) {
             break;
         }
     }
@@ -114,7 +114,7 @@ pub(super) fn recovery_target(
             "the journal of {name} was reset after this backup; WAL archived after the reset is not recovered"
         ));
     } else if needs_whole_archive {
-        check_spools(source, restore.settings, warnings)?;
+        check_spools(source, restore.accepts_spool_loss, warnings)?;
     }
     let Some(archived_until) = archived_until else {
         warnings.push(format!(
@@ -165,7 +165,7 @@ pub(super) fn replayed_until(
 
 /// Refuses the step if an agent spools the source's WAL, unless the step accepts loss. A spool may hold WAL that the
 /// archive lacks. In a disaster its agent cannot be asked, so a plan must accept that in advance.
-fn check_spools(source: &Source, step: &RestoreStep, warnings: &mut Vec<String>) -> Result<()> {
+fn check_spools(source: &Source, is_accepted: bool, warnings: &mut Vec<String>) -> Result<()> {
     // `journal.tails` holds the spool records: one for each agent that spools this source's WAL.
     let Some(spool) = source.journal.iter().flat_map(|journal| &journal.tails).next() else {
         return Ok(());
@@ -174,7 +174,7 @@ fn check_spools(source: &Source, step: &RestoreStep, warnings: &mut Vec<String>)
     let problem = format!(
         "agent {agent} spools the WAL of {name}, and WAL that is still in its spool is not recovered"
     );
-    if step.accept_loss {
+    if is_accepted {
         warnings.push(problem);
         return Ok(());
     }

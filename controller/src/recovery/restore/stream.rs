@@ -12,7 +12,7 @@ use crate::{
     error::Result,
 };
 use holdfast_core::UnixMillis;
-use holdfast_policy::selection::Flaw;
+use holdfast_policy::selection::planner::StreamUse;
 use serde_json::{Value, json};
 
 /// Returns the snapshot to restore and the `replay` option, which is `None` if the snapshot is restored without replay.
@@ -23,33 +23,21 @@ pub(super) fn select(
     warnings: &mut Vec<String>,
 ) -> Result<(Snapshot, Option<Value>)> {
     let mut choice = SnapshotChoice::for_step(view, restore.source, restore.bounds, restore.settings)?;
-    // A newer snapshot that is not a base may come from a former primary. Prefer the newest base if its stream reaches
-    // at least the start of that snapshot.
+    for (facts, snapshot) in choice.inputs.iter_mut().zip(&choice.snapshots) {
+        facts.started_at = snapshot.started_at;
+        facts.stream = snapshot.position.map(|position| position.stream);
+    }
     let base = choice.usable().find(|(_, snapshot)| snapshot.position.is_some());
-    let newest = choice.usable().next();
-    if let (Some((index, base)), Some((newest_index, newest))) = (base, newest)
-        && index > newest_index
-        && stored_until(view, tails, base)? >= Some(newest.started_at)
-    {
-        let older: Vec<usize> = (index..choice.snapshots.len()).collect();
-        choice.restrict(&older);
+    if let Some((index, base)) = base {
+        choice.inputs[index].replays_until = stored_until(view, tails, base)?;
     }
-    let (index, selection) = choice.select(warnings)?;
-    let snapshot = choice.snapshots[index].clone();
-    let stream = |snapshot: &Snapshot| snapshot.position.map(|position| position.stream);
-    let mut emptied = (selection.skipped.iter())
-        .filter(|(_, flaw)| matches!(flaw, Flaw::Shrunk | Flaw::Anomaly))
-        .peekable();
-    let has_lost_data = emptied.peek().is_some();
-    // If a newer snapshot of the same stream has lost data, the stream contains the commands that deleted it. Replaying
-    // them would repeat the loss.
-    if emptied.any(|(other, _)| stream(&choice.snapshots[*other]) == stream(&snapshot)) {
-        return Ok((snapshot, None));
-    }
-    Ok((
-        snapshot,
-        Some(replay(restore.bounds, restore.may_end_early || has_lost_data)),
-    ))
+    let (index, plan) = choice.select(warnings)?;
+    let options = match plan.stream {
+        StreamUse::ToTarget => Some(replay(restore.bounds, restore.may_end_early)),
+        StreamUse::ToItsEnd => Some(replay(restore.bounds, true)),
+        StreamUse::None => None,
+    };
+    Ok((choice.snapshots.swap_remove(index), options))
 }
 
 /// The JSON of `ReplayOptions` in `holdfast-restore`.

@@ -1,5 +1,7 @@
 //! Tests of snapshot selection, job specifications and recovery points, using an in-memory catalog.
 
+mod agreement;
+
 use super::*;
 use crate::catalog::{
     keys,

@@ -113,6 +113,19 @@ impl<'s> SelectedTree<'s> {
     }
 }
 
+/// Whether one tree of the snapshot is inside another. Such trees overlap in the target, where the later one replaces
+/// the shared files with identical ones.
+pub(super) fn has_nested_trees(snapshot: &Snapshot) -> bool {
+    let trees = &snapshot.root().sealed.trees;
+    trees.iter().enumerate().any(|(index, tree)| {
+        let path = names(&tree.path);
+        trees[index + 1..].iter().any(|other| {
+            let other = names(&other.path);
+            other.starts_with(&path) || path.starts_with(&other)
+        })
+    })
+}
+
 /// Resolves all requested paths before anything is written. Also returns the number of selected regular files and their
 /// bytes.
 pub(super) fn select_trees<'s>(

@@ -356,3 +356,34 @@ async fn unchanged_hard_linked_files_keep_their_inode() {
     plan_and_restore(&snapshot, to.path(), in_place()).await;
     assert_eq!(fs::metadata(to.path().join("outside")).unwrap().nlink(), 4);
 }
+
+#[tokio::test]
+async fn a_log_that_appears_during_the_confirmation_is_not_applied_to_the_restored_database() {
+    let database = |fill: &str| format!("SQLite format 3\0{}", fill.repeat(1008));
+    let saved = database("a");
+    let (snapshot, _) = snapshot(
+        &mut Repo::new(),
+        &[("/t", dir([("app.db", file(saved.as_str()))]))],
+    )
+    .await;
+    let to = tempfile::tempdir().unwrap();
+    write(to.path(), "t/app.db", database("b"));
+    let log = to.path().join("t/app.db-wal");
+    #[expect(clippy::disallowed_methods, reason = "a person takes time to answer")]
+    let on_plan = OnPlan::new(move |_| {
+        std::thread::sleep(std::time::Duration::from_millis(1100));
+        fs::write(&log, "later commits").is_ok()
+    });
+    restore(
+        &snapshot,
+        to.path(),
+        RestoreOptions {
+            on_plan,
+            ..in_place()
+        },
+    )
+    .await
+    .unwrap();
+    assert_eq!(read(to.path(), "t/app.db"), saved);
+    assert!(!to.path().join("t/app.db-wal").exists());
+}

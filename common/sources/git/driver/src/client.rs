@@ -9,7 +9,7 @@ use crate::{
 };
 use holdfast_restore_core::{
     BlobOpener, RestoreError, Snapshot,
-    client::{ClientDriver, Location, Prepared, Request, temporary_dir, to_json},
+    client::{ClientDriver, Location, Place, Prepared, Request, temporary_dir, to_json},
     fault::{Result, invalid},
 };
 
@@ -29,6 +29,23 @@ impl ClientDriver for Driver {
             agent_options: to_json(&restorer),
             restorer: Box::new(restorer),
         })
+    }
+
+    fn place(&self, snapshot: &Snapshot, opener: &mut BlobOpener) -> Result<Place, RestoreError> {
+        let bytes = Location::read(snapshot, opener, manifest::PATH)?;
+        let Manifest {
+            base,
+            roots,
+            repositories,
+        } = serde_json::from_slice(&bytes).unwrap_or_default();
+        if roots != [base.as_str()] || base.starts_with(manifest::RESERVED_DIR) {
+            return Err(RestoreError::Invalid(
+                "its repositories are not below a single directory of the host",
+            ));
+        }
+        let mut place = Place::new(base.into());
+        place.has_other_data = repositories.iter().any(|found| found.top_level() != found.path);
+        Ok(place)
     }
 
     fn location(&self, snapshot: &Snapshot, opener: &mut BlobOpener) -> Result<Location, RestoreError> {

@@ -3,10 +3,15 @@
 use crate::{Driver, restore::BACKUP};
 use holdfast_restore_core::{
     BlobOpener, Result, Snapshot,
-    client::{ClientDriver, Location},
+    client::{ClientDriver, Location, Place},
 };
 
 impl ClientDriver for Driver {
+    fn place(&self, snapshot: &Snapshot, opener: &mut BlobOpener) -> Result<Place> {
+        let dir = self.location(snapshot, opener)?.dir;
+        crate::restore::service::place(snapshot, opener, dir)
+    }
+
     fn location(&self, snapshot: &Snapshot, opener: &mut BlobOpener) -> Result<Location> {
         let mut text_at = |file: &str, pointer: &str| -> Result<Option<String>> {
             let bytes = Location::read(snapshot, opener, &format!("{BACKUP}/{file}"))?;

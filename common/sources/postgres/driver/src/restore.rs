@@ -32,6 +32,7 @@ mod node_settings;
 mod plan;
 mod saved_config;
 mod server;
+pub(crate) mod service;
 mod settings;
 mod summary;
 mod trial;

@@ -14,6 +14,7 @@ use holdfast_engine::{
         coverage::{Covered, HostSources},
         discovery::Servers,
         protect::{Service, recovered::Recovered},
+        server::ServerSetup,
     },
 };
 use std::path::PathBuf;
@@ -50,6 +51,10 @@ impl SetupDriver for Driver {
             .into_iter()
             .map(|server| server.data_dir)
             .collect()
+    }
+
+    fn server(&self) -> Option<&'static dyn ServerSetup> {
+        Some(&crate::restore::service::PackagedService)
     }
 
     fn has_section(&self, config: &Config, name: &Name) -> bool {

@@ -14,7 +14,7 @@ use holdfast_redis::{
 };
 use holdfast_restore_core::{
     BlobOpener, RestoreError, Snapshot, StreamReader,
-    client::{ClientDriver, Events, Location, Prepared, Request, StreamEvents, absolute, to_json},
+    client::{ClientDriver, Events, Location, Place, Prepared, Request, StreamEvents, absolute, to_json},
     events::Findings,
     fault::{Result, invalid},
     replay::{Position, Replay},
@@ -75,6 +75,10 @@ impl ClientDriver for Driver {
 
     fn events(&self) -> Option<Events<'_>> {
         Some(Events::Stream(self))
+    }
+
+    fn place(&self, snapshot: &Snapshot, opener: &mut BlobOpener) -> Result<Place, RestoreError> {
+        crate::restore::service::place(snapshot, opener)
     }
 
     fn location(&self, snapshot: &Snapshot, opener: &mut BlobOpener) -> Result<Location, RestoreError> {

@@ -8,6 +8,7 @@ mod keys;
 mod modules;
 mod program;
 mod server;
+pub(crate) mod service;
 mod settings;
 mod trial;
 pub mod undo;

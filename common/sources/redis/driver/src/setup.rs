@@ -11,6 +11,7 @@ use holdfast_engine::{
         coverage::{Covered, HostSources},
         discovery::Servers,
         protect::{Service, Subcommand, host::real_path, recovered::Recovered, refusal},
+        server::ServerSetup,
     },
 };
 use holdfast_redis::Settings;
@@ -48,6 +49,10 @@ impl SetupDriver for Driver {
 
     fn subcommand(&self) -> Option<Subcommand> {
         Some(Subcommand::of::<RedisArgs>())
+    }
+
+    fn server(&self) -> Option<&'static dyn ServerSetup> {
+        Some(&crate::restore::service::PackagedService)
     }
 
     fn has_section(&self, config: &Config, name: &Name) -> bool {

@@ -138,7 +138,14 @@ fn summary_text(report: &RunReport) -> String {
             is_done && matches!(step.kind, "restore" | "promote")
         })
         .peekable();
-    if report.kind == RunKind::Real && report.state == RunState::Succeeded && recovering.peek().is_some() {
+    let is_protected = (report.steps.iter()).any(|step| {
+        step.name == holdfast_policy::host_recovery::PROTECT && step.state == StepState::Succeeded
+    });
+    if report.kind == RunKind::Real
+        && report.state == RunState::Succeeded
+        && !is_protected
+        && recovering.peek().is_some()
+    {
         let agents: BTreeSet<&str> = recovering
             .flat_map(|step| step.agent.split(','))
             .map(str::trim)
@@ -160,7 +167,7 @@ fn summary_text(report: &RunReport) -> String {
     lines.iter().map(|line| escape(line) + "\n").collect()
 }
 
-fn finding_line(finding: &Finding) -> String {
+pub(super) fn finding_line(finding: &Finding) -> String {
     format!(
         "{}: {finding}",
         if finding.is_blocking { "Problem" } else { "Warning" }

@@ -95,6 +95,7 @@ mod tests {
         "GET /files/search",
         "GET /files/versions",
         "GET /hosts/add",
+        "GET /hosts/recover",
         "GET /restore",
         "GET /restore/{id}",
         "GET /settings/{kind}",

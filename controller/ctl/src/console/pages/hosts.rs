@@ -1,9 +1,9 @@
-//! The list of hosts, and the page that adds one: it creates a join token and shows the commands to run there.
+//! The list of hosts, the page that adds one with a join token, and the preview of a host's recovery.
 
 use crate::{
     cli::TokenArgs,
     cluster::Cluster,
-    commands::{access::token, apply, get, status},
+    commands::{access::token, apply, get, plan::host::survey::Survey, status},
     console::{
         http::{
             failure::{Reply, section},
@@ -62,6 +62,20 @@ pub(super) async fn list(page: Page, Query(filter): Query<Filter>) -> Reply {
     page.render(
         "hosts.html",
         context! { rows => Serde(rows), status => section(status), q => filter.q },
+    )
+}
+
+pub(super) async fn show_recovery(page: Page, Query(fields): Query<Fields>) -> Reply {
+    let name: Name = fields.name.parse().map_err(lift_display)?;
+    let (cluster, command) = (
+        page.cluster().for_request(),
+        CommandLine::new("host recover", &[name.as_str()]),
+    );
+    let args = command.parse()?;
+    let survey = section(Survey::take(&cluster, &args, 0).await);
+    page.render(
+        "host_recovery.html",
+        context! { name => fields.name, survey, command => command.text(&cluster) },
     )
 }
 

@@ -22,6 +22,7 @@ const TEMPLATES: &[(&str, &str)] = embedded![
     "settings_form.html",
     "forms.html",
     "host.html",
+    "host_recovery.html",
     "hosts.html",
     "zone.html",
     "job.html",

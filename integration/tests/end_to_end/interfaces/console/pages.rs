@@ -32,6 +32,11 @@ fn pages_show_the_state_of_the_cluster_and_never_an_outdated_one() {
     a_job_can_be_cancelled(&cluster, &console);
     let _ = page(&console, "/cluster").shows(&["ctl1 primary", "Leader", "No secondary store", "Root CA"]);
     let _ = page(&console, "/hosts").shows(&["web1 Connected 2 sources 1 at risk"]);
+    let _ = page(&console, "/hosts/recover?name=web1").shows(&[
+        "web1/good",
+        "web1/lost is not recovered",
+        "host recover web1",
+    ]);
     let _ = page(&console, "/hosts?q=mail").shows(&["No host matches"]);
     let _ = page(&console, "/audit").shows(&["admin/admin", "web1/good"]);
 

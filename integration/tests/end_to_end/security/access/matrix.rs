@@ -10,7 +10,7 @@ use tonic::{Code, Request, Status, client::Grpc};
 
 /// This and the following constants list, separated by spaces, the methods that a role or kind of access adds.
 const VIEWER: &str = "Status ListSites ListAgents ListApprovals ListJobs ListJournal ListMembers ListPolicies ListSchedule \
-    Discover FindSuccessor ListSnapshots ListSources ListTasks ListVaults PlanRetention WatchJob \
+    Discover FindSuccessor PlanRestore ListSnapshots ListSources ListTasks ListVaults PlanRetention WatchJob \
     GetDrillReport ListDrillReports GetRecoveryRun ListRecoveryPlans ListRecoveryRuns GetPrimaryStore";
 const GROUP_VIEWER: &str = "ListGroupRuns ListGroups";
 const AUDITOR: &str = "ListAudit ListReusableTokens ListUsers";
@@ -20,7 +20,7 @@ const DATA_READS: &str = "BrowseJournal Fetch FindJournal GetRoot ReportLocalRes
 const KIT_ADMIN: &str = "BeginRenewal DistributeKeys FinishRenewal PutVault RotateKey TakeOver";
 /// The `ControlService` methods that a user who is limited to some vaults may call. `tenants` checks each of them.
 pub(super) const LIMITED: &str = "Status ListAgents ListApprovals ListJobs ListJournal ListMembers ListPolicies \
-    Discover FindSuccessor IgnoreDiscovered \
+    Discover FindSuccessor PlanRestore IgnoreDiscovered \
     ListSchedule ListSnapshots ListSources ListVaults PlanRetention WatchJob CancelJob RunBackup RunCheck \
     RunClusterRestore RunRestore RunTestRestore AcceptChange DeleteSnapshot DeleteSource GiveUpTail HoldSnapshot \
     PutSource ResetJournal UndeleteSnapshot";

@@ -73,7 +73,7 @@ impl Backup {
         Some(self.control_file().ok()?.limits)
     }
 
-    fn read(opener: &mut BlobOpener, snapshot: &Snapshot) -> Result<Option<Self>> {
+    pub(super) fn read(opener: &mut BlobOpener, snapshot: &Snapshot) -> Result<Option<Self>> {
         let contains_tree = |path: &str| has_tree(snapshot, path);
         if !(contains_tree(DATA) && contains_tree(WAL) && contains_tree(BACKUP)) {
             return Ok(None);

@@ -127,6 +127,24 @@ impl SavedConfig {
         }
     }
 
+    /// Whether `postgresql.conf` has a command, a connection string or an extension's setting, which can hold a password.
+    pub(super) fn may_have_secrets(&self) -> bool {
+        let Some(Ok(main)) = self.contents.get(MAIN_CONF).map(|text| SettingsFile::parse(text)) else {
+            return true;
+        };
+        let is_harmless = |name: &str| {
+            ["pg_stat_statements.", "auto_explain."]
+                .iter()
+                .any(|start| name.starts_with(start))
+        };
+        main.names().any(|name| {
+            ["_command", "conninfo", "."]
+                .iter()
+                .any(|part| name.contains(part))
+                && !is_harmless(&name)
+        })
+    }
+
     /// The files for the snapshot, by name.
     ///
     /// # Errors

@@ -312,13 +312,17 @@ impl ConfigWriter<'_> {
         let next = match self.service_config_dir(saved) {
             Some(config_dir) => {
                 // The service finds its data directory only through this setting. The advised command removes the
-// file afterwards, because a copy of the data directory would otherwise refer to this one.
+                // file afterwards, because a copy of the data directory would otherwise refer to this one.
                 main.set("data_directory", &self.plan.dir.to_string_lossy()).map_err(invalid_settings)?;
                 let [from, to] = [&*self.plan.dir, config_dir].map(|dir| shell::word(&dir.to_string_lossy()));
+                let chmod = match saved.may_have_secrets() {
+                    true => String::new(),
+                    false => format!("chmod a+r {to}/postgresql.conf && "),
+                };
                 format!(
                     "the service would use the different settings in {to}. To replace them, stop the server and run: \
                      cp -p --backup=numbered {from}/postgresql.conf {from}/pg_hba.conf {from}/pg_ident.conf {to} && \
-                     chmod a+r {to}/postgresql.conf && rm {from}/postgresql.conf"
+                     {chmod}rm {from}/postgresql.conf"
                 )
             }
             None => "a service that reads /etc/postgresql does not use these files: copy the settings there before it starts this server".into(),

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 /// Maximum size of a saved configuration that is read.
 const CONFIG_LEN_MAX: usize = 4 << 20;
 /// The settings that name the data files, with the values that restored directories use.
-const FILE_SETTINGS: [(&str, &str); 3] = [
+pub(super) const FILE_SETTINGS: [(&str, &str); 3] = [
     ("dbfilename", RDB_FILE),
     ("appenddirname", aof::DIR),
     ("appendfilename", "appendonly.aof"),

@@ -1,0 +1,128 @@
+//! The jobs for the sources of a lost host, while this host consents to its recovery.
+//!
+//! Such a restore first moves the new installation's files aside. It can be repeated, and then continues its own work.
+
+mod aside;
+pub(crate) mod data;
+pub(crate) mod files;
+mod layout;
+pub(crate) mod services;
+
+use super::{
+    by_kind,
+    consent::{Consent, Stage},
+    job::{self, RECOVERED_DIRS, cluster},
+};
+use holdfast_core::{SourceRef, format_size};
+use holdfast_engine::{
+    blocking::blocking,
+    error::{AgentError, Result},
+    job_context::{JobContext, Phase},
+    sources::finding,
+};
+use holdfast_proto::v1::{JobOffer, JobResult, RestoreSpec, job_offer::Work};
+use rustix::fs::{Mode, OFlags, fchmod, openat};
+use std::{fs::File, path::Path};
+
+/// Maximum number of paths or accounts that a message lists.
+const LISTED_MAX: usize = 8;
+
+/// Whether a job returns all files of a snapshot to their original paths.
+pub(crate) fn is_to_original_paths(spec: &RestoreSpec) -> bool {
+    spec.target == "/" && spec.in_place && spec.paths.is_empty() && spec.options.is_none()
+}
+
+/// Runs a job that belongs to the recovery, and refuses backups of the incomplete host. Returns `None` for other jobs.
+pub(crate) async fn run(
+    context: &JobContext,
+    offer: &JobOffer,
+    source: Option<SourceRef>,
+) -> Result<Option<JobResult>> {
+    let both = Consent::read(&context.config.state_dir)?.zip(source.as_ref());
+    let Some((consent, source)) = both.filter(|(consent, source)| consent.host == source.agent) else {
+        return Ok(None);
+    };
+    let is_data = |target: &str| consent.scope.data.iter().any(|dir| dir == Path::new(target));
+    let (id, target) = match (&offer.work, consent.progress.stage) {
+        (Some(Work::Backup(_)), Stage::Waiting | Stage::Restoring) => {
+            return Err(AgentError::NotAllowed(format!(
+                "this host is not backed up until it is recovered; run: holdfastctl host recover {}",
+                consent.host
+            )));
+        }
+        (_, Stage::Waiting | Stage::Started) => return Ok(None),
+        (Some(Work::Restore(spec)), _) if is_to_original_paths(spec) => (&spec.snapshot, &spec.target),
+        (Some(Work::ClusterRestore(spec)), _) if is_data(&spec.target) => (&spec.snapshot, &spec.target),
+        (Some(Work::SourceRestore(spec)), _) if is_data(&spec.target) && !spec.dry_run => {
+            (&spec.snapshot, &spec.target)
+        }
+        _ => return Ok(None),
+    };
+    context.set_phase(Phase::Restore);
+    let opened = job::open(context, job::snapshot_id(id)?).await?;
+    opened.check_source(source)?;
+    if let Some(Work::Restore(spec)) = &offer.work {
+        return files::run(context, consent, &opened.snapshot, spec)
+            .await
+            .map(Some);
+    }
+    let preparation = data::Preparation::of(&opened.snapshot, &consent, Path::new(target)).await?;
+    let dirs = consent.scope.data.clone();
+    let note = blocking(move || preparation.apply(consent)).await?;
+    let mut result = match &offer.work {
+        // The old host is lost, so the server is not held back as in a plan that may be an exercise.
+        Some(Work::ClusterRestore(spec)) => {
+            RECOVERED_DIRS
+                .scope(dirs, cluster::run(context, source, spec, spec.production))
+                .await?
+        }
+        Some(Work::SourceRestore(spec)) => {
+            RECOVERED_DIRS
+                .scope(dirs, by_kind::run(context, source, spec))
+                .await?
+        }
+        _ => return Ok(None),
+    };
+    // The later steps make this advice obsolete.
+    let obsolete = [
+        "no server was started",
+        "the server uses the current",
+        "the original server's configuration is now",
+    ];
+    result
+        .findings
+        .retain(|found| !obsolete.iter().any(|start| found.why.starts_with(start)));
+    result.findings.extend(note.map(|note| finding("note", note, "")));
+    Ok(Some(result))
+}
+
+fn describe_moved(consent: &Consent, size: u64) -> Option<String> {
+    let dir = consent.aside_root();
+    (size > 0).then(|| {
+        format!(
+            "the existing files ({} or more) are moved to {}",
+            format_size(size),
+            dir.display()
+        )
+    })
+}
+
+/// Sets the owner and the mode of a path that has no symbolic link.
+fn set_owner(path: &Path, uid: Option<u32>, gid: Option<u32>, mode: u32) -> Result<()> {
+    let change = || {
+        let mut file = File::open("/")?;
+        for name in path.iter().skip(1) {
+            file = openat(
+                &file,
+                name,
+                OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC,
+                Mode::empty(),
+            )?
+            .into();
+        }
+        std::os::unix::fs::fchown(&file, uid, gid)?;
+        fchmod(&file, Mode::from_bits_truncate(mode))?;
+        file.sync_all()
+    };
+    change().map_err(AgentError::io("set the owner of", path))
+}

@@ -1,0 +1,277 @@
+//! Restores the files of a lost host to their original paths.
+
+use super::{
+    LISTED_MAX, aside, describe_moved,
+    layout::{Layout, Treatment},
+    services,
+};
+use crate::restore::{consent::Consent, history, job};
+use holdfast_core::Accounts;
+use holdfast_engine::{
+    blocking::blocking,
+    error::{AgentError, Result, error_with_hint},
+    job_context::JobContext,
+    sources::finding,
+};
+use holdfast_proto::v1::{JobResult, RestoreSpec};
+use holdfast_repo::{Entry, EntryKind};
+use holdfast_restore_core::{
+    AllowedTargets, RestoreOptions, RestoreReport, Snapshot, list_first, restore, restorer::ABSENT_DIR,
+};
+use std::{
+    ffi::OsStr,
+    os::unix::ffi::OsStrExt as _,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+/// The parts of a snapshot that this host receives.
+#[derive(Default)]
+pub(crate) struct Selection {
+    /// The paths that replace those of this host.
+    pub replaced: Vec<(PathBuf, Entry)>,
+    /// The existing directories that receive some of those paths.
+    merged: Vec<(PathBuf, Entry)>,
+    /// The paths that are not restored.
+    kept: Vec<String>,
+}
+
+impl Selection {
+    pub async fn of(snapshot: &Snapshot, consent: &Consent) -> Result<Self> {
+        let (layout, mut this, mut pending) = (Layout::read(consent)?, Self::default(), Vec::new());
+        for tree in &snapshot.root().sealed.trees {
+            let root = Path::new(OsStr::from_bytes(&tree.path));
+            if layout.treatment(root) != Treatment::Keep {
+                consent.check(root)?;
+            } else if !root.starts_with("/etc") {
+                return Err(AgentError::Invalid(format!(
+                    "{} belongs to the new host or to another source; leave this source out with --omit",
+                    root.display()
+                )));
+            }
+            pending.push((tree.path.clone(), tree.entry.clone()));
+        }
+        // Only the ancestors of special paths are listed, which bounds the depth.
+        while let Some((bytes, entry)) = pending.pop() {
+            let path = PathBuf::from(OsStr::from_bytes(&bytes));
+            let is_dir = matches!(entry.kind, EntryKind::Dir { .. });
+            let is_dir_here = path.symlink_metadata().ok().map(|found| found.is_dir());
+            let has_files = matches!(entry.kind, EntryKind::Dir { files: 1.., .. });
+            let is_mount = layout.mounts_in(&path).any(|point| *point == path);
+            let is_replaced = match layout.treatment(&path) {
+                // A Git server keeps the keys of its users in such a file.
+                Treatment::Keep => {
+                    is_dir_here.is_none()
+                        && path.starts_with("/home")
+                        && path.ends_with(".ssh/authorized_keys")
+                }
+                _ if is_dir_here.is_some() && entry.left_out().is_some() => false,
+                _ if is_mount && !has_files => false,
+                Treatment::Merge if is_dir && is_dir_here != Some(false) => {
+                    let entries = snapshot.list(&bytes).await.map_err(error_with_hint)?;
+                    if !entries.is_empty() || is_dir_here.is_some() {
+                        pending.extend(entries.into_iter().map(|found| (found.path, found.entry)));
+                        this.merged
+                            .extend((has_files && is_dir_here.is_some()).then_some((path, entry)));
+                        continue;
+                    }
+                    true
+                }
+                Treatment::Merge => !is_dir && is_dir_here != Some(true),
+                Treatment::Replace => true,
+            };
+            if is_replaced {
+                this.replaced.push((path, entry));
+            } else {
+                this.kept.push(path.display().to_string());
+            }
+        }
+        this.kept
+            .sort_by_key(|path| (path.starts_with("/etc/"), path.clone()));
+        Ok(this)
+    }
+
+    pub fn paths(&self) -> Vec<PathBuf> {
+        self.replaced.iter().map(|(path, _)| path.clone()).collect()
+    }
+
+    fn describe_kept(&self) -> Option<String> {
+        let list = list_first(&self.kept, LISTED_MAX);
+        (!list.is_empty()).then(|| {
+            format!("not restored, because they belong to the new host or to another source: {list}")
+        })
+    }
+
+    /// Fails if the owner of an application's directory has no account. Returns a warning about other such owners.
+    fn check_accounts(&self, snapshot: &Snapshot) -> Result<Option<String>> {
+        let (sealed, mut missing, mut is_required) = (&snapshot.root().sealed, Vec::new(), false);
+        // `/etc` has leftovers of packages that the application does not need.
+        let outside_etc = self
+            .replaced
+            .iter()
+            .chain(&self.merged)
+            .filter(|(path, _)| !path.starts_with("/etc"));
+        let tops = outside_etc
+            .map(|(_, entry)| entry)
+            .chain(sealed.trees.iter().map(|tree| &tree.entry));
+        let (uids, gids): (Vec<u32>, Vec<u32>) = tops.map(|entry| (entry.uid, entry.gid)).unzip();
+        for (kind, file, names, required) in [
+            ("user", Accounts::USERS, &sealed.users, uids),
+            ("group", Accounts::GROUPS, &sealed.groups, gids),
+        ] {
+            let accounts = Accounts::read(file).map_err(AgentError::io("read", Path::new(file)))?;
+            for (id, name) in names.iter().filter(|(_, name)| accounts.number(name).is_none()) {
+                missing.push(format!("{kind} {}", String::from_utf8_lossy(name)));
+                is_required |= required.contains(id);
+            }
+        }
+        let text = format!(
+            "this host lacks accounts that own files: {}; install their packages, or create them",
+            list_first(&missing, LISTED_MAX)
+        );
+        if is_required {
+            return Err(AgentError::Invalid(text));
+        }
+        Ok((!missing.is_empty()).then_some(text))
+    }
+
+    /// Runs the checks of the restore, and returns warnings. The caller checks the space, because it knows the other steps.
+    pub async fn check(
+        &self,
+        context: &JobContext,
+        consent: &Consent,
+        snapshot: &Snapshot,
+    ) -> Result<Vec<String>> {
+        let accounts = self.check_accounts(snapshot)?;
+        let (owned, paths) = (consent.clone(), self.paths());
+        let size = blocking(move || aside::check(&owned, &Layout::read(&owned)?, &paths)).await?;
+        let report = self
+            .restore(context, snapshot, &consent.state_dir.join(ABSENT_DIR), true)
+            .await?;
+        if report.problems.count > 0 {
+            return Err(AgentError::conflict(job::describe_problems(&report)));
+        }
+        Ok([accounts, describe_moved(consent, size), self.describe_kept()]
+            .into_iter()
+            .flatten()
+            .collect())
+    }
+
+    /// Restores the owners and modes of the merged directories, which a restore of selected paths leaves unchanged.
+    fn finish_merged(&self, snapshot: &Snapshot) -> Result<()> {
+        let read = |file| Accounts::read(file).map_err(AgentError::io("read", Path::new(file)));
+        let (sealed, users, groups) = (
+            &snapshot.root().sealed,
+            read(Accounts::USERS)?,
+            read(Accounts::GROUPS)?,
+        );
+        for (path, entry) in &self.merged {
+            let uid = sealed
+                .users
+                .get(&entry.uid)
+                .map_or(Some(entry.uid), |name| users.number(name));
+            let gid = sealed
+                .groups
+                .get(&entry.gid)
+                .map_or(Some(entry.gid), |name| groups.number(name));
+            super::set_owner(path, uid, gid, entry.mode)?;
+        }
+        Ok(())
+    }
+
+    async fn restore(
+        &self,
+        context: &JobContext,
+        snapshot: &Snapshot,
+        target: &Path,
+        dry_run: bool,
+    ) -> Result<RestoreReport> {
+        // An empty list of paths would select everything.
+        if self.replaced.is_empty() {
+            return Ok(RestoreReport::default());
+        }
+        let progress = Arc::default();
+        let options = RestoreOptions {
+            paths: self
+                .replaced
+                .iter()
+                .map(|(path, _)| path.as_os_str().as_bytes().to_vec())
+                .collect(),
+            in_place: true,
+            unprivileged: false,
+            no_space_check: dry_run,
+            ..job::options(context, &progress, dry_run)
+        };
+        tokio::select! {
+            report = restore(snapshot, target, options) => report.map_err(error_with_hint),
+            never = job::track_progress(context, &progress) => match never {},
+        }
+    }
+}
+
+pub(super) async fn run(
+    context: &JobContext,
+    mut consent: Consent,
+    snapshot: &Snapshot,
+    spec: &RestoreSpec,
+) -> Result<JobResult> {
+    let selection = Selection::of(snapshot, &consent).await?;
+    let mut notes = vec![selection.check_accounts(snapshot)?, selection.describe_kept()];
+    let paths = selection.paths();
+    let is_nested = |path: &Path| {
+        consent
+            .scope
+            .files
+            .iter()
+            .filter(|root| path.starts_with(root))
+            .count()
+            > 1
+    };
+    let overlaid = Vec::from_iter(selection.replaced.iter().filter(|(path, entry)| {
+        matches!(entry.kind, EntryKind::Dir { files: 1.., .. })
+            && is_nested(path)
+            && consent.progress.cleared.contains(path)
+    }));
+    blocking(move || {
+        services::stop(&mut consent, &paths)?;
+        let layout = Layout::read(&consent)?;
+        aside::clear(&mut consent, &layout, paths)
+    })
+    .await?;
+    let report = selection
+        .restore(context, snapshot, Path::new("/"), false)
+        .await?;
+    selection.finish_merged(snapshot)?;
+    for (dir, _) in overlaid.into_iter().filter(|_| report.problems.count == 0) {
+        notes.push(remove_outdated(context, snapshot, dir).await);
+    }
+    let notes = notes.into_iter().flatten().map(|note| finding("note", note, ""));
+    Ok(JobResult {
+        snapshot: spec.snapshot.clone(),
+        stats: Some(job::restore_stats(&report)),
+        findings: notes.chain(history::paths(snapshot, spec)).collect(),
+        ..job::completed_result((report.problems.count > 0).then(|| job::describe_problems(&report)))
+    })
+}
+
+/// Removes the files that an older snapshot of another source has restored in `dir`, and that were deleted since. Returns
+/// a warning if that fails.
+async fn remove_outdated(context: &JobContext, snapshot: &Snapshot, dir: &Path) -> Option<String> {
+    let options = RestoreOptions {
+        layout: holdfast_restore_core::Layout::Below(dir.as_os_str().as_bytes().to_vec()),
+        allowed: Some(AllowedTargets::new(&[dir.into()])),
+        in_place: true,
+        delete: true,
+        unprivileged: false,
+        ..job::options(context, &Arc::default(), false)
+    };
+    let reason = match restore(snapshot, dir, options).await {
+        Ok(report) if report.problems.count == 0 => return None,
+        Ok(report) => job::describe_problems(&report),
+        Err(error) => error.to_string(),
+    };
+    Some(format!(
+        "{} may have deleted files from the snapshot of another source: {reason}",
+        dir.display()
+    ))
+}

@@ -1,0 +1,205 @@
+//! Decides which paths of a lost host replace those of the new one.
+
+use crate::restore::consent::Consent;
+use holdfast_engine::{
+    config::drop_in,
+    error::{AgentError, Result},
+    running::RunningAgent,
+};
+use std::path::{Path, PathBuf};
+
+/// The paths that belong to the new host: its accounts and logins, identity, network, storage, operating system and
+/// agent. `*` matches any part of a name.
+const KEPT: &str = "\
+    /etc/passwd* /etc/group* /etc/shadow* /etc/gshadow* /etc/subuid* /etc/subgid* /etc/pam.d /etc/nsswitch.conf \
+    /etc/sudoers* /etc/ssh /etc/krb5.keytab /root/.ssh/authorized_keys /home/*/.ssh/authorized_keys \
+    /etc/hostname /etc/hosts* /etc/machine-id /etc/cloud \
+    /etc/resolv* /etc/network /etc/netplan /etc/NetworkManager /etc/dhcp /etc/sysconfig/network* /etc/iptables \
+    /etc/sysconfig/iptables /etc/nftables* /etc/ufw /etc/firewalld /etc/udev /etc/systemd/network* \
+    /etc/systemd/resolved* \
+    /etc/fstab /etc/mtab /etc/crypttab /etc/lvm /etc/mdadm* /etc/iscsi /etc/nvme /etc/zfs /etc/default/grub* /etc/grub* \
+    /etc/kernel /etc/initramfs-tools /etc/dracut* /etc/modules* /etc/modprobe.d \
+    /etc/*-release /etc/debian_version /etc/ld.so* /etc/alternatives /etc/selinux /etc/apt /etc/yum.repos.d \
+    /etc/holdfast /usr/local/bin/holdfast* /root/.config/holdfast /proc /sys";
+/// The directories of the operating system. Only a source's own directory below one of them is restored.
+const SYSTEM: &str = "/bin /boot /lib /lib64 /sbin /usr/bin /usr/lib /usr/lib64 /usr/sbin /var/log/journal /var/lib/dpkg \
+    /var/lib/rpm /var/lib/systemd";
+/// The systemd units of the new host that are neither replaced, enabled nor stopped.
+const KEPT_UNITS: &str = "holdfast* *.mount *.automount *.swap systemd-* dbus* networking* NetworkManager* ifup* dhc* wpa_* openvpn* wg-* tailscale* \
+    nftables* firewalld* ufw* ssh* cloud-* getty* serial-getty* user@*";
+/// The directories that several programs share. The entries that the lost host lacked stay in them.
+const SHARED: &str =
+    "/etc/*.d /etc/cron* /etc/ssl/* /etc/pki/* /home/* /opt /srv /usr/local/* /var/spool /var/cache";
+/// The beginnings of the types of file system that other hosts may use too.
+const NETWORK_TYPES: [&str; 9] = [
+    "nfs", "cifs", "smb", "ceph", "fuse.", "9p", "virtiofs", "gfs", "ocfs",
+];
+
+/// What happens to a path of the lost host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Treatment {
+    /// It is not restored from a file source.
+    Keep,
+    /// Its entries are treated one by one.
+    Merge,
+    /// It replaces whatever the new host has there.
+    Replace,
+}
+
+/// The special paths of this host.
+pub(crate) struct Layout {
+    kept: Vec<PathBuf>,
+    /// The paths that are treated separately from their parents.
+    boundaries: Vec<PathBuf>,
+    /// Each mount point, and whether its file system is on the network.
+    mounts: Vec<(PathBuf, bool)>,
+}
+
+impl Layout {
+    pub fn read(consent: &Consent) -> Result<Self> {
+        let table = Path::new("/proc/self/mounts");
+        let mounts = std::fs::read(table).map_err(AgentError::io("read", table))?;
+        let mut layout = Self::new(consent, &String::from_utf8_lossy(&mounts));
+        layout.kept.extend(std::env::current_exe());
+        if let Some(agent) = RunningAgent::find(&consent.state_dir) {
+            layout.kept.extend([drop_in::dir(&agent.config), agent.config]);
+        }
+        Ok(layout)
+    }
+
+    fn new(consent: &Consent, mount_table: &str) -> Self {
+        let mounts = Vec::from_iter(mount_table.lines().filter_map(|line| {
+            let mut fields = line.split(' ').skip(1);
+            let (path, kind) = (fields.next()?.replace(r"\040", " "), fields.next()?);
+            Some((
+                PathBuf::from(path),
+                NETWORK_TYPES.iter().any(|start| kind.starts_with(start)),
+            ))
+        }));
+        let mut kept = Vec::from_iter(KEPT.split(' ').map(PathBuf::from));
+        let has_own_dir = |dir: &PathBuf| {
+            consent.paths().any(|path| path.starts_with(dir))
+                && !consent.paths().any(|path| dir.starts_with(path))
+        };
+        kept.extend(
+            SYSTEM
+                .split(' ')
+                .map(PathBuf::from)
+                .filter(|dir| !has_own_dir(dir)),
+        );
+        for dir in [
+            "/etc/systemd/system",
+            "/etc/systemd/system/*.wants",
+            "/etc/systemd/system/*.requires",
+        ] {
+            kept.extend(KEPT_UNITS.split(' ').map(|unit| Path::new(dir).join(unit)));
+        }
+        kept.extend([consent.state_dir.clone(), consent.aside_root()]);
+        kept.extend_from_slice(&consent.scope.data);
+        let mut boundaries = Vec::from_iter(SHARED.split(' ').map(|dir| Path::new(dir).join("*")));
+        boundaries.extend(
+            consent
+                .scope
+                .files
+                .iter()
+                .chain(mounts.iter().map(|(path, _)| path))
+                .cloned(),
+        );
+        Self {
+            kept,
+            boundaries,
+            mounts,
+        }
+    }
+
+    pub fn treatment(&self, path: &Path) -> Treatment {
+        let is_related = |pattern: &&PathBuf| {
+            (pattern.iter().zip(path))
+                .all(|(pattern, name)| matches(pattern.as_encoded_bytes(), name.as_encoded_bytes()))
+        };
+        let is_below = |pattern: &PathBuf| pattern.iter().count() > path.iter().count();
+        if !self.kept.iter().filter(is_related).all(is_below) {
+            Treatment::Keep
+        } else if self
+            .kept
+            .iter()
+            .chain(&self.boundaries)
+            .filter(is_related)
+            .any(is_below)
+        {
+            Treatment::Merge
+        } else {
+            Treatment::Replace
+        }
+    }
+
+    /// The mount points at or below a path.
+    pub fn mounts_in(&self, path: &Path) -> impl Iterator<Item = &PathBuf> {
+        self.mounts
+            .iter()
+            .map(|(point, _)| point)
+            .filter(move |point| point.starts_with(path))
+    }
+
+    /// The mount that holds a path, and whether it is on the network.
+    pub fn mount_of(&self, path: &Path) -> Option<&(PathBuf, bool)> {
+        let above = self.mounts.iter().filter(|(point, _)| path.starts_with(point));
+        above.max_by_key(|(point, _)| point.as_os_str().len())
+    }
+}
+
+pub(crate) fn is_kept_unit(unit: &str) -> bool {
+    KEPT_UNITS
+        .split(' ')
+        .any(|pattern| matches(pattern.as_bytes(), unit.as_bytes()))
+}
+
+/// Matches a name against a pattern with at most one `*`.
+fn matches(pattern: &[u8], name: &[u8]) -> bool {
+    match pattern.iter().position(|byte| *byte == b'*') {
+        Some(at) => name
+            .strip_prefix(&pattern[..at])
+            .is_some_and(|rest| rest.ends_with(&pattern[at + 1..])),
+        None => pattern == name,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::restore::consent::Scope;
+
+    #[test]
+    fn the_new_host_keeps_its_identity_network_and_mounts() {
+        let scope = Scope {
+            files: vec!["/etc".into(), "/srv".into()],
+            data: vec!["/srv/app/db".into()],
+            ..Scope::default()
+        };
+        let consent = Consent::new(Path::new("/nonexistent/state"), "old".parse().unwrap(), scope).unwrap();
+        let layout = Layout::new(&consent, "disk / ext4 rw\nnas:/a /srv/my\\040media/nas nfs4 rw\n");
+        for (expected, paths) in [
+            (
+                Treatment::Keep,
+                "/etc/shadow-,/etc/ssh/sshd_config,/etc/fstab,/srv/app/db/base,/etc/systemd/system/a.wants/b.mount",
+            ),
+            (
+                Treatment::Merge,
+                "/etc,/etc/cron.d,/srv,/srv/app,/srv/my media,/home/ann/.ssh",
+            ),
+            (
+                Treatment::Replace,
+                "/etc/nginx,/etc/systemd/system/app.service,/srv/app/uploads,/srv/my media/nas",
+            ),
+        ] {
+            for path in paths.split(',') {
+                assert_eq!(layout.treatment(Path::new(path)), expected, "{path}");
+            }
+        }
+        assert!(layout.mount_of(Path::new("/srv/my media/nas/a")).unwrap().1);
+        assert!(!layout.mount_of(Path::new("/srv/my media")).unwrap().1);
+        assert!(
+            consent.check(Path::new("/srv/../root")).is_err() && consent.check(Path::new("/root")).is_err()
+        );
+    }
+}

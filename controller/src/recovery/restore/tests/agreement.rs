@@ -1,0 +1,100 @@
+//! Compares the choices of recovery plans, `PlanRestore` and the client library over random histories.
+
+use super::*;
+use crate::{api::control::snapshot_with_findings, catalog::model::Problem, selection::SnapshotFacts};
+use holdfast_client::{address::At, latest, rows::SnapshotRow};
+use holdfast_policy::{Anomaly, selection::UNUSABLE_DATABASE};
+use holdfast_restore::latest::LatestRule;
+use proptest::{prelude::*, test_runner::RngSeed};
+
+/// Each flaw, with the words by which a restore that delivers it must report it.
+const FLAWS: [(&str, &str); 9] = [
+    ("partial", "is partial"),
+    ("root", "is damaged"),
+    ("packs", "damaged packs"),
+    ("anomaly", "has an anomaly"),
+    ("page", "changed page"),
+    ("failed", "failed its test"),
+    ("findings", "had findings"),
+    ("database", "no consistent copy"),
+    // The first snapshots of a source may be small, so this is a flaw only by comparison.
+    ("small", ""),
+];
+
+fn add_snapshot(fixture: &mut Fixture, number: u8, flaw: &str) -> Snapshot {
+    let snapshot = fixture.snapshot(number, |snapshot| match flaw {
+        "partial" => snapshot.partial = true,
+        "small" => snapshot.stats.files = 1,
+        "page" => snapshot.anomaly = Some(Anomaly::MissedChanges),
+        "anomaly" => snapshot.anomaly = Some(Anomaly::Zeroed { unit: holdfast_policy::Unit::Files, replaced: 90 }),
+        "database" => snapshot.problems.push(Problem { path: b"/a.db".to_vec(), reason: UNUSABLE_DATABASE.into() }),
+        "failed" | "findings" => {
+            snapshot.last_test = from_value(json!({
+                "job": snapshot.job, "snapshot": snapshot.id, "agent": "b", "verdict": flaw, "at": 1, "duration_ms": 1,
+                "databases": 1, "tables": 0, "rows": 0, "findings": 1, "not_run": [], "damage": "a corrupt index",
+            }))
+            .unwrap();
+        }
+        _ => {}
+    });
+    let (id, noted_at) = (snapshot.id, snapshot.finished_at);
+    if flaw == "root" {
+        let damage = crate::catalog::model::RootDamage {
+            id,
+            vault: VAULT,
+            is_page: false,
+            noted_at,
+        };
+        fixture.put(keys::root_damage(&snapshot.source, id), &damage);
+    } else if flaw == "packs" {
+        let damage = crate::catalog::query::PackDamage {
+            id: holdfast_core::PackId([number; 32]),
+            vault: VAULT,
+            noted_at,
+        };
+        fixture.put(keys::pack_damage(VAULT, damage.id), &damage);
+    }
+    snapshot
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(83), failure_persistence: None, ..ProptestConfig::with_cases(500) })]
+
+    #[test]
+    fn entry_points_agree_and_report_every_delivered_flaw(
+        history in prop::collection::vec(0..FLAWS.len() + 2, 1..8),
+        at in prop::option::of(100_000..NOW),
+    ) {
+        let flaw_of = |number: u8| FLAWS.get(history[usize::from(number) - 1]).copied().unwrap_or_default();
+        let mut fixture = Fixture::new("files");
+        let numbers = (1..=history.len() as u8).rev();
+        let snapshots = Vec::from_iter(numbers.map(|number| add_snapshot(&mut fixture, number, flaw_of(number).0)));
+        let source = &fixture.source.source;
+        let facts = SnapshotFacts::read(&fixture.kv, source).unwrap();
+        let wire = snapshots.iter().map(|snapshot| snapshot_with_findings(snapshot, &facts, 0));
+        let rows = Vec::from_iter(wire.map(|snapshot| SnapshotRow::try_from(snapshot).unwrap()));
+
+        let by_controller = |is_preview| {
+            let step = from_value(json!({"source": source, "agent": "b", "to": "/srv"})).unwrap();
+            let goal = Goal { at, is_preview, ..Goal::default() };
+            let resolved = resolve_with_tails(&fixture.kv, &TailSpans::default(), &step, goal, NOW, UnixMillis::MAX).ok()?;
+            Some((resolved.jobs[0].point.snapshot.0[0], resolved.warnings.join("\n")))
+        };
+        let by_client = |rule| {
+            let choice = latest::choose(source, at.map_or(At::Latest, At::Time), rule, &rows).ok()?;
+            Some((choice.snapshot.id.0[0], choice.note.unwrap_or_default()))
+        };
+        let choices = [by_controller(false), by_controller(true), by_client(LatestRule::WholeFiles), by_client(LatestRule::Files)];
+        // Only the last one, an interactive restore of files, may use a partial snapshot.
+        let compared = if snapshots.iter().any(|snapshot| snapshot.partial) { &choices[..3] } else { &choices[..] };
+        let number_of = |choice: &Option<(u8, String)>| choice.as_ref().map(|(number, _)| *number);
+        prop_assert!(compared.iter().all(|choice| number_of(choice) == number_of(&choices[0])), "{choices:?}");
+
+        let newest = snapshots.iter().find(|snapshot| at.is_none_or(|at| snapshot.finished_at <= at));
+        for (number, reasons) in choices.iter().flatten() {
+            let newest = newest.unwrap().id.0[0];
+            prop_assert!(reasons.contains(flaw_of(*number).1), "{number}: {reasons}");
+            prop_assert!(*number == newest || (*number < newest && !reasons.is_empty() && !flaw_of(newest).0.is_empty()));
+        }
+    }
+}
