@@ -67,7 +67,7 @@ pub(crate) fn plan_restore(
     };
     Ok(v1::PlanRestoreResponse {
         snapshot: snapshot.id.as_bytes().to_vec().into(),
-        bytes: job.bytes,
+        content_bytes: job.bytes,
         recovery_point: until.min(job.point.measured_from),
         reasons: resolved.warnings,
         recovery,

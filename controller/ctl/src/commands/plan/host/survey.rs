@@ -215,7 +215,7 @@ impl Survey {
         let mut item = Item {
             source: name.clone(),
             snapshot: row.id,
-            bytes: planned.bytes,
+            bytes: planned.content_bytes,
             recovery_point: output::time(planned.recovery_point),
             files: Vec::new(),
             data: Vec::new(),
