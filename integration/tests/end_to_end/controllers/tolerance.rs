@@ -132,15 +132,23 @@ impl World {
     /// followers'.
     fn heal(&mut self, faults: &[Fault]) -> [&'static str; 3] {
         faults.iter().for_each(|fault| self.set_fault(*fault, false));
-        for name in NAMES {
-            if self.members.process(name).exited().is_some() {
-                self.members.start(&self.scenario.cluster, name);
-            }
-        }
         let healthy = json!({"current": 1, "design": 1, "reasons": [], "unknown": []});
-        let status = self.wait_for("a tolerance of 1 without any fault", |status| {
-            status["failure_tolerance"] == healthy && status["agents_connected"] == 1 && status["broken"] == 0
+        let mut last = None;
+        let found = wait::poll(wait::TIMEOUT, || {
+            // A member whose disk was full may exit only after the fault has ended.
+            for name in NAMES {
+                if self.members.process(name).exited().is_some() {
+                    self.members.start(&self.scenario.cluster, name);
+                }
+            }
+            last = self.status();
+            last.clone().filter(|status| {
+                status["failure_tolerance"] == healthy
+                    && status["agents_connected"] == 1
+                    && status["broken"] == 0
+            })
         });
+        let status = found.unwrap_or_else(|| panic!("the tolerance did not return to 1: {last:?}"));
         let mut names = NAMES;
         names.sort_by_key(|name| *name != leader(&status));
         names
