@@ -139,9 +139,29 @@ pub(crate) fn bases(rows: &[SnapshotRow], rule: Rule, purpose: Purpose) -> Vec<S
     bases.into_iter().map(|index| rows[index].clone()).collect()
 }
 
+/// Chooses the oldest good snapshot of files that is complete until `time`. `all` is sorted newest first.
+pub fn first_covering(
+    all: &[SnapshotRow],
+    complete_until: fn(&SnapshotRow) -> u64,
+    time: u64,
+) -> Option<&SnapshotRow> {
+    let visible = Vec::from_iter(all.iter().filter(|row| row.is_visible()));
+    let mut known = facts(visible.iter().copied(), Purpose::Restore);
+    for (facts, row) in known.iter_mut().zip(&visible) {
+        facts.complete_until = complete_until(row);
+    }
+    planner::first_covering(&known, LatestRule::WholeFiles.rule(), time).map(|index| visible[index])
+}
+
+/// The planner's input, as far as the rows show it.
+pub(crate) fn facts<'r>(rows: impl IntoIterator<Item = &'r SnapshotRow>, purpose: Purpose) -> Vec<Facts> {
+    rows.into_iter()
+        .map(|row| Facts::from(candidate(row, purpose)))
+        .collect()
+}
+
 fn plan<'r>(rows: impl IntoIterator<Item = &'r SnapshotRow>, request: Request, purpose: Purpose) -> Plan {
-    let facts = rows.into_iter().map(|row| Facts::from(candidate(row, purpose)));
-    planner::plan(&Vec::from_iter(facts), request)
+    planner::plan(&facts(rows, purpose), request)
 }
 
 /// Notes the flaws of `used`, one of the [`bases`] of `rows`. If it is the first, also notes why newer rows were skipped.
@@ -230,8 +250,7 @@ fn candidate(row: &SnapshotRow, purpose: Purpose) -> Candidate {
         partial: row.partial,
         damaged_root: row.findings.damaged_root,
         damaged_packs: is_restore && row.findings.damaged_packs,
-        // A row does not show whether the archived WAL has a gap after the snapshot. Finding one means reading the
-        // journal with the vault's keys, which the catalog does not have. The restore detects gaps later.
+        // A row does not show this. A restore that replays WAL adds it to the facts.
         gap: false,
         anomaly: is_restore && row.anomaly.is_some(),
         follows_anomaly: is_restore && row.findings.follows_anomaly,

@@ -4,6 +4,7 @@
 //! [`Rule`] that they pass, and in how they word the result. A [`Flaw`] is a reason to distrust a snapshot. The rule
 //! *tolerates* some flaws, which are then only reported. Any other flaw makes `select` prefer an older snapshot.
 
+pub mod coverage;
 pub mod damage;
 pub mod planner;
 

@@ -18,11 +18,14 @@ use crate::{
 };
 use holdfast_core::{SourceRef, UnixMillis};
 use holdfast_restore::{
-    GrpcJournalRoots, Journal, Snapshot,
-    latest::selection::{Measure, Rule},
+    GrpcJournalRoots, Journal, RestoreError, Snapshot,
+    latest::selection::{
+        Measure, Rule,
+        planner::{self, Request},
+    },
     postgres::{
-        Backup, Generation, RecoverTo, Recovery, RecoveryTarget, TimelineHistory, find_recovery_path,
-        followed,
+        Backup, Generation, PostgresError, RecoverTo, Recovery, RecoveryTarget, TimelineHistory,
+        find_recovery_path, followed,
     },
 };
 use std::sync::Arc;
@@ -262,13 +265,15 @@ async fn select_base(
     // Replay leads to the same state from every base, so data loss in a snapshot is no reason to use an older one.
     // `Immediate` is the exception, because it replays nothing after the backup.
     let rule = Rule::complete(Measure::None).accepting_loss(*target != RecoveryTarget::Immediate);
-    let bases = latest::bases(&before_target, rule, purpose);
+    let mut facts = latest::facts(&before_target, purpose);
 
-    // Take the first base that ends before the target and is in the history of the target timeline.
+    // Plan again until the chosen base ends before the target and is in the history of the target timeline.
     let mut skipped = Vec::new();
     // The journal and the target timeline's history are loaded once, with the first candidate.
     let mut journal_and_history: Option<(Journal, Option<TimelineHistory>)> = None;
-    for (index, row) in bases.iter().enumerate() {
+    while let [index, ref older @ ..] = planner::plan(&facts, Request::new(rule, None)).bases[..] {
+        let row = &before_target[index];
+        facts[index].is_excluded = true;
         let snapshot = opener.open(row).await?;
         let Some(backup) = Backup::find(&snapshot).await.map_err(lift)? else {
             continue;
@@ -298,6 +303,19 @@ async fn select_base(
                 ));
                 continue;
             }
+        }
+        // A gap after this base is worse than most flaws for which a newer one was skipped.
+        let has_alternative = facts[..index]
+            .iter()
+            .any(|newer| !newer.is_excluded && newer.candidate.is_usable(rule));
+        if has_alternative && !facts[index].candidate.gap && has_gap(recovery, journal, &backup).await {
+            facts[index].is_excluded = false;
+            facts[index..]
+                .iter_mut()
+                .for_each(|older| older.candidate.gap = true);
+            continue;
+        }
+        if let Some(history) = history {
             warn_skipped(&cluster.notices, skipped, history);
         }
         let is_valid_base = |other: &Backup| {
@@ -311,7 +329,7 @@ async fn select_base(
             &cluster.notices,
             opener,
             &backup,
-            &bases[index + 1..],
+            &Vec::from_iter(older.iter().map(|index| &before_target[*index])),
             is_valid_base,
         )
         .await;
@@ -329,6 +347,18 @@ async fn select_base(
         warn_skipped(&cluster.notices, skipped, history);
     }
     Err(no_base_fault(&address.source, &after_target))
+}
+
+/// Whether WAL is missing between a backup and the target. The restore itself reports any other problem.
+async fn has_gap(recovery: &Recovery, journal: &Journal, backup: &Backup) -> bool {
+    let recover_to = RecoverTo {
+        recovery: recovery.clone(),
+        journal: journal.clone(),
+    };
+    matches!(
+        find_recovery_path(&recover_to, backup).await,
+        Err(RestoreError::Postgres(PostgresError::WalMissing { .. }))
+    )
 }
 
 /// The error for a target that no snapshot precedes. It names the earliest usable snapshot in `after_target`, if any.
@@ -364,7 +394,7 @@ async fn find_more_advanced_base(
     notices: &Notices,
     opener: &Opener<'_>,
     newest: &Backup,
-    earlier: &[SnapshotRow],
+    earlier: &[&SnapshotRow],
     is_valid_base: impl Fn(&Backup) -> bool,
 ) -> Option<Snapshot> {
     let mut best = None;

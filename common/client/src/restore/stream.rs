@@ -14,13 +14,16 @@ use crate::{
     rows::SnapshotRow,
     streams::open_streams,
 };
-use holdfast_core::{ErrorKind, SourceRef, StreamId, StreamPosition, UnixMillis};
+use holdfast_core::{ErrorKind, SourceRef, StreamId, StreamPosition};
 use holdfast_drivers::position_of;
 use holdfast_restore::{
     Snapshot, StreamReader,
     client::Events,
     exact_time,
-    latest::selection::Rule,
+    latest::selection::{
+        Rule,
+        planner::{self, Facts},
+    },
     postgres::Generation,
     replay::{ReplayOptions, StreamReplay},
 };
@@ -256,8 +259,7 @@ async fn recorded_kind(cluster: &Cluster, rows: &[SnapshotRow]) -> Result<Option
     outcome
 }
 
-/// Finds the newest snapshot in `rows` from which a stored stream continues. An older snapshot qualifies only if its
-/// stream reaches the start of the newest one. `rows` must not be empty.
+/// Finds the [`planner::stream_base`] among `rows`, which must not be empty.
 ///
 /// The stream positions are read from the signed manifests, because a rebuilt catalog has none.
 async fn find_base(
@@ -269,25 +271,25 @@ async fn find_base(
 ) -> Result<Option<Snapshot>> {
     let newest = &rows[0];
     let mut newest_is_continuous = false;
-    let mut newest_started_at: UnixMillis = 0;
-    for (index, row) in rows.iter().take(TRIED_MAX).enumerate() {
+    let mut known = Vec::new();
+    for row in rows.iter().take(TRIED_MAX) {
         let snapshot = opener.open(row).await?;
         let position = position_of(&snapshot).await.map_err(lift)?;
-        if index == 0 {
-            newest_is_continuous = position.is_some();
-            newest_started_at = snapshot.root().clear.started_at;
-        }
+        newest_is_continuous |= known.is_empty() && position.is_some();
         let span = position.and_then(|position| streams.span_at(position.in_journal?));
-        if span.is_some_and(|span| index == 0 || span.last_time >= newest_started_at) {
+        let mut facts = Facts::default();
+        facts.started_at = snapshot.root().clear.started_at;
+        facts.replays_until = span.map(|span| span.last_time);
+        known.push(facts);
+        if planner::stream_base(&known).is_some() {
             return Ok(Some(snapshot));
         }
-        // Give up if this span, or every span, ends before the newest snapshot began. The spans of older snapshots end
-        // even earlier.
+        // Opening older snapshots is then useless, because their spans end too early.
         if span.is_some()
             || streams
                 .spans()
                 .iter()
-                .all(|span| span.last_time < newest_started_at)
+                .all(|span| span.last_time < known[0].started_at)
         {
             break;
         }

@@ -1,7 +1,7 @@
 //! Plans a restore: the snapshot from which it starts, the alternatives, and how much of a stream is replayed.
 //!
 //! Controllers and clients supply the facts that they have. A holder of the keys then verifies the choice against the
-//! signed snapshots, and may have to take a later entry of [`Plan::bases`].
+//! signed snapshots. If that reveals new facts, such as another timeline, it plans again.
 
 use super::{Candidate, Flaw, Measure, Rule, Selection, select};
 use holdfast_core::{StreamId, UnixMillis};
@@ -36,8 +36,10 @@ pub struct Facts {
     pub started_at: UnixMillis,
     /// The stream in which it has a position, if the restore replays streams.
     pub stream: Option<StreamId>,
-    /// The time up to which that stream can be replayed from it. Needed only for the newest usable base.
+    /// The time up to which that stream can be replayed from it.
     pub replays_until: Option<UnixMillis>,
+    /// It has every change before this time. Needed only for [`first_covering`].
+    pub complete_until: UnixMillis,
 }
 
 impl From<Candidate> for Facts {
@@ -105,6 +107,31 @@ pub fn plan(newest_first: &[Facts], request: Request) -> Plan {
     }
 }
 
+/// Among usable snapshots, finds the newest from which a stored stream continues. Newer ones may come from a former
+/// primary, so it replaces them if its stream reaches at least the start of the newest.
+pub fn stream_base<'f>(newest_first: impl IntoIterator<Item = &'f Facts>) -> Option<usize> {
+    let mut all = newest_first.into_iter().peekable();
+    let newest = *all.peek()?;
+    let (index, until) = all
+        .enumerate()
+        .find_map(|(index, facts)| Some((index, facts.replays_until?)))?;
+    (index == 0 || until >= newest.started_at).then_some(index)
+}
+
+/// Finds the oldest good snapshot that is complete until `time`. Later ones may lack files that existed then.
+#[must_use]
+pub fn first_covering(newest_first: &[Facts], rule: Rule, time: UnixMillis) -> Option<usize> {
+    (0..newest_first.len()).rev().find(|index| {
+        let facts = &newest_first[*index];
+        facts.complete_until >= time
+            && facts.candidate.is_sound(rule)
+            && plan(&newest_first[*index..], Request::new(rule, None))
+                .selection
+                .chosen
+                == Some(0)
+    })
+}
+
 /// The snapshots that can lead to the requested state. Unusable ones are included, so that they are reported as skipped.
 fn eligible(newest_first: &[Facts], request: Request) -> Vec<usize> {
     let is_usable = |facts: &Facts| facts.candidate.is_usable(request.rule);
@@ -112,14 +139,9 @@ fn eligible(newest_first: &[Facts], request: Request) -> Vec<usize> {
         request.at.is_none_or(|at| facts.candidate.finished_at <= at)
             && !(facts.is_excluded && is_usable(facts))
     }));
-    // A newer snapshot without a position may come from a former primary. Prefer the newest base if its stream reaches
-    // at least the start of that snapshot.
-    let mut usable = all.iter().copied().filter(|(_, facts)| is_usable(facts));
-    let newest = usable.next().filter(|(_, facts)| facts.stream.is_none());
-    if let (Some((_, newest)), Some((first, base))) =
-        (newest, usable.find(|(_, facts)| facts.stream.is_some()))
-        && base.replays_until >= Some(newest.started_at)
-    {
+    let usable = Vec::from_iter(all.iter().copied().filter(|(_, facts)| is_usable(facts)));
+    if let Some(base) = stream_base(usable.iter().map(|(_, facts)| *facts)) {
+        let (first, _) = usable[base];
         all.retain(|(index, facts)| *index >= first || !is_usable(facts));
     }
     all.into_iter().map(|(index, _)| index).collect()

@@ -112,17 +112,13 @@ impl SnapshotChoice {
         }
     }
 
-    /// Plans the restore as if the snapshot at `newest` were the newest one.
-    fn plan_from(&self, newest: usize) -> Plan {
-        planner::plan(
-            &self.inputs[newest..],
-            Request::new(self.rule, self.bounds.target),
-        )
+    fn plan(&self) -> Plan {
+        planner::plan(&self.inputs, Request::new(self.rule, self.bounds.target))
     }
 
     /// Returns the index of the selected snapshot and the planner's result, and appends warnings.
     pub fn select(&self, warnings: &mut Vec<String>) -> Result<(usize, Plan)> {
-        let plan = self.plan_from(0);
+        let plan = self.plan();
         let selection = &plan.selection;
         let Some(chosen) = selection.chosen else {
             let reason = selection.reasons().next();
@@ -245,21 +241,17 @@ pub(crate) fn first_covering(
         target: None,
         known_until: snapshot.finished_at,
     };
-    let choice = SnapshotChoice::for_step(view, &source, bounds, step)?;
-    for (index, snapshot) in choice.snapshots.iter().enumerate().rev() {
-        let at = selection::complete_until(view, fleet, snapshot)?;
-        if at >= time
-            && choice.inputs[index].candidate.is_sound(choice.rule)
-            && choice.plan_from(index).selection.chosen == Some(0)
-        {
-            return Ok(Some(RecoveryPoint {
-                snapshot: snapshot.id,
-                at: at.min(newest.at),
-                ..newest.clone()
-            }));
-        }
+    let mut choice = SnapshotChoice::for_step(view, &source, bounds, step)?;
+    for (facts, snapshot) in choice.inputs.iter_mut().zip(&choice.snapshots) {
+        facts.complete_until = selection::complete_until(view, fleet, snapshot)?;
     }
-    Ok(None)
+    Ok(
+        planner::first_covering(&choice.inputs, choice.rule, time).map(|index| RecoveryPoint {
+            snapshot: choice.snapshots[index].id,
+            at: choice.inputs[index].complete_until.min(newest.at),
+            ..newest.clone()
+        }),
+    )
 }
 
 /// Refuses the snapshot of a group's member if it has an anomaly. Only the plan may substitute an older snapshot, which
@@ -293,7 +285,7 @@ pub(super) fn warn_about_member(
     let Some(index) = choice.snapshots.iter().position(|found| found.id == snapshot.id) else {
         return Ok(());
     };
-    let selection = choice.plan_from(0).selection;
+    let selection = choice.plan().selection;
     let mut flaws = Vec::new();
     for (skipped, flaw) in &selection.skipped {
         if *skipped == index {

@@ -5,8 +5,8 @@ use super::{Bounds, SourceRestore, choice::SnapshotChoice};
 use crate::{
     catalog::{
         Queries,
-        model::{Job, JobWork, RecoveryPoint, Snapshot},
-        query::ranges::{RangeQueries as _, add_range},
+        model::{Job, JobWork, RecoveryPoint, Snapshot, Source},
+        query::ranges::{RangeQueries as _, Span, add_range},
     },
     cluster::mirror::tail_spans::TailSpans,
     error::Result,
@@ -23,13 +23,11 @@ pub(super) fn select(
     warnings: &mut Vec<String>,
 ) -> Result<(Snapshot, Option<Value>)> {
     let mut choice = SnapshotChoice::for_step(view, restore.source, restore.bounds, restore.settings)?;
+    let spans = spans(view, tails, restore.source)?;
     for (facts, snapshot) in choice.inputs.iter_mut().zip(&choice.snapshots) {
         facts.started_at = snapshot.started_at;
         facts.stream = snapshot.position.map(|position| position.stream);
-    }
-    let base = choice.usable().find(|(_, snapshot)| snapshot.position.is_some());
-    if let Some((index, base)) = base {
-        choice.inputs[index].replays_until = stored_until(view, tails, base)?;
+        facts.replays_until = end_of_span(&spans, snapshot);
     }
     let (index, plan) = choice.select(warnings)?;
     let options = match plan.stream {
@@ -51,16 +49,28 @@ pub(super) fn stored_until(
     tails: &TailSpans,
     base: &Snapshot,
 ) -> Result<Option<UnixMillis>> {
-    let (Some(position), Some(source)) = (base.position, view.source(&base.source)?) else {
+    let Some(source) = view.source(&base.source)?.filter(|_| base.position.is_some()) else {
         return Ok(None);
     };
-    let mut spans = view.spans(&source)?;
+    Ok(end_of_span(&spans(view, tails, &source)?, base))
+}
+
+fn end_of_span(spans: &[Span], base: &Snapshot) -> Option<UnixMillis> {
+    let position = base.position?;
+    spans
+        .iter()
+        .find(|span| span.contains(position))
+        .map(|span| span.range.last_time)
+}
+
+/// The stored parts of a source's streams, including the stream tail.
+fn spans(view: &impl Queries, tails: &TailSpans, source: &Source) -> Result<Vec<Span>> {
+    let mut spans = view.spans(source)?;
     let expired = source.journal.as_ref().and_then(|journal| journal.expired);
     for range in tails.get(&source.source, source.generation()) {
         add_range(&mut spans, range, expired);
     }
-    let span = spans.iter().find(|span| span.contains(position));
-    Ok(span.map(|span| span.range.last_time))
+    Ok(spans)
 }
 
 /// The time at which a job stops replaying a stream, if it has a target.

@@ -6,7 +6,6 @@
 
 mod check;
 mod consistency;
-mod coverage;
 mod member;
 mod point_in_time;
 mod precheck;

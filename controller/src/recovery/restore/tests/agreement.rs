@@ -8,7 +8,7 @@ use holdfast_restore::latest::LatestRule;
 use proptest::{prelude::*, test_runner::RngSeed};
 
 /// Each flaw, with the words by which a restore that delivers it must report it.
-const FLAWS: [(&str, &str); 9] = [
+const FLAWS: [(&str, &str); 10] = [
     ("partial", "is partial"),
     ("root", "is damaged"),
     ("packs", "damaged packs"),
@@ -17,6 +17,7 @@ const FLAWS: [(&str, &str); 9] = [
     ("failed", "failed its test"),
     ("findings", "had findings"),
     ("database", "no consistent copy"),
+    ("item", "/lost"),
     // The first snapshots of a source may be small, so this is a flaw only by comparison.
     ("small", ""),
 ];
@@ -46,6 +47,12 @@ fn add_snapshot(fixture: &mut Fixture, number: u8, flaw: &str) -> Snapshot {
             noted_at,
         };
         fixture.put(keys::root_damage(&snapshot.source, id), &damage);
+    } else if flaw == "item" {
+        let mut shortfall = fixture.kv.shortfall(&snapshot.source).unwrap();
+        let loss =
+            json!({"path": format!("/lost{number}"), "files": 50, "since": noted_at, "until": noted_at + 1});
+        shortfall.losses.push(from_value(loss).unwrap());
+        fixture.put(keys::shortfall(&snapshot.source), &shortfall);
     } else if flaw == "packs" {
         let damage = crate::catalog::query::PackDamage {
             id: holdfast_core::PackId([number; 32]),
@@ -89,6 +96,13 @@ proptest! {
         let compared = if snapshots.iter().any(|snapshot| snapshot.partial) { &choices[..3] } else { &choices[..] };
         let number_of = |choice: &Option<(u8, String)>| choice.as_ref().map(|(number, _)| *number);
         prop_assert!(compared.iter().all(|choice| number_of(choice) == number_of(&choices[0])), "{choices:?}");
+
+        // The files of a consistent point, in a plan and in `restore --group`.
+        let step = from_value(json!({"source": source, "agent": "b", "to": "/srv"})).unwrap();
+        let point = RecoveryPoint { source: source.clone(), snapshot: snapshots[0].id, at: NOW, measured_from: NOW };
+        let in_plan = first_covering(&fixture.kv, &FLEET, &step, &point, at.unwrap_or(0)).unwrap();
+        let in_group = latest::first_covering(&rows, |row| row.sequence * 100_000, at.unwrap_or(0));
+        prop_assert_eq!(in_plan.map(|point| point.snapshot), in_group.map(|row| row.id));
 
         let newest = snapshots.iter().find(|snapshot| at.is_none_or(|at| snapshot.finished_at <= at));
         for (number, reasons) in choices.iter().flatten() {

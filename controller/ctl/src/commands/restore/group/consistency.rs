@@ -21,7 +21,6 @@ use holdfast_policy::{
     consistency::{Mismatch, Restored, Role, exact_time, newest_database, oldest_files},
 };
 use holdfast_proto::v1;
-use holdfast_restore::latest::LatestRule;
 use std::collections::BTreeMap;
 
 /// The last time for which the snapshots of all file members are complete.
@@ -147,21 +146,8 @@ impl ConsistentPoint {
         let rows = self.files.get(source)?;
         let needed =
             newest_database(&self.roles.ages(planned)).map_or(UnixMillis::MAX, |database| database.until);
-        let is_good = |row: &SnapshotRow| {
-            latest::choose(
-                source,
-                At::Time(row.finished_millis),
-                LatestRule::WholeFiles,
-                rows,
-            )
-            .is_ok_and(|choice| choice.snapshot.id == row.id)
-        };
         let newest = rows.first()?;
-        let covering = rows
-            .iter()
-            .rev()
-            .find(|row| complete_until(row) >= needed && is_good(row));
-        let chosen = covering.unwrap_or(newest);
+        let chosen = latest::first_covering(rows, complete_until, needed).unwrap_or(newest);
         if chosen.id != newest.id {
             cluster.notices.warn(format!(
                 "{source} is restored as of {}, because its later snapshots may lack files that the restored rows \

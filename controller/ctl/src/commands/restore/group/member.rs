@@ -1,6 +1,5 @@
 //! What is restored for one member of a group, and how far that is from the target time.
 
-use super::coverage::Period;
 use crate::{
     address::{Address, At},
     cli::RestoreArgs,
@@ -11,6 +10,7 @@ use crate::{
 };
 use holdfast_client::address::parse_time;
 use holdfast_core::{SnapshotId, SourceRef, UnixMillis};
+use holdfast_policy::selection::coverage::Period;
 use holdfast_restore::{Snapshot, exact_time, postgres::RecoveryTarget};
 use serde::Serialize;
 use std::path::{Path, PathBuf};

@@ -1,9 +1,6 @@
 //! Chooses the snapshot of a member that has no WAL or stream to replay.
 
-use super::{
-    coverage::{Period, Turnover, later_snapshot},
-    member::{Member, RunSnapshot, duration_text, period_of},
-};
+use super::member::{Member, RunSnapshot, duration_text, period_of};
 use crate::{
     address::{Address, At},
     cluster::Cluster,
@@ -14,6 +11,7 @@ use crate::{
 use holdfast_client::{data::Opener, latest, restore::refuse_rollback};
 use holdfast_core::UnixMillis;
 use holdfast_kind::snapshots::Content;
+use holdfast_policy::selection::coverage::{Period, Turnover, later_snapshot};
 use holdfast_repo::EntryKind;
 use holdfast_restore::{Difference, Snapshot, TreeEntry, compare};
 use parking_lot::Mutex;

@@ -12,45 +12,56 @@ const MANY_FILES_DIVISOR: u64 = 10;
 
 /// The period that restored data is from. A backup reads its data at some time between its start and its end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Period {
-    pub(super) earliest: UnixMillis,
-    pub(super) latest: UnixMillis,
+pub struct Period {
+    /// The start.
+    pub earliest: UnixMillis,
+    /// The end.
+    pub latest: UnixMillis,
 }
 
 impl Period {
-    pub(super) fn instant(at: UnixMillis) -> Self {
+    /// A period without duration.
+    #[must_use]
+    pub fn instant(at: UnixMillis) -> Self {
         Self {
             earliest: at,
             latest: at,
         }
     }
 
-    pub(super) fn covers(self, at: UnixMillis) -> bool {
+    /// Whether it starts at or after `at`.
+    #[must_use]
+    pub fn covers(self, at: UnixMillis) -> bool {
         self.earliest >= at
     }
 
     /// The milliseconds from `at` to the farther end of the period; negative if that end is before `at`.
-    pub(super) fn offset(self, at: UnixMillis) -> i64 {
+    #[must_use]
+    pub fn offset(self, at: UnixMillis) -> i64 {
         let (before, after) = (at.saturating_sub(self.earliest), self.latest.saturating_sub(at));
         let distance = i64::try_from(before.max(after)).unwrap_or(i64::MAX);
         if before >= after { -distance } else { distance }
     }
 
     /// The shortest period that contains both.
-    pub(super) fn join(self, other: Self) -> Self {
+    #[must_use]
+    pub fn join(self, other: Self) -> Self {
         Self {
             earliest: self.earliest.min(other.earliest),
             latest: self.latest.max(other.latest),
         }
     }
 
-    pub(super) fn millis(self) -> u64 {
+    /// Its duration.
+    #[must_use]
+    pub fn millis(self) -> u64 {
         self.latest.saturating_sub(self.earliest)
     }
 }
 
 /// Among the periods of a source's snapshots, finds the first that covers `at`, or else one that was in progress then.
-pub(super) fn later_snapshot(periods: &[Period], at: UnixMillis) -> Option<usize> {
+#[must_use]
+pub fn later_snapshot(periods: &[Period], at: UnixMillis) -> Option<usize> {
     let later = periods
         .iter()
         .enumerate()
@@ -61,11 +72,13 @@ pub(super) fn later_snapshot(periods: &[Period], at: UnixMillis) -> Option<usize
 
 /// How the set of files changed from an earlier snapshot to a later one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Turnover {
+pub struct Turnover {
     /// The number of files in the earlier snapshot.
-    pub(super) before: u64,
-    pub(super) added: u64,
-    pub(super) removed: u64,
+    pub before: u64,
+    /// The files that only the later snapshot has.
+    pub added: u64,
+    /// The files that only the earlier snapshot has.
+    pub removed: u64,
 }
 
 impl Turnover {
@@ -73,7 +86,8 @@ impl Turnover {
     ///
     /// Of the files that existed then, the earlier snapshot may lack those that were added, and the later one those that
     /// were removed. A large removal counts in any case, because it is probably the accident that is being undone.
-    pub(super) fn has_lost_many(self) -> bool {
+    #[must_use]
+    pub fn has_lost_many(self) -> bool {
         let is_large =
             self.removed >= MANY_FILES_MIN && self.removed.saturating_mul(MANY_FILES_DIVISOR) >= self.before;
         is_large || self.removed > self.added
