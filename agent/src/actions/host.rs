@@ -78,6 +78,7 @@ fn stop(mut consent: Consent) -> Result<String> {
     consent.require_unused()?;
     consent.progress.stage = Stage::Restoring;
     consent.progress.cleared.clear();
+    consent.progress.begun.clear();
     services::stop(&mut consent, &[])?;
     // An abandoned run may have started servers.
     for (dir, kind) in std::mem::take(&mut consent.progress.servers) {

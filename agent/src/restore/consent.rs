@@ -45,6 +45,9 @@ pub(crate) struct Progress {
     pub aside: PathBuf,
     /// The paths whose former content has been moved aside in this run.
     pub cleared: BTreeSet<PathBuf>,
+    /// The snapshots of files whose restore this run has begun.
+    #[serde(default)]
+    pub begun: BTreeSet<holdfast_core::SnapshotId>,
     /// The services that were stopped, each with its working directory.
     pub stopped: BTreeMap<String, PathBuf>,
     /// The kind of each data directory that was restored for a server.

@@ -227,11 +227,14 @@ pub(super) async fn run(
             .count()
             > 1
     };
+    // Between two attempts, the user may have added files, so only the first one removes any.
+    let is_first = !consent.progress.begun.contains(&snapshot.root().clear.snapshot);
     let overlaid = Vec::from_iter(selection.replaced.iter().filter(|(path, entry)| {
         matches!(entry.kind, EntryKind::Dir { files: 1.., .. })
             && is_nested(path)
             && consent.progress.cleared.contains(path)
     }));
+    consent.progress.begun.insert(snapshot.root().clear.snapshot);
     blocking(move || {
         services::stop(&mut consent, &paths)?;
         let layout = Layout::read(&consent)?;
@@ -243,7 +246,17 @@ pub(super) async fn run(
         .await?;
     selection.finish_merged(snapshot)?;
     for (dir, _) in overlaid.into_iter().filter(|_| report.problems.count == 0) {
-        notes.push(remove_outdated(context, snapshot, dir).await);
+        let failure = if is_first {
+            remove_outdated(context, snapshot, dir).await
+        } else {
+            Some("this step was repeated".into())
+        };
+        notes.push(failure.map(|reason| {
+            format!(
+                "{} may still contain outdated files from the snapshot of another source: {reason}",
+                dir.display()
+            )
+        }));
     }
     let notes = notes.into_iter().flatten().map(|note| finding("note", note, ""));
     Ok(JobResult {
@@ -255,7 +268,7 @@ pub(super) async fn run(
 }
 
 /// Removes the files that an older snapshot of another source has restored in `dir`, and that were deleted since. Returns
-/// a warning if that fails.
+/// the reason if that fails.
 async fn remove_outdated(context: &JobContext, snapshot: &Snapshot, dir: &Path) -> Option<String> {
     let options = RestoreOptions {
         layout: holdfast_restore_core::Layout::Below(dir.as_os_str().as_bytes().to_vec()),
@@ -265,13 +278,8 @@ async fn remove_outdated(context: &JobContext, snapshot: &Snapshot, dir: &Path) 
         unprivileged: false,
         ..job::options(context, &Arc::default(), false)
     };
-    let reason = match restore(snapshot, dir, options).await {
-        Ok(report) if report.problems.count == 0 => return None,
-        Ok(report) => job::describe_problems(&report),
-        Err(error) => error.to_string(),
-    };
-    Some(format!(
-        "{} may have deleted files from the snapshot of another source: {reason}",
-        dir.display()
-    ))
+    match restore(snapshot, dir, options).await {
+        Ok(report) => (report.problems.count > 0).then(|| job::describe_problems(&report)),
+        Err(error) => Some(error.to_string()),
+    }
 }

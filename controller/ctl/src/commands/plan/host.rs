@@ -242,14 +242,10 @@ async fn resume(
         "Resuming run {id} with its original options, to {}",
         report.at.as_deref().unwrap_or("the newest state")
     );
-    let survey = match Survey::take(cluster, args, at).await {
-        // All sources have successors already.
-        Err(fault) if fault.kind == ErrorKind::NotFound => None,
-        other => Some(other?),
-    };
+    let mut survey = Survey::take_remaining(cluster, args, at).await?;
     if report.state == RunState::Stopped {
-        if let Some(survey) = survey.as_ref().filter(|survey| survey.to != survey.host) {
-            Hosts::read(cluster, survey).await?.require_old_stopped()?;
+        if survey.to != survey.host {
+            Hosts::read(cluster, &survey).await?.require_old_stopped()?;
         }
         confirm(
             args,
@@ -271,15 +267,13 @@ async fn resume(
         control(cluster, request).await?;
     }
     finish(cluster, args, &id).await?;
-    survey.map_or(Ok(()), |mut survey| {
-        survey.not_recovered.retain(|left| {
-            report
-                .steps
-                .iter()
-                .all(|step| step.name != left.source.source.as_str())
-        });
-        require_complete(&survey)
-    })
+    survey.not_recovered.retain(|left| {
+        report
+            .steps
+            .iter()
+            .all(|step| step.name != left.source.source.as_str())
+    });
+    require_complete(&survey)
 }
 
 async fn finish(cluster: &Cluster, args: &RecoverHostArgs, id: &str) -> Result<()> {

@@ -72,6 +72,24 @@ pub(crate) struct Survey {
 
 impl Survey {
     pub(crate) async fn take(cluster: &Cluster, args: &RecoverHostArgs, at: u64) -> Result<Self> {
+        let this = Self::take_remaining(cluster, args, at).await?;
+        if this.sources.is_empty() {
+            let reasons: String = this
+                .not_recovered
+                .iter()
+                .map(|left| format!("; {}: {}", left.source, left.reason))
+                .collect();
+            return Err(not_found(format!(
+                "{} has no source that this command can recover{reasons}",
+                this.host
+            ))
+            .with_hint("holdfastctl get sources"));
+        }
+        Ok(this)
+    }
+
+    /// Like [`Self::take`], but accepts that an unfinished run has already recovered every source.
+    pub(super) async fn take_remaining(cluster: &Cluster, args: &RecoverHostArgs, at: u64) -> Result<Self> {
         let mut this = Self {
             host: args.host.clone(),
             to: args.to.as_ref().unwrap_or(&args.host).clone(),
@@ -103,17 +121,6 @@ impl Survey {
                 not_found(format!("--omit: {host} has no source {}", escape(text)))
                     .with_hint("holdfastctl get sources"),
             );
-        }
-        if this.sources.is_empty() {
-            let reasons: String = this
-                .not_recovered
-                .iter()
-                .map(|left| format!("; {}: {}", left.source, left.reason))
-                .collect();
-            return Err(not_found(format!(
-                "{host} has no source that this command can recover{reasons}"
-            ))
-            .with_hint("holdfastctl get sources"));
         }
         // Databases may need files such as certificates. Where file sources overlap, the newer one is written last.
         this.sources
