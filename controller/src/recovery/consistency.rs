@@ -68,8 +68,15 @@ impl Comparison<'_> {
         let needed = newest_database(&stopped.sources).map(|database| database.until.min(at));
         let needed = needed.map(|needed| if stopped.is_incomplete { at } else { needed });
         for (settings, latest) in &newest.files {
-            let covering =
-                needed.map(|time| restore::first_covering(self.view, self.fleet, settings, latest, time));
+            let covering = needed.map(|time| {
+                restore::first_covering(
+                    self.view,
+                    |found| complete_until(self.view, self.fleet, found),
+                    settings,
+                    latest,
+                    time,
+                )
+            });
             let chosen = covering.transpose()?.flatten().unwrap_or_else(|| latest.clone());
             if chosen.snapshot != latest.snapshot {
                 let problem = format!(

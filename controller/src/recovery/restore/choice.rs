@@ -10,7 +10,6 @@ use crate::{
         model::{Loss, RecoveryPoint, RestoreStep, Snapshot, Source},
     },
     error::Result,
-    fleet::Fleet,
     selection::{self, SnapshotFacts},
 };
 use holdfast_core::{SourceRef, UnixMillis, format_size};
@@ -229,7 +228,7 @@ pub(super) fn lacks_only_lost_files(snapshot: &Snapshot) -> bool {
 /// Finds the oldest good snapshot, up to that of `newest`, that is complete until `time`.
 pub(crate) fn first_covering(
     view: &impl Queries,
-    fleet: &dyn Fleet,
+    complete_until: impl Fn(&Snapshot) -> Result<UnixMillis>,
     step: &RestoreStep,
     newest: &RecoveryPoint,
     time: UnixMillis,
@@ -243,7 +242,7 @@ pub(crate) fn first_covering(
     };
     let mut choice = SnapshotChoice::for_step(view, &source, bounds, step)?;
     for (facts, snapshot) in choice.inputs.iter_mut().zip(&choice.snapshots) {
-        facts.complete_until = selection::complete_until(view, fleet, snapshot)?;
+        facts.complete_until = complete_until(snapshot)?;
     }
     Ok(
         planner::first_covering(&choice.inputs, choice.rule, time).map(|index| RecoveryPoint {

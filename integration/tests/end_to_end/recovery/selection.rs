@@ -1,7 +1,7 @@
 //! Tests that `restore` and recovery plans select the same snapshot after a failed test restore.
 
 use holdfast_integration::harness::{
-    Cluster,
+    Archiving, Cluster, Server, archiving,
     git::{self, AGENT, SOURCE},
 };
 use std::fs;
@@ -58,5 +58,41 @@ fn a_snapshot_that_failed_its_test_restore_is_skipped() {
     assert!(
         restored.stderr.contains("which failed its test restore"),
         "{restored:?}"
+    );
+}
+
+#[test]
+fn a_gap_in_the_wal_outweighs_a_failed_test_restore() {
+    let mut world = Archiving::start("fsync = off");
+    let scratch = world.path("scratch");
+    Server::make_dir(&scratch);
+    world.reconfigure(|text| format!("scratch = {scratch:?}\n{text}"));
+    let (cluster, server, source) = (&world.cluster, &world.server, archiving::SOURCE);
+    let _ = cluster.backup(source).ok();
+    world.archive_all();
+
+    let command = server.query("SHOW archive_command");
+    server.set("archive_command", "true");
+    server.execute("CREATE TABLE unarchived ()");
+    let lost = server.query("SELECT pg_walfile_name(pg_switch_wal())");
+    world.wait_archived(&lost);
+    server.set("archive_command", &command);
+
+    // The running server has this page in memory, but a restored one cannot start without it.
+    fs::write(server.data().join("pg_multixact/offsets/0000"), "").unwrap();
+    let _ = cluster.backup(source).ok();
+    world.archive_all();
+    assert_ne!(
+        cluster.ctl(["verify", source, "--test-restore", "--wait"]).code,
+        0
+    );
+
+    let to = world.path("restored").display().to_string();
+    let preview = cluster
+        .ctl(["restore", source, "--latest", "--dry-run", "--to", &to])
+        .ok();
+    assert!(
+        preview.stderr.contains("which failed its test restore"),
+        "{preview:?}"
     );
 }

@@ -68,6 +68,33 @@ proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(83), failure_persistence: None, ..ProptestConfig::with_cases(500) })]
 
     #[test]
+    fn a_replay_crosses_no_avoidable_gap_and_reports_its_flaws(
+        history in prop::collection::vec((prop::sample::select(&["", "", "failed", "partial", "root", "anomaly"][..]), any::<bool>()), 1..8),
+    ) {
+        let mut fixture = Fixture::new("postgres");
+        for (number, (flaw, has_gap)) in (1_u8..).zip(&history) {
+            let (mut snapshot, segment) = (add_snapshot(&mut fixture, number, flaw), 3 * u32::from(number));
+            snapshot.wal = Some(WalRange { first: segment_name(1, segment), last: segment_name(1, segment), stop_lsn: 0 });
+            fixture.put(keys::snapshot(snapshot.id), &snapshot);
+            for offset in (0..3).filter(|offset| *offset != 1 || !has_gap) {
+                fixture.archive(1, segment + offset, snapshot.finished_at + 1, snapshot.finished_at + 1);
+            }
+        }
+        let is_usable = |(flaw, _): &(&str, bool)| !["partial", "root"].contains(flaw);
+        let resolved = fixture.resolve(json!({"to": "/srv"}), None);
+        prop_assert_eq!(resolved.is_ok(), history.iter().any(is_usable));
+        if let Ok(resolved) = resolved {
+            let chosen = resolved.jobs[0].point.snapshot;
+            let (index, after_gaps) = (usize::from(chosen.0[0]) - 1, history.iter().rposition(|(_, has_gap)| *has_gap).map_or(0, |last| last + 1));
+            prop_assert_eq!(index >= after_gaps, history[after_gaps..].iter().any(is_usable));
+            let limit = replay_limit(&fixture.kv, &TailSpans::default(), chosen).unwrap().unwrap();
+            prop_assert_eq!(limit.gap.is_some(), index < after_gaps);
+            let words = FLAWS.iter().find(|(flaw, _)| *flaw == history[index].0).map_or("", |(_, words)| words);
+            prop_assert!(resolved.warnings.join("\n").contains(words));
+        }
+    }
+
+    #[test]
     fn entry_points_agree_and_report_every_delivered_flaw(
         history in prop::collection::vec(0..FLAWS.len() + 2, 1..8),
         at in prop::option::of(100_000..NOW),
@@ -100,7 +127,7 @@ proptest! {
         // The files of a consistent point, in a plan and in `restore --group`.
         let step = from_value(json!({"source": source, "agent": "b", "to": "/srv"})).unwrap();
         let point = RecoveryPoint { source: source.clone(), snapshot: snapshots[0].id, at: NOW, measured_from: NOW };
-        let in_plan = first_covering(&fixture.kv, &FLEET, &step, &point, at.unwrap_or(0)).unwrap();
+        let in_plan = first_covering(&fixture.kv, |found| Ok(found.started_at), &step, &point, at.unwrap_or(0)).unwrap();
         let in_group = latest::first_covering(&rows, |row| row.sequence * 100_000, at.unwrap_or(0));
         prop_assert_eq!(in_plan.map(|point| point.snapshot), in_group.map(|row| row.id));
 
