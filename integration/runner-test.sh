@@ -43,7 +43,7 @@ create_workspace() {
     printf '[workspace]\nresolver = "3"\nmembers = ["integration"]\n' >Cargo.toml
     printf '[package]\nname = "holdfast-integration"\nedition = "2024"\n' >integration/Cargo.toml
     write_test integration/src/lib.rs unit
-    printf '#[test]\n#[ignore = "slow"]\nfn slow() {}\n' >integration/tests/mounts.rs
+    printf 'mod units { #[test]\n#[ignore = "slow"]\nfn readme_slow() {} }\n' >integration/tests/mounts.rs
     printf 'mod interfaces;\nmod jobs;\n' >$SCENARIOS/main.rs
     printf 'mod %s { #[test] fn guard() {} }\n' help_topics reference released_surface >$SCENARIOS/interfaces.rs
     printf 'mod one;\nmod two;\n' >$SCENARIOS/jobs.rs

@@ -86,6 +86,7 @@ enum Command {
         #[arg(long, default_value = "/etc/holdfast/agent.toml")]
         config: PathBuf,
     },
+    AllowUndo(crate::restore::undo::permission::AllowUndoArgs),
     /// Set up backups of a service on this host.
     ///
     /// Shows what it will change and asks. It then configures the service and the agent, registers the source, checks
@@ -378,6 +379,7 @@ async fn run(command: Command) -> Result<()> {
                 None => Consent::revoke(&state_dir).map(|()| report("this host allows no recovery\n")),
             }
         }
+        Command::AllowUndo(args) => args.run().map(|text| report(&text)),
         Command::Instant(command) => instant::run(command).await,
         Command::Protect(args) => protect::run(args).await,
         Command::Run {

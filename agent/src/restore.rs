@@ -10,4 +10,4 @@ mod logical;
 mod replay;
 pub mod service;
 pub mod test_restore;
-mod undo;
+pub(crate) mod undo;

@@ -4,6 +4,7 @@ mod admission;
 mod dispatch;
 mod followed;
 mod hub;
+mod undo;
 
 pub(crate) use admission::held_back;
 pub(crate) use dispatch::{abandon_attempt, offer};

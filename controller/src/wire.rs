@@ -39,6 +39,7 @@ use crate::{
 };
 use holdfast_core::{HostLimits, IdError, NameError, SourceRef, count_of, limits};
 use holdfast_net::host_limits;
+use holdfast_proto::undo;
 use holdfast_proto::v1;
 
 /// Maximum length of a duration in text form.
@@ -320,8 +321,12 @@ pub fn check_finding(wire: v1::CheckFinding) -> CheckFinding {
     let truncate = |text| truncate_chars(text, FINDING_TEXT_MAX);
     let v1::CheckFinding { what, why, fix } = wire;
     CheckFinding {
+        why: if what == undo::REPORT_FINDING && why.len() <= undo::REPORT_MAX {
+            why
+        } else {
+            truncate(why)
+        },
         what: truncate(what),
-        why: truncate(why),
         fix: truncate(fix),
     }
 }

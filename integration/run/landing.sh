@@ -28,7 +28,7 @@ defer_scenarios() {
         : >"$results/changed-files"
     fi
     for module in "${GUARD_SCENARIOS[@]}"; do
-        grep -qF " $module" "$results/expected" || fail "no scenario is named $module: correct integration/run/selection.sh"
+        grep -qF " $module" "$results/known" || fail "no scenario is named $module: correct integration/run/selection.sh"
     done
     grep -E "$SCENARIO_PATTERN" "$results/expected" | grep -vF "${GUARD_SCENARIOS[@]/#/-e }" >"$results/candidates"
     "$CARGO_TARGET_DIR/debug/holdfast-select-tests" "$HOLDFAST_SEED" "$results/candidates" "$BASELINE" \

@@ -41,8 +41,8 @@ readonly QUICK_SCENARIOS=(
 readonly END_TO_END=holdfast-integration::end_to_end MOUNTS=holdfast-integration::mounts
 readonly SCENARIO_PATTERN="^($END_TO_END|$MOUNTS) "
 
-# These scenarios run in every landing. They guard the released interface and its reference pages.
-readonly GUARD_SCENARIOS=(interfaces::help_topics:: interfaces::reference:: interfaces::released_surface::)
+# These scenarios run in every landing. They guard the released interface, its reference pages and the README.
+readonly GUARD_SCENARIOS=(interfaces::help_topics:: interfaces::reference:: interfaces::released_surface:: units::readme_)
 
 # Each entry of the following lists is a part of test names.
 

@@ -5,6 +5,7 @@
 pub mod codec;
 pub mod node_role;
 mod states;
+pub mod undo;
 
 pub use states::{group_run_state, job_state};
 

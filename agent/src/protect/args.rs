@@ -12,11 +12,15 @@ pub(crate) struct ProtectArgs {
     pub(super) subject: Subject,
     #[command(flatten)]
     pub(super) options: Options,
+    /// For PostgreSQL and Redis: let `holdfastctl undo` revert accidents in the live data.
+    #[arg(long, global = true, conflicts_with_all = ["undo", "no_restore"])]
+    pub(super) allow_undo: bool,
 }
 
 #[derive(Debug)]
 pub(super) enum Subject {
-    Service(Box<dyn Service>),
+    /// With the name of its subcommand.
+    Service(String, Box<dyn Service>),
     Recovered(RecoveredArgs),
 }
 
@@ -69,7 +73,8 @@ impl FromArgMatches for Subject {
         let missing = || clap::Error::new(ErrorKind::MissingSubcommand);
         match matches.subcommand().ok_or_else(missing)? {
             (RECOVERED, matches) => RecoveredArgs::from_arg_matches(matches).map(Self::Recovered),
-            (kind, matches) => (subcommand(kind).ok_or_else(missing)?.parse)(matches).map(Self::Service),
+            (kind, matches) => (subcommand(kind).ok_or_else(missing)?.parse)(matches)
+                .map(|service| Self::Service(kind.into(), service)),
         }
     }
 

@@ -27,7 +27,10 @@ pub(crate) async fn run(
     spec: &SourceRestoreSpec,
 ) -> Result<JobResult> {
     context.set_phase(Phase::Restore);
-    execute(context, source, spec).await
+    match spec.target.strip_prefix(holdfast_proto::undo::TARGET_PREFIX) {
+        Some(options) => Box::pin(undo::server::run(context, source, spec, options)).await,
+        None => execute(context, source, spec).await,
+    }
 }
 
 /// Like [`run`], but usable within any job. The check of a recovery plan calls it with `dry_run`.
@@ -37,7 +40,7 @@ pub(crate) async fn execute(
     spec: &SourceRestoreSpec,
 ) -> Result<JobResult> {
     if let Some(request) = Request::of(&spec.options) {
-        return undo::run(context, source, spec, &request).await;
+        return undo::files::run(context, source, spec, &request).await;
     }
     let server = Some(spec.target.as_str()).filter(|target| !target.starts_with('/'));
     let allowed = server.is_none().then(|| job::allowed_targets(context));

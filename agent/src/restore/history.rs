@@ -66,6 +66,9 @@ pub(crate) async fn record(context: &JobContext, offer: &JobOffer, mut result: J
         Some(Work::Restore(spec) | Work::RestoreWithOptions(spec)) if !items.is_empty() => &spec.target,
         Some(Work::ClusterRestore(spec)) => &spec.target,
         // An undo restores only a part of its target.
+        Some(Work::SourceRestore(spec)) if spec.target.starts_with(holdfast_proto::undo::TARGET_PREFIX) => {
+            return result;
+        }
         Some(Work::SourceRestore(spec)) if !spec.dry_run && Request::of(&spec.options).is_none() => {
             &spec.target
         }

@@ -20,7 +20,9 @@ use holdfast_restore::{
         EventId, Filter, Findings, HISTORY_MS, Incident, Query, Unresolved, WalStop, find_incident,
         locate_in_wal, scan_files, scan_wal,
     },
+    latest::selection::planner,
     postgres::{Backup, Generation},
+    undo::postgres::Backups,
 };
 
 /// Maximum number of snapshots within the period that are opened. Older ones are omitted.
@@ -56,6 +58,7 @@ pub async fn search(cluster: &Cluster, source: &SourceRef, query: Query, filter:
     };
     if matches!(events, Some(Events::Files)) {
         let snapshots = open_period(&opener, rows, &query, &mut findings).await?;
+        name_deleted(cluster, source, &mut findings).await?;
         return scan_files(&snapshots, findings).await.map_err(lift);
     }
 
@@ -209,6 +212,62 @@ pub async fn incident(
         unsupported(format!("cannot determine the changes of event {event}: {reason}"))
             .with_hint(format!("holdfastctl restore {source} --before {event} --to DIR")),
     )
+}
+
+/// The snapshots from which an undo can recover.
+pub struct Bases<'c> {
+    opener: Opener<'c>,
+    rows: Vec<SnapshotRow>,
+}
+
+impl<'c> Bases<'c> {
+    /// Also opens their journal.
+    pub async fn of(cluster: &'c Cluster, source: &SourceRef) -> Result<(Self, Journal)> {
+        let (mut rows, opener) = (visible_snapshots(cluster, source).await?, Opener::shared(cluster));
+        let newest = open_newest(&opener, source, &rows).await?;
+        rows.retain(|row| {
+            Generation::of_snapshot(row.sequence) == Generation::of_snapshot(newest.root().clear.sequence)
+        });
+        let order = planner::all_bases(&latest::facts(&rows, latest::Purpose::Restore));
+        let rows = order.into_iter().map(|index| rows[index].clone()).collect();
+        Ok((Self { opener, rows }, journal_of(cluster, &newest).await?))
+    }
+}
+
+#[async_trait::async_trait]
+impl Backups for Bases<'_> {
+    async fn open(&self, index: usize) -> Option<Result<Snapshot>> {
+        Some(self.opener.open(self.rows.get(index)?).await)
+    }
+}
+
+/// Names the deleted snapshots in the period. Files that existed only briefly are in no other.
+async fn name_deleted(cluster: &Cluster, source: &SourceRef, findings: &mut Findings) -> Result<()> {
+    let (rows, query) = (cluster.snapshots(Some(source), true).await?, findings.query);
+    let is_hidden =
+        |row: &SnapshotRow| !row.is_visible() && (query.since..=query.until).contains(&row.finished_millis);
+    let losses = rows
+        .windows(2)
+        .filter(|pair| is_hidden(&pair[1]))
+        .filter_map(|pair| {
+            Some((
+                pair[1].stats?.files.checked_sub(pair[0].stats?.files)?,
+                pair[1].id,
+            ))
+        });
+    let advice = match losses.max().filter(|(lost, _)| *lost > 0) {
+        Some((lost, id)) => format!(
+            "the number of files fell most, by {lost}, after this one: holdfastctl snapshot undelete {id}"
+        ),
+        None => format!("to find one to undelete: holdfastctl get snapshots {source} --include-deleted"),
+    };
+    if let count @ 1.. = rows.iter().filter(|row| is_hidden(row)).count() {
+        findings.omit(format!(
+            "{}; {advice}",
+            holdfast_core::count_of(count, "expired or deleted snapshot")
+        ));
+    }
+    Ok(())
 }
 
 /// The database of a PostgreSQL event that committed at `at`, if the search can name it.

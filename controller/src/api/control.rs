@@ -26,6 +26,7 @@ mod status;
 mod stores;
 mod succession;
 mod takeover;
+mod undo;
 mod users;
 mod vaults;
 
@@ -439,6 +440,7 @@ control_service! {
     configure_sites: ConfigureSitesRequest -> ConfigureSitesResponse;
     fail_over_site: FailOverSiteRequest -> FailOverSiteResponse;
     run_backup: RunBackupRequest -> RunBackupResponse;
+    run_undo: RunUndoRequest -> RunUndoResponse;
     run_restore: RunRestoreRequest -> RunRestoreResponse;
     run_cluster_restore: RunClusterRestoreRequest -> RunClusterRestoreResponse;
     run_check: RunCheckRequest -> RunCheckResponse;

@@ -79,6 +79,7 @@ const CONTROL: &[Rule] = &[
     ("RunCheck", Operators, OwnVaults),
     ("RunClusterRestore", Operators, OwnVaults),
     ("RunGroup", Operators, AllVaults),
+    ("RunUndo", Operators, OwnVaults),
     ("RunRestore", Operators, OwnVaults),
     ("RunTestRestore", Operators, OwnVaults),
     ("StartRecoveryRun", Operators, AllVaults),

@@ -117,7 +117,7 @@ pub(crate) async fn offer(catalog: &Catalog, hub: &Hub, job: &Job) -> Result<()>
     if waits_for_window(&catalog.view(), job, catalog.now())? {
         return Ok(());
     }
-    let Some(body) = build_offer(&catalog.view(), job)? else {
+    let Some(body) = build_offer(&catalog.view(), job, catalog.now())? else {
         return Ok(());
     };
     if job.state == JobState::Queued {
@@ -161,7 +161,7 @@ fn without_full_read(job: &Job, mut spec: PostgresSpec) -> PostgresSpec {
 }
 
 /// Builds the offer message. Returns `None` if the source has been deleted in the meantime.
-fn build_offer(view: &CatalogView, job: &Job) -> Result<Option<JobOffer>> {
+fn build_offer(view: &CatalogView, job: &Job, now: holdfast_core::UnixMillis) -> Result<Option<JobOffer>> {
     let is_plan_step = job.requested_by.starts_with("plan/");
     let work = match &job.work {
         JobWork::Backup => match view.source(&job.source)? {
@@ -187,6 +187,9 @@ fn build_offer(view: &CatalogView, job: &Job) -> Result<Option<JobOffer>> {
                 production: spec.production || is_plan_step,
                 ..wire_cluster_restore(spec)
             })
+        }
+        JobWork::RestoreSource(spec) if spec.target.starts_with(holdfast_proto::undo::TARGET_PREFIX) => {
+            job_offer::Work::SourceRestore(super::undo::offer(view, job, spec, now)?)
         }
         JobWork::RestoreSource(spec) => job_offer::Work::SourceRestore(wire_source_restore(spec)),
         JobWork::TestRestore(spec) => {

@@ -33,13 +33,13 @@ controller/ctl/src/commands/cluster controller/src/cluster: controllers
 controller/ctl/src/commands/recover controller/ctl/src/commands/export: stores released_data
 controller/ctl/src/commands/restore: files postgres recovery
 controller/ctl/src/commands/status controller/src/anomalies controller/src/health: monitoring
-controller/ctl/src/commands/undo controller/ctl/src/commands/events: recovery/events recovery/undo
+agent/src/restore/undo controller/ctl/src/commands/undo controller/ctl/src/commands/events: recovery/events recovery/undo
 controller/ctl/src/console: interfaces/console
 controller/src/data: faults stores mounts/full_disk mounts/power_cut
 controller/src/fleet controller/src/jobs: faults jobs
 controller/src/metrics controller/src/problems: monitoring
 controller/src/stream_tail: controllers/stream_tail postgres/wal streams
-controller/ctl/src/commands/plan/host agent/src/restore/host integration/lost-host: mounts/units
+controller/ctl/src/commands/plan/host agent/src/restore/host integration/lost-host integration/readme: mounts/units
 deploy/ docs/first-day.md: controllers/quickstart controllers/shop interfaces/third_party_clients mounts/units";
 
 /// How a changed file affects a scenario.

@@ -1,6 +1,6 @@
 //! Permissions, keys, certificates and secrets.
 
-mod access;
+pub(crate) mod access;
 mod agent_certificate;
 mod audit_log;
 #[cfg(debug_assertions)]

@@ -19,6 +19,11 @@ fn lost_host_is_recovered_three_times() {
     run_script("lost-host.sh");
 }
 
+#[test]
+fn readme_transcript_works() {
+    run_script("readme.sh");
+}
+
 fn run_script(name: &str) {
     let mut command = Command::new(format!("{}/{name}", env!("CARGO_MANIFEST_DIR")));
     command.arg(Binaries::find().dir());

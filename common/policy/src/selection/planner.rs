@@ -107,6 +107,21 @@ pub fn plan(newest_first: &[Facts], request: Request) -> Plan {
     }
 }
 
+/// Every snapshot from which a journal may be replayed to an event, the sound ones first.
+#[must_use]
+pub fn all_bases(newest_first: &[Facts]) -> Vec<usize> {
+    let (rule, candidate) = (
+        Rule::complete(Measure::None).accepting_loss(true),
+        |index: &usize| newest_first[*index].candidate,
+    );
+    let mut bases = Vec::from_iter(
+        (0..newest_first.len())
+            .filter(|index| candidate(index).is_usable(rule) && !candidate(index).missed_changes),
+    );
+    bases.sort_by_key(|index| !candidate(index).is_sound(rule));
+    bases
+}
+
 /// Among usable snapshots, finds the newest from which a stored stream continues. Newer ones may come from a former
 /// primary, so it replaces them if its stream reaches at least the start of the newest.
 pub fn stream_base<'f>(newest_first: impl IntoIterator<Item = &'f Facts>) -> Option<usize> {

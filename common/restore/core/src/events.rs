@@ -8,6 +8,7 @@ pub mod findings;
 mod id;
 mod listing;
 mod recurring;
+mod undos;
 
 pub use files::scan_files;
 pub use findings::{Damage, Event, EventKind, Findings, Query};
@@ -15,3 +16,4 @@ pub use holdfast_postgres::{Incident, Step, Unresolved};
 pub use id::EventId;
 pub use listing::{Entry, Filter};
 pub use recurring::{HISTORY_MS, Job};
+pub use undos::Undos;

@@ -1,6 +1,7 @@
 //! Undoes an event in live data, and keeps the changes that were made since.
 
 pub mod files;
+pub mod order;
 
 use std::time::Instant;
 

@@ -5,6 +5,7 @@ use holdfast_core::HasKind as _;
 use serde::Deserialize;
 use std::{
     net::IpAddr,
+    os::unix::{fs::MetadataExt as _, process::CommandExt as _},
     path::{Path, PathBuf},
     process::Command,
 };
@@ -71,6 +72,8 @@ pub struct Server {
     hostaddr: Option<IpAddr>,
     port: u16,
     tls: Tls,
+    /// The user and group that run the client programs, if not those of this process.
+    account: Option<(u32, u32)>,
     /// The hosts of a list. The other fields then describe the first.
     listed: Vec<Self>,
 }
@@ -189,6 +192,7 @@ impl Server {
             options: String::new(),
             is_scratch: false,
             listed: Vec::new(),
+            account: None,
             host,
             hostaddr,
             port: parsed.get_ports().first().copied().unwrap_or(DEFAULT_PORT),
@@ -261,6 +265,7 @@ impl Server {
             options: options.into(),
             is_scratch: true,
             listed: Vec::new(),
+            account: None,
             host: socket_dir.display().to_string(),
             hostaddr: None,
             port,
@@ -268,8 +273,23 @@ impl Server {
         }
     }
 
+    /// The same connection, made by the account that owns the server's socket, which peer authentication accepts as its
+    /// superuser. Only root can use it. Returns `None` if there is no such socket.
+    #[must_use]
+    pub fn through_owner(&self) -> Option<Self> {
+        let dir = Some(Path::new(&self.host)).filter(|dir| dir.is_absolute())?;
+        let socket = dir.join(format!(".s.PGSQL.{}", self.port)).metadata().ok()?;
+        Some(Self {
+            account: Some((socket.uid(), socket.gid())),
+            ..self.clone()
+        })
+    }
+
     /// Passes the connection through the environment, which other users cannot read.
     pub(crate) fn configure(&self, command: &mut Command) -> Result<()> {
+        if let Some((uid, gid)) = self.account {
+            command.uid(uid).gid(gid);
+        }
         let config = &self.config;
         let mode = match self.tls {
             Tls::Disabled => "disable",

@@ -4,6 +4,7 @@
 //! differences are exactly the incident's work. [`Capture`] reduces them to net changes in files, and [`Changes`] reverts
 //! those on the *target* in one transaction. docs/design/undo.md gives the reasons.
 
+mod bulk;
 mod capture;
 mod catalog;
 mod live;
@@ -14,6 +15,6 @@ mod read;
 mod schema;
 
 pub use capture::{Capture, Options};
-pub use live::{Changes, Run};
+pub use live::{Changes, Choices, Run};
 pub use outcome::{EXAMPLES_MAX, Item, Outcome};
-pub use read::Blocks;
+pub use read::{Blocks, Places};

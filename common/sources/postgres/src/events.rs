@@ -11,6 +11,7 @@
 mod accident;
 mod backup;
 mod blocks;
+mod burst;
 mod catalog;
 mod classify;
 mod columns;
@@ -20,15 +21,24 @@ mod heap;
 mod image;
 mod incident;
 mod mark;
+mod nearby;
 pub(crate) mod record;
 mod rows;
 mod scan;
+mod selection;
+mod steps;
 #[cfg(test)]
 mod tests;
+mod tracker;
+mod versions;
 
 pub use accident::{Accident, Damage, DamageKind, Summary};
 pub use backup::{BackupFiles, DatabaseFiles};
 pub use commit::is_mass_change;
 pub use incident::{Incident, Step, Unresolved};
 pub use mark::{Mark, MarkScan};
+pub use nearby::{LeftOut, Stamp};
 pub use scan::{AccidentScan, ScanEnd};
+pub use selection::{Edge, Operation, Selection};
+pub use tracker::Selected;
+pub use versions::Versions;

@@ -59,8 +59,9 @@ pub use data_dir::{
 };
 pub use error::PgError;
 pub use events::{
-    Accident, AccidentScan, BackupFiles, Damage, DamageKind, DatabaseFiles, Incident, Mark, MarkScan,
-    ScanEnd, Step, Summary, Unresolved, is_mass_change,
+    Accident, AccidentScan, BackupFiles, Damage, DamageKind, DatabaseFiles, Edge, Incident, LeftOut, Mark,
+    MarkScan, Operation, ScanEnd, Selected, Selection, Stamp, Step, Summary, Unresolved, Versions,
+    is_mass_change,
 };
 pub use holdfast_core::Generation;
 pub use lsn::{Lsn, SystemId, TimelineId};

@@ -7,8 +7,7 @@ const EXAMPLES: &str = "Examples:
   holdfastctl events db1/main
   holdfastctl events db1/main --since 7d --threshold 50000
   holdfastctl events db1/main --table public.users --around 2027-03-01T12:00:00Z
-  holdfastctl undo db1/main pg-1-5000148-9F3A \\
-      --into postgresql://postgres@db1/shop
+  holdfastctl undo db1/main pg-1-5000148-9F3A
   holdfastctl restore db1/main --before pg-1-5000148-9F3A --to /srv/pg/restored";
 
 /// List likely accidents, such as dropped tables, mass deletes and flushes.
@@ -37,6 +36,9 @@ pub(crate) struct EventsArgs {
     /// Also list PostgreSQL transactions that changed only a few rows, and each run of a recurring job.
     #[arg(long)]
     pub(crate) all: bool,
+    /// List each PostgreSQL transaction separately, also those of an incident. Implies --all.
+    #[arg(long)]
+    pub(crate) transactions: bool,
     /// Search the five minutes before and after this time. Implies --all.
     #[arg(long, value_name = "TIME", conflicts_with_all = ["since", "until"])]
     pub(crate) around: Option<String>,

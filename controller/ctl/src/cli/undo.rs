@@ -10,26 +10,46 @@ use std::{
 };
 
 const EXAMPLES: &str = "Examples:
+  holdfastctl undo db1/main pg-1-5000148-9F3A
+  holdfastctl undo db1/main --from 2027-03-01T12:00:00Z \\
+    --through 2027-03-01T12:05:00Z --table public.orders --operation delete
   holdfastctl undo db1/main pg-1-5000148-9F3A \\
-      --into postgresql://postgres@db1/shop
-  holdfastctl undo db1/main pg-1-5000148-9F3A \\
-      --into postgresql://postgres@db1/shop --skip-conflicts --yes
-  holdfastctl undo cache1/redis redis-1798538400000-4711 \\
-      --into redis://cache1:6379";
+    --into postgresql://postgres@db1/shop --skip-conflicts --yes
+  holdfastctl undo cache1/redis redis-1798538400000-4711";
+const OPERATIONS: [&str; 5] = ["delete", "update", "insert", "truncate", "schema-change"];
 
 /// Undo an accident in the live data, and keep the changes that were made since.
 ///
 /// The command compares the states before and after an event that `holdfastctl events` lists, and reverts only what the
-/// event changed. It shows the changes and asks before it writes. It needs the data keys and, for PostgreSQL and Redis,
-/// the server programs on this machine.
+/// event changed. It shows the changes and asks before it writes. It runs on the source's agent, if that host allows
+/// it. With --into, it runs on this machine, which then needs the data keys and the server programs.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct UndoArgs {
     /// Source of the event, for example db1/main.
     pub(crate) source: SourceRef,
-    /// The event's ID.
-    pub(crate) event: EventId,
-    /// The running server: postgresql://USER@HOST:PORT/DATABASE or redis://HOST:PORT.
+    /// The IDs of the events.
+    #[arg(value_name = "EVENT")]
+    pub(crate) events: Vec<EventId>,
+    /// For PostgreSQL: select a range of transactions that starts with this ID, or at this time.
+    #[arg(long, value_name = "ID|TIME")]
+    pub(crate) from: Option<String>,
+    /// The last transaction or time of that range.
+    #[arg(long, value_name = "ID|TIME")]
+    pub(crate) through: Option<String>,
+    /// In the range, select only the transactions that changed this table. May be repeated.
+    #[arg(long = "table", value_name = "TABLE")]
+    pub(crate) tables: Vec<String>,
+    /// In the range, select only the transactions with this operation. May be repeated.
+    #[arg(long = "operation", value_name = "OPERATION", value_delimiter = ',', value_parser = OPERATIONS)]
+    pub(crate) operations: Vec<String>,
+    /// For PostgreSQL: also select these transactions.
+    #[arg(long, value_name = "ID,...", value_delimiter = ',')]
+    pub(crate) include: Vec<EventId>,
+    /// For PostgreSQL: leave these transactions out.
+    #[arg(long, value_name = "ID,...", value_delimiter = ',')]
+    pub(crate) exclude: Vec<EventId>,
+    /// Connect from this machine to postgresql://USER@HOST:PORT/DATABASE or redis://HOST:PORT.
     #[arg(long, value_name = "SERVER")]
     pub(crate) into: Option<String>,
     /// A file that contains the server's password.
@@ -38,19 +58,25 @@ pub(crate) struct UndoArgs {
     /// The CA certificates for TLS [default: the system's].
     #[arg(long, value_name = "FILE", requires = "into")]
     pub(crate) tls_ca_file: Option<PathBuf>,
-    /// For files: the agent that restores them on its host.
+    /// The agent that does the work [default: that of the source or its current primary].
     #[arg(long, conflicts_with = "into")]
     pub(crate) agent: Option<Name>,
     /// Do not ask for confirmation.
     #[arg(long, short)]
     pub(crate) yes: bool,
-    /// Show the changes without making them. For PostgreSQL, the real transaction runs and is rolled back.
+    /// Show the changes without making them. No row is locked, and constraints are not tried.
     #[arg(long)]
     pub(crate) dry_run: bool,
     /// Leave the data that conflicts with later changes as it is, list it in a file, and undo the rest.
     #[arg(long)]
     pub(crate) skip_conflicts: bool,
-    /// A new file for the conflicts [default with --skip-conflicts: undo-EVENT.jsonl].
+    /// For PostgreSQL: overwrite conflicting later changes with the earlier rows, in all tables or in this one. May be repeated.
+    #[arg(long, value_name = "SCHEMA.TABLE", num_args = 0..=1, require_equals = true, default_missing_value = "*")]
+    pub(crate) prefer_old: Vec<String>,
+    /// For PostgreSQL: delete the incident's rows from this append-only table. May be repeated.
+    #[arg(long, value_name = "SCHEMA.TABLE")]
+    pub(crate) remove_from: Vec<String>,
+    /// A new file on this machine for the conflicts [default with --skip-conflicts: undo-EVENT.jsonl].
     #[arg(long, value_name = "FILE")]
     pub(crate) conflicts: Option<PathBuf>,
     /// For PostgreSQL: do not undo the changes to this table. May be repeated.
@@ -71,7 +97,10 @@ pub(crate) struct UndoArgs {
     /// For PostgreSQL: recreate a dropped table although its rows are sent to logical replication subscribers again.
     #[arg(long)]
     pub(crate) republish: bool,
-    /// For PostgreSQL: how long to wait for each lock.
+    /// For PostgreSQL: make all writes to the affected tables wait, instead of locking only the affected rows.
+    #[arg(long)]
+    pub(crate) lock_tables: bool,
+    /// For PostgreSQL: how long to wait for locks, in all attempts together.
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = duration)]
     pub(crate) lock_timeout: Duration,
     #[command(flatten)]
@@ -82,8 +111,8 @@ pub(crate) struct UndoArgs {
 }
 
 impl UndoArgs {
-    /// Whether a conflict prevents the whole undo. Keys and files are independent of each other, unlike rows.
+    /// Whether a conflict prevents the whole undo. Only files are independent of each other.
     pub(crate) fn stops_at_conflicts(&self) -> bool {
-        matches!(self.event, EventId::Postgres(..)) && !self.skip_conflicts
+        !matches!(self.events.first(), Some(EventId::Files(_))) && !self.skip_conflicts
     }
 }

@@ -13,6 +13,10 @@ use std::{collections::BTreeMap, path::PathBuf};
 
 /// Flushes, drops and truncations within this time count as one accident. An older one may be routine, with the data reloaded since.
 const REPEATED_FLUSH_MS: u64 = 10 * 60_000;
+/// The advice prefers an earlier loss within that time if it is this many times as large.
+const MUCH_LARGER: u64 = 10;
+/// Converts the size of a table without statistics to rows.
+const TYPICAL_ROW_LEN: u64 = 100;
 /// `--around` searches this long before and after its time.
 const AROUND_MS: u64 = 5 * 60_000;
 
@@ -220,7 +224,7 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, args: &EventsArgs) -> Resul
         threshold: args.threshold,
         deadline: None,
     };
-    let includes_all = args.all || args.around.is_some();
+    let includes_all = args.all || args.transactions || args.around.is_some();
     let filter = Filter {
         table: args.table.clone(),
         includes_all,
@@ -229,7 +233,13 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, args: &EventsArgs) -> Resul
     let cluster = connect(config_dir).await?;
     let findings = holdfast_client::events::search(&cluster, source, query, filter).await?;
     let (entries, scanned) = (findings.incidents(), findings.scanned());
-    let rows = EventRow::incidents(&entries, &findings, !includes_all);
+    let mut rows = EventRow::incidents(&entries, &findings, !includes_all);
+    if args.transactions && !matches!(format, Format::Json | Format::Yaml) {
+        rows = findings
+            .events()
+            .filter_map(|event| EventRow::of(event, &Entry::of(event.clone()), &findings))
+            .collect();
+    }
     let text = match format {
         Format::Json | Format::Yaml => {
             let members = entries
@@ -274,7 +284,7 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, args: &EventsArgs) -> Resul
     for omission in findings.omissions() {
         message!("not scanned: {omission}");
     }
-    if let Some(row) = suggested(&rows).filter(|_| format != Format::Name) {
+    if let Some(row) = suggested(&rows).filter(|_| format != Format::Name && !args.transactions) {
         if matches!(row.id, EventId::Redis(_)) && rows.last().is_some_and(|last| last.id != row.id) {
             message!(
                 "note: the flush was repeated within minutes, so the next command goes back to the first one"
@@ -297,7 +307,7 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, args: &EventsArgs) -> Resul
         }
         if candidates > repeats.len().max(1) && !matches!(row.id, EventId::Redis(_)) {
             message!(
-                "note: {candidates} entries are likely accidents, and the advice is only for the newest, {} {}; check \
+                "note: {candidates} entries are likely accidents, and the advice is only for {} {}; check \
                  that this is the one that you mean",
                 row.first.kind.as_str(),
                 row.first.name
@@ -308,12 +318,22 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, args: &EventsArgs) -> Resul
         let remedy = match row.id {
             // Volumes and buckets have no undo.
             EventId::Files(_) => cluster.has_files(source).await.unwrap_or(false).then_some(undo),
-            _ if row.is_undoable() => Some(format!("{undo} --into URL")),
+            _ if row.is_undoable() => {
+                message!("next: {undo}");
+                Some(format!("{undo} --into URL"))
+            }
             _ => dropped_database(&row.first)
                 .map(|name| format!("{restore} --database {} --into URL", shell::word(&name))),
         };
         if let Some(remedy) = &remedy {
-            message!("next: {remedy}");
+            message!(
+                "{}: {remedy}",
+                if row.is_undoable() && !matches!(row.id, EventId::Files(_)) {
+                    "or, from this machine"
+                } else {
+                    "next"
+                }
+            );
         }
         for later in repeats.iter().skip(1) {
             message!("then: holdfastctl undo {source} {} --into URL", later.id);
@@ -356,6 +376,29 @@ fn dropped_database(damage: &Damage) -> Option<String> {
 /// of those flushes.
 fn suggested(rows: &[EventRow]) -> Option<&EventRow> {
     let last = rows.iter().rfind(|row| row.is_open_accident())?;
+    // The migrations after a reset cause small events of their own.
+    let weight = |row: &EventRow| {
+        std::iter::once(&row.first)
+            .chain(&row.others)
+            .map(|damage| {
+                damage
+                    .count
+                    .or(damage.bytes.map(|bytes| bytes / TYPICAL_ROW_LEN))
+                    .unwrap_or(0)
+            })
+            .fold(0, u64::saturating_add)
+    };
+    let recent = rows.iter().filter(|row| {
+        matches!(row.id, EventId::Postgres(..))
+            && row.is_undoable()
+            && last.millis.abs_diff(row.millis) <= REPEATED_FLUSH_MS
+    });
+    if let Some(largest) = recent
+        .max_by_key(|row| weight(row))
+        .filter(|row| weight(row) / MUCH_LARGER > weight(last))
+    {
+        return Some(largest);
+    }
     let is_same_flush = |row: &&EventRow| {
         // A restored server starts a new stream.
         matches!((row.id, last.id), (EventId::Redis(one), EventId::Redis(other)) if one.stream == other.stream)

@@ -1,25 +1,30 @@
 //! `undo`: reverts what an event changed in the live data, and keeps the changes that were made since.
 
+mod agent;
 mod files;
 mod postgres;
 mod recreated;
 mod redis;
-mod report;
+pub(crate) mod report;
 
+use super::logs::parse_time_or_age;
 use crate::{
+    address::{Address, At},
     cli::UndoArgs,
     cluster::Cluster,
-    error::{Result, conflict, fault, invalid, io, unsupported},
+    error::{Result, conflict, fault, invalid, io, lift_display, unsupported},
     output::Format,
     prompt,
 };
 use holdfast_client::data::report_local_restore;
-use holdfast_core::ErrorKind;
-use holdfast_dump::undo::Outcome;
+use holdfast_core::{ErrorKind, SourceRef};
 use holdfast_net::Fault;
-use holdfast_restore::events::EventId;
+use holdfast_restore::{
+    events::EventId,
+    undo::order::{Bound, Order, Report},
+};
 use std::{
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
@@ -33,6 +38,7 @@ const DEFAULT_NAMES_MAX: u32 = 1000;
 /// An undo whose changes are known. It holds no locks, and no scratch server runs.
 pub(crate) struct Prepared {
     kind: Kind,
+    source: SourceRef,
     /// The object of the audit record. `None` if an agent's job does the work, which has its own record.
     description: Option<String>,
     /// A path that did not exist during the preparation.
@@ -42,39 +48,43 @@ pub(crate) struct Prepared {
 }
 
 enum Kind {
-    Postgres(postgres::Prepared),
+    Agent(Box<agent::Prepared>),
+    Postgres(Box<postgres::Prepared>),
     Redis(Box<redis::Prepared>),
-    Files(Box<files::Prepared>),
+    Files(Vec<files::Prepared>),
 }
 
 pub(crate) async fn run(cluster: &Cluster, args: &UndoArgs) -> Result<()> {
     let prepared = prepare_with(cluster, args, cancel_on_signals).await?;
     let format = args.output.output;
     let mut commits = args.yes && !args.dry_run;
-    let mut outcome = prepared.run(cluster, commits).await?;
+    let mut result = prepared.run(cluster, commits).await?;
+    let outcome = &result.outcome;
     let has_work = outcome.changed() > 0 || outcome.conflicts() > 0 || !outcome.objects.is_empty();
-    let needs_consent = has_work && !commits && !args.dry_run && !report::is_stopped(args, &outcome);
+    let needs_consent = has_work && !commits && !args.dry_run && !report::is_stopped(args, outcome);
     let mut shown = None;
     if needs_consent && prompt::is_interactive() && matches!(format, Format::Table | Format::Wide) {
-        report::preview(&outcome, format)?;
+        report::preview(&result, None, format)?;
         if !confirm(args).await {
             return Err(cancelled());
         }
         commits = true;
-        shown = Some(std::mem::replace(
-            &mut outcome,
-            prepared.run(cluster, true).await?,
-        ));
+        shown = Some(std::mem::replace(&mut result, prepared.run(cluster, true).await?));
     }
-    report::result(args, &outcome, shown.as_ref(), prepared.conflicts_file())?;
-    if report::is_stopped(args, &outcome) {
-        let conflicts = holdfast_core::count_of(outcome.conflicts(), "conflict");
+    report::result(args, &result, shown.as_ref())?;
+    if report::is_stopped(args, &result.outcome) {
+        let conflicts = holdfast_core::count_of(result.outcome.conflicts(), "conflict");
+        let mut hint =
+            "repeat the command with --skip-conflicts to undo the rest and list the conflicts in a file"
+                .to_owned();
+        if result.selected.is_some() && !args.prefer_old.iter().any(|table| table == "*") {
+            hint +=
+                ", after adding --prefer-old=TABLE for each table whose later values should be overwritten";
+        }
         return Err(conflict(format!(
             "nothing was changed, because of {conflicts} with later changes"
         ))
-        .with_hint(
-            "repeat the command with --skip-conflicts to undo the rest and list the conflicts in a file",
-        ));
+        .with_hint(hint));
     }
     if needs_consent && !commits {
         return Err(invalid("nothing was changed, because this needs confirmation")
@@ -94,33 +104,26 @@ async fn prepare_with(
     args: &UndoArgs,
     on_start: fn(&UndoArgs) -> Result<()>,
 ) -> Result<Prepared> {
-    let conflicts = conflicts_path(args)?;
-    let kind = match args.event {
-        EventId::Postgres(..) => {
-            let located = postgres::locate(cluster, args).await?;
-            on_start(args)?;
-            located.prepare(args).await.map(Kind::Postgres)
-        }
-        EventId::Redis(flush) => {
-            reject_postgres_options(args)?;
-            on_start(args)?;
-            redis::prepare(args, flush).map(Box::new).map(Kind::Redis)
-        }
-        EventId::Transaction(_) => {
-            let restore = format!(
-                "holdfastctl restore {} --before {} --to DIR",
-                args.source, args.event
-            );
+    let (order, conflicts) = (order_of(args)?, conflicts_path(args)?);
+    let description = args
+        .into
+        .as_ref()
+        .map(|_| format!("undo of {} in {}", order.selection(), args.source));
+    on_start(args)?;
+    let kind = match args.events.first() {
+        Some(event @ EventId::Transaction(_)) => {
+            let restore = format!("holdfastctl restore {} --before {event} --to DIR", args.source);
             return Err(
                 unsupported("the events of a dump source cannot be undone in place").with_hint(restore),
             );
         }
-        EventId::Files(snapshot) => {
-            reject_postgres_options(args)?;
-            let prepared = files::prepare(cluster, args, snapshot).await?;
-            on_start(args)?;
-            Ok(Kind::Files(Box::new(prepared)))
-        }
+        Some(EventId::Files(_)) => files::prepare_all(cluster, args).await.map(Kind::Files),
+        _ if args.into.is_none() => agent::prepare(args, order).map(Box::new).map(Kind::Agent),
+        Some(&EventId::Redis(flush)) => redis::prepare(args, flush).map(Box::new).map(Kind::Redis),
+        _ => Box::pin(postgres::prepare(cluster, args, order))
+            .await
+            .map(Box::new)
+            .map(Kind::Postgres),
     };
     Ok(Prepared {
         // A signal can also make a child process fail.
@@ -131,8 +134,8 @@ async fn prepare_with(
                 fault
             }
         })?,
-        description: (!matches!(args.event, EventId::Files(_)))
-            .then(|| format!("undo of {} in {}", args.event, args.source)),
+        description,
+        source: args.source.clone(),
         conflicts,
         is_preview_final: args.conflicts.is_some() && (args.dry_run || args.stops_at_conflicts()),
     })
@@ -140,7 +143,7 @@ async fn prepare_with(
 
 impl Prepared {
     /// Compares the changes with the live data and, with `commit`, reverts them.
-    pub(crate) async fn run(&self, cluster: &Cluster, commit: bool) -> Result<Outcome> {
+    pub(crate) async fn run(&self, cluster: &Cluster, commit: bool) -> Result<Report> {
         if commit && let Some(description) = &self.description {
             report_local_restore(cluster, description, None).await;
         }
@@ -148,29 +151,69 @@ impl Prepared {
             .conflicts
             .as_deref()
             .filter(|_| commit || self.is_preview_final);
-        match &self.kind {
-            Kind::Postgres(prepared) => prepared.run(commit, conflicts).await,
-            Kind::Redis(prepared) => prepared.run(cluster, commit, conflicts).await,
-            Kind::Files(prepared) => prepared.run(cluster, commit, conflicts).await,
+        let mut report = match &self.kind {
+            Kind::Agent(prepared) => prepared.run(cluster, commit).await?,
+            Kind::Postgres(prepared) => prepared.run(commit, conflicts).await?,
+            Kind::Redis(prepared) => prepared.run(cluster, commit, conflicts).await?.into(),
+            Kind::Files(all) => files::run_all(all, cluster, commit, conflicts).await?.into(),
+        };
+        if let Some(path) = self.conflicts.as_ref().filter(|path| path.exists()) {
+            report.conflicts_file = Some(path.display().to_string());
         }
+        // This warns about known damage in the base. The result must be reported even if it fails.
+        if let Some(id) = report.base
+            && let Err(fault) = cluster
+                .resolve(&Address::new(self.source.clone(), At::Snapshot(id)))
+                .await
+        {
+            report.outcome.notes.push(format!(
+                "the state of snapshot {id} is unknown: {}",
+                fault.message
+            ));
+        }
+        Ok(report)
     }
+}
 
-    /// The file with the conflicts, if a run has written one.
-    pub(crate) fn conflicts_file(&self) -> Option<&Path> {
-        self.conflicts.as_deref().filter(|path| path.exists())
-    }
+fn order_of(args: &UndoArgs) -> Result<Order> {
+    let bound = |text: &Option<String>| {
+        let parse = |text: &str| match text.parse() {
+            Err(reason) if text.starts_with("pg-") => Err(invalid(format!("{text:?} is {reason}"))),
+            Err(_) => parse_time_or_age(text).map(Bound::Time),
+            Ok(id) => Ok(Bound::Event(id)),
+        };
+        text.as_deref().map(parse).transpose()
+    };
+    let mut order = Order::default();
+    (order.events, order.single) = (args.events.clone(), args.single);
+    (order.from, order.through) = (bound(&args.from)?, bound(&args.through)?);
+    (order.include, order.exclude) = (args.include.clone(), args.exclude.clone());
+    (order.tables, order.skip_tables) = (args.tables.clone(), args.skip_tables.clone());
+    order.operations = serde_json::from_value(args.operations.clone().into()).map_err(lift_display)?;
+    (order.prefer_old, order.remove_from) = (args.prefer_old.clone(), args.remove_from.clone());
+    (order.skip_conflicts, order.again) = (args.skip_conflicts, args.again);
+    (order.recurring, order.republish) = (args.recurring, args.republish);
+    (order.lock_tables, order.lock_timeout_ms) =
+        (args.lock_tables, args.lock_timeout.as_millis().try_into().ok());
+    order.retry = args.retry.as_ref().map(|path| path.display().to_string());
+    order.check().map_err(invalid)?;
+    Ok(order)
 }
 
 /// Chooses an unused path for the conflicts. An earlier file may be the only record of the values that it lists.
 fn conflicts_path(args: &UndoArgs) -> Result<Option<PathBuf>> {
+    let event = args
+        .events
+        .first()
+        .map_or_else(|| "selection".into(), EventId::to_string);
     let is_free = |path: &PathBuf| path.symlink_metadata().is_err();
     let path = match &args.conflicts {
         Some(path) => Some(path.clone()).filter(is_free),
-        None if !args.skip_conflicts => return Ok(None),
+        None if !args.skip_conflicts && args.prefer_old.is_empty() => return Ok(None),
         None => (1..=DEFAULT_NAMES_MAX)
             .map(|number| match number {
-                1 => PathBuf::from(format!("undo-{}.jsonl", args.event)),
-                _ => PathBuf::from(format!("undo-{}-{number}.jsonl", args.event)),
+                1 => PathBuf::from(format!("undo-{event}.jsonl")),
+                _ => PathBuf::from(format!("undo-{event}-{number}.jsonl")),
             })
             .find(is_free),
     };
@@ -180,15 +223,6 @@ fn conflicts_path(args: &UndoArgs) -> Result<Option<PathBuf>> {
     std::path::absolute(path)
         .map(Some)
         .map_err(io("resolve the file for the conflicts"))
-}
-
-fn reject_postgres_options(args: &UndoArgs) -> Result<()> {
-    if args.recurring || args.republish || args.retry.is_some() || !args.skip_tables.is_empty() {
-        return Err(invalid(
-            "--recurring, --republish, --retry and --skip-table apply only to PostgreSQL events",
-        ));
-    }
-    Ok(())
 }
 
 /// Makes signals set the cancellation flag, so that the scratch server and its files are still removed.

@@ -56,7 +56,7 @@ impl Control {
     }
 
     /// Parses the optional agent of a request. Whoever may see a source may also name its members.
-    fn member_for(&self, actor: &Actor, source: &SourceRef, name: &str) -> Result<Option<Name>> {
+    pub(super) fn member_for(&self, actor: &Actor, source: &SourceRef, name: &str) -> Result<Option<Name>> {
         let source = self.catalog.view().source(source)?;
         match source
             .iter()
@@ -231,7 +231,7 @@ impl Control {
         )))
     }
 
-    async fn create_job(&self, actor: Actor, request_id: &[u8], command: Command) -> Result<Job> {
+    pub(super) async fn create_job(&self, actor: Actor, request_id: &[u8], command: Command) -> Result<Job> {
         let trace = holdfast_net::trace::current_traceparent();
         let request = request_id_of(request_id)?;
         if let Command::CreateJob { agent, .. } = &command
@@ -298,7 +298,7 @@ impl Control {
     }
 }
 
-fn new_job(work: JobWork, source: SourceRef, agent: Name) -> Command {
+pub(super) fn new_job(work: JobWork, source: SourceRef, agent: Name) -> Command {
     Command::CreateJob {
         job: JobId::generate(),
         work,

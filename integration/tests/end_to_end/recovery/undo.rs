@@ -1,8 +1,10 @@
 //! Tests `undo` with real servers.
 
+mod agent;
 mod benchmark;
 mod command;
 mod console;
+mod decisions;
 mod files;
 mod kills;
 mod redis;
@@ -20,6 +22,16 @@ const DATABASE: &str = "shop";
 /// The exit code of an error kind.
 fn code(kind: ErrorKind) -> i32 {
     kind.exit_code().into()
+}
+
+/// Runs `holdfast-agent allow-undo` on the host of a source.
+fn allow_undo(cluster: &Cluster, source: &str, options: &[&str]) {
+    let mut command = cluster.command(&cluster.binaries().agent());
+    command
+        .args(["allow-undo", source, "--config"])
+        .arg(&cluster.agent(source.split('/').next().unwrap()).config)
+        .args(options);
+    let _ = Output::of(command).ok();
 }
 
 /// A server with the database [`DATABASE`], which archives its WAL.

@@ -55,7 +55,7 @@ fn create_user(cluster: &Cluster, name: &str, options: &str) {
     let _ = admin(cluster, &format!("user create {name} --out {name} {options}")).ok();
 }
 
-async fn connect_with(cluster: &Cluster, address: &str, identity: &TlsIdentity) -> Connection {
+pub(crate) async fn connect_with(cluster: &Cluster, address: &str, identity: &TlsIdentity) -> Connection {
     let tls = client_tls(cluster, identity);
     connect(&[address.to_owned()], &tls, &ConnectOptions::default())
         .await
@@ -67,7 +67,7 @@ fn client_tls(cluster: &Cluster, identity: &TlsIdentity) -> ClientTls {
     ClientTls::new(identity, &pem::certificates(&root).unwrap()[0]).unwrap()
 }
 
-fn user_identity(dir: &Path) -> TlsIdentity {
+pub(crate) fn user_identity(dir: &Path) -> TlsIdentity {
     let read = |name| fs::read_to_string(dir.join(name)).unwrap();
     TlsIdentity::from_pem(&(read("user.key") + &read("user.crt"))).unwrap()
 }

@@ -101,6 +101,7 @@ async fn unrefused_operator_calls(connection: Connection, codes: &[Code]) -> Vec
         configure_sites: ConfigureSitesRequest,
         fail_over_site: FailOverSiteRequest,
         run_backup: RunBackupRequest,
+        run_undo: RunUndoRequest,
         run_restore: RunRestoreRequest,
         watch_job: WatchJobRequest,
         cancel_job: CancelJobRequest,

@@ -4,6 +4,7 @@ use super::{
     Damage, Event, EventId, EventKind, Query,
     findings::EVENTS_MAX,
     recurring::{Job, find_jobs},
+    undos::Undos,
 };
 use crate::shown;
 use holdfast_core::UnixMillis;
@@ -67,8 +68,7 @@ pub struct Listing {
     /// Each transaction, with the ID of the incident to which it belongs if that is in `groups`.
     singles: BTreeMap<(UnixMillis, EventId), (Entry, EventId)>,
     groups: BTreeMap<EventId, Entry>,
-    /// The time of each undo, by its marker.
-    undos: BTreeMap<String, UnixMillis>,
+    pub undos: Undos,
 }
 
 impl Listing {
@@ -132,20 +132,14 @@ impl Listing {
     }
 
     pub fn add_undos(&mut self, undos: Vec<(String, UnixMillis)>) {
-        self.undos.extend(
-            undos
-                .into_iter()
-                .take(EVENTS_MAX.saturating_sub(self.undos.len())),
-        );
+        undos
+            .into_iter()
+            .for_each(|(marker, at)| self.undos.add(marker, at));
     }
 
     /// When this number of transactions, from an event on, was undone.
     pub fn undone_at(&self, id: EventId, transactions: u64) -> Option<UnixMillis> {
-        let single = self
-            .undos
-            .get(&format!("{id} --single"))
-            .filter(|_| transactions == 1);
-        self.undos.get(&id.to_string()).or(single).copied()
+        self.undos.time_of(id, transactions, 0)
     }
 
     /// The incidents that overlap the period, oldest first.
@@ -163,7 +157,9 @@ impl Listing {
         // The runs of each possible job, by what they did.
         let mut candidates = BTreeMap::<_, Vec<&mut Entry>>::new();
         for entry in &mut entries {
-            entry.undone_at = self.undone_at(entry.event.id, entry.transactions);
+            entry.undone_at = self
+                .undos
+                .time_of(entry.event.id, entry.transactions, entry.ended_at);
             if entry.is_destructive && entry.undone_at.is_none() {
                 candidates.entry(signature(entry)).or_default().push(entry);
             }

@@ -187,6 +187,15 @@ impl Lost {
         Ok((count - self.entries.len()) as u64)
     }
 
+    /// The number of entries below a directory.
+    #[must_use]
+    pub fn count_in(&self, dir: &Path) -> usize {
+        self.entries
+            .keys()
+            .filter(|path| as_path(path).starts_with(dir))
+            .count()
+    }
+
     /// The deepest directory that contains all entries; `None` if there are none.
     #[must_use]
     pub fn common_dir(&self) -> Option<PathBuf> {

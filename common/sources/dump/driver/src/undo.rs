@@ -3,16 +3,21 @@
 //! A scratch server shows the *states* before and after each step of the incident. Their differences are spooled to
 //! files, and can then be applied to the target any number of times.
 
+mod advice;
+mod operation;
+mod search;
 mod states;
 mod target;
 mod workspace;
 
-pub use target::Target;
+pub use operation::{Prepared, Setting};
+pub use search::Backups;
+pub use target::{Target, connect};
 
 use holdfast_driver_postgres::restore::{Backup, RecoverTo, RecoveryTarget, Stop};
 use holdfast_dump::{
     DumpError,
-    undo::{Capture, Changes, Options, Outcome, Run},
+    undo::{Capture, Changes, Choices, Options, Outcome, Run},
 };
 use holdfast_restore_core::{
     BlobOpener, RestoreError, RestoreOptions, Result, Snapshot, read::verify::CancelOnDrop,
@@ -68,10 +73,14 @@ impl Undo {
     /// # Errors
     /// If the transaction is refused or fails.
     pub fn apply(&self, run: &Run<'_>) -> Result<Outcome> {
+        self.apply_with(run, &Choices::default())
+    }
+
+    fn apply_with(&self, run: &Run<'_>, choices: &Choices) -> Result<Outcome> {
         let started = Instant::now();
         // The address may lead to another server by now.
         self.target.verify()?;
-        let mut outcome = self.changes.apply(&self.target.client, run)?;
+        let mut outcome = self.changes.apply_with(&self.target.client, run, choices)?;
         outcome.notes.extend(self.notes.iter().cloned());
         log_phase("undo-apply", started);
         Ok(outcome)
@@ -80,7 +89,7 @@ impl Undo {
 
 fn capture(opener: &mut BlobOpener, request: Request) -> Result<Undo> {
     let Request {
-        target,
+        mut target,
         snapshot,
         backup,
         mut recover_to,
@@ -102,12 +111,16 @@ fn capture(opener: &mut BlobOpener, request: Request) -> Result<Undo> {
             ..RestoreOptions::default()
         },
     };
+    let mut foreign = std::mem::take(&mut target.foreign).into_iter();
     let mut states = States::new(job, &backup, recover_to, &target);
     for step in &target.incident.steps {
         let stop = |lsn, is_inclusive| Stop { lsn, is_inclusive };
+        let others = foreign.next().unwrap_or_default();
+        capture.ignore(others.removed);
         states.read(stop(step.first, false), |client| {
             capture.before(client, &step.files, &step.whole)
         })?;
+        capture.ignore(others.added);
         states.read(stop(step.last, true), |client| capture.after(client, &step.files))?;
     }
     let started = Instant::now();

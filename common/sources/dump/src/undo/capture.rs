@@ -4,7 +4,7 @@ use super::{
     catalog::{Catalog, Kind, Table, refusal},
     live::{Changes, Subject},
     merge::{Counts, merge},
-    read::{self, Blocks, Selection},
+    read::{self, Blocks, Places, Selection},
     schema::{Lost, State, stale_view_note},
 };
 use crate::{Client, DumpError, Result};
@@ -53,6 +53,7 @@ pub struct Capture {
     skipped: BTreeSet<String>,
     schemas: (Option<State>, Option<State>),
     notes: BTreeSet<String>,
+    ignored: Places,
 }
 
 /// A table that the incident changed.
@@ -101,7 +102,13 @@ impl Capture {
             skipped: BTreeSet::new(),
             schemas: (None, None),
             notes: BTreeSet::new(),
+            ignored: Places::new(),
         })
+    }
+
+    /// Sets the rows that the next state omits, because other transactions removed or wrote them during the step.
+    pub fn ignore(&mut self, rows: Places) {
+        self.ignored = rows;
     }
 
     /// Reads the state before a step. `whole` has the relfilenodes of the tables that the step drops, truncates or rewrites,
@@ -316,7 +323,7 @@ impl Capture {
         let name = &table.name;
         let note = match table.kind {
             Kind::Partitioned => return false,
-            _ if table.is_skipped => format!("{name} is skipped, so the incident's changes to it stay"),
+            _ if table.is_skipped => format!("{name} is skipped, and stays as it is"),
             Kind::MaterializedView => stale_view_note(name),
             Kind::Logged | Kind::Unlogged => return !self.created.contains(name),
         };
@@ -361,6 +368,7 @@ impl Capture {
             after_step,
             dropped: &format!("(dropped by {})", self.options.event),
             encoding: &catalog.encoding,
+            ignored: &self.ignored,
         };
         let path = self.spool.next();
         (selection.spool(scratch, &path))

@@ -1,6 +1,7 @@
 //! Reverts the net changes on the target in one transaction. The logic is in the SQL files of live/.
 
 use super::{
+    bulk::Updates,
     catalog::Column,
     marker,
     merge::Change,
@@ -19,13 +20,36 @@ use std::{
     time::Duration,
 };
 
-const PROGRAM: [&str; 5] = [
+const PROGRAM: [&str; 7] = [
     include_str!("live/begin.sql"),
     include_str!("live/tables.sql"),
     include_str!("live/compare.sql"),
+    include_str!("live/choices.sql"),
+    include_str!("live/bulk.sql"),
     include_str!("live/write.sql"),
     include_str!("live/run.sql"),
 ];
+
+/// The longest wait for one lock. The transaction then releases its own locks, and starts again after the same time.
+const LOCK_WAIT_MAX: Duration = Duration::from_millis(250);
+
+/// Makes the undos of a database take turns.
+const ADVISORY_LOCK: i64 = i64::from_be_bytes(*b"holdfast");
+
+/// The user's decisions in doubtful cases. Tables are named as in an [`Item`].
+#[derive(Debug, Clone, Default, Serialize)]
+#[non_exhaustive]
+pub struct Choices {
+    /// The tables in which the earlier rows replace later changes that conflict with them. `*` stands for all.
+    pub prefer_old: Vec<String>,
+    /// The append-only tables from which the incident's rows may be deleted.
+    pub remove_from: Vec<String>,
+    /// Block all writes to the affected tables, instead of locking rows.
+    pub lock_tables: bool,
+    /// What the undo records in the WAL, if not the incident's ID.
+    #[serde(skip)]
+    pub markers: Vec<String>,
+}
 
 /// The net changes of an incident.
 pub struct Changes {
@@ -41,13 +65,13 @@ pub struct Changes {
 /// How to apply [`Changes`].
 #[derive(Debug, Clone, Copy)]
 pub struct Run<'a> {
-    /// Commit. Otherwise, the same transaction is rolled back.
+    /// Commit. Otherwise, the rows are only compared, and none is locked or written.
     pub commit: bool,
     /// Commit the other changes if there are conflicts.
     pub skip_conflicts: bool,
     /// Recreate tables although logical replication sends their rows to consumers that may still have them.
     pub republish: bool,
-    /// The longest wait for any one lock.
+    /// How long to wait and pause for locks, in all attempts together.
     pub lock_timeout: Duration,
     /// A new file that receives the conflicts as lines of JSON. It is created only if there are any.
     pub conflicts: Option<&'a Path>,
@@ -80,8 +104,14 @@ struct ListedConflict {
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum Report {
-    Refused { refusal: String },
-    Written { items: Vec<Item>, notes: Vec<String> },
+    Refused {
+        refusal: String,
+    },
+    Written {
+        items: Vec<Item>,
+        notes: Vec<String>,
+        overwritten: u64,
+    },
 }
 
 impl Changes {
@@ -93,6 +123,14 @@ impl Changes {
     /// the errors of the target.
     /// The transaction is then rolled back, unless the message states otherwise.
     pub fn apply(&self, target: &Client, run: &Run<'_>) -> Result<Outcome> {
+        self.apply_with(target, run, &Choices::default())
+    }
+
+    /// Like [`Self::apply`], with the user's decisions.
+    ///
+    /// # Errors
+    /// Those of [`Self::apply`].
+    pub fn apply_with(&self, target: &Client, run: &Run<'_>, choices: &Choices) -> Result<Outcome> {
         let schema = match &self.lost {
             Some(lost) => lost.script(target, run.lock_timeout)?,
             None => Script::default(),
@@ -100,28 +138,59 @@ impl Changes {
         if !run.republish {
             check_consumers(target, &schema.published)?;
         }
-        let (mut is_commit_sent, mut is_marked) = (false, false);
+        let mut remaining = run.lock_timeout;
+        loop {
+            let mut is_commit_sent = false;
+            remaining = remaining.saturating_sub(
+                LOCK_WAIT_MAX
+                    + if choices.lock_tables {
+                        run.lock_timeout / 2
+                    } else {
+                        LOCK_WAIT_MAX
+                    },
+            );
+            match self.attempt(target, &schema, run, choices, &mut is_commit_sent) {
+                Err(error) if has_yielded(&error) && !is_commit_sent && !remaining.is_zero() => {
+                    tracing::debug!(target: "holdfast::phase", phase = "undo-yield");
+                    std::thread::park_timeout(LOCK_WAIT_MAX);
+                }
+                result => return result.map_err(|error| advise(error, is_commit_sent)),
+            }
+        }
+    }
+
+    fn attempt(
+        &self,
+        target: &Client,
+        schema: &Script,
+        run: &Run<'_>,
+        choices: &Choices,
+        is_commit_sent: &mut bool,
+    ) -> Result<Outcome> {
+        let mut is_marked = false;
         let result = target.psql()?.run(
             || Ok(()),
             |stdin, stdout| {
                 let (mut script, mut output) = (BufWriter::new(stdin), BufReader::new(stdout));
-                self.send(&mut script, &schema, run)?;
+                self.send(&mut script, &mut output, schema, run, choices)?;
                 script.flush()?;
-                let mut outcome = self.receive(&mut output, &schema)?;
-                if let Some(path) = run.conflicts.filter(|_| outcome.conflicts() > 0) {
+                let (mut outcome, overwritten) = self.receive(&mut output, schema)?;
+                if let Some(path) = run.conflicts.filter(|_| outcome.conflicts() > 0 || (run.commit && overwritten > 0)) {
                     // These delimiters do not occur in JSON, so the lines are not escaped.
                     writeln!(script, "COPY (TABLE undo_conflict_lines) TO STDOUT (FORMAT csv, QUOTE E'\\1', DELIMITER E'\\2');")?;
                     script.flush()?;
-                    save_lines(&mut output, outcome.conflicts(), path)
+                    save_lines(&mut output, outcome.conflicts() + overwritten, path)
                         .map_err(|error| error.context(format!("cannot write {}", path.display())))?;
                 }
                 // Without COMMIT, the end of the input rolls the transaction back.
                 if run.commit && (run.skip_conflicts || outcome.conflicts() == 0) {
                     if outcome.changed() > 0 || !schema.before_rows.is_empty() {
                         is_marked = true;
-                        writeln!(script, "{}", marker::statement(&self.event))?;
+                        for text in choices.markers.iter().chain(choices.markers.is_empty().then_some(&self.event)) {
+                            writeln!(script, "{}", marker::statement(text))?;
+                        }
                     }
-                    is_commit_sent = true;
+                    *is_commit_sent = true;
                     outcome.is_committed = true;
                     writeln!(script, "COMMIT;")?;
                 } else {
@@ -131,21 +200,39 @@ impl Changes {
                 Ok(outcome)
             },
         );
-        let mut outcome = result.map_err(|error| advise(error, is_commit_sent))?;
+        let mut outcome = result?;
         if is_marked {
             outcome.notes.extend(marker::archive(target));
         }
         Ok(outcome)
     }
 
-    /// Writes the script up to the report. No table of the user is locked until all changes have been copied.
-    fn send(&self, script: &mut impl Write, schema: &Script, run: &Run<'_>) -> Result<()> {
-        let timeout = run.lock_timeout.as_millis().clamp(1, i32::MAX as u128);
+    /// Writes the script up to the report.
+    fn send(
+        &self,
+        script: &mut impl Write,
+        output: &mut impl BufRead,
+        schema: &Script,
+        run: &Run<'_>,
+        choices: &Choices,
+    ) -> Result<()> {
+        let timeout = run.lock_timeout.as_millis().clamp(1, LOCK_WAIT_MAX.as_millis());
         write!(
             script,
             "\\o /dev/null\n{SETTINGS}SET lock_timeout = {timeout};\n{}",
             PROGRAM.concat()
         )?;
+        let table_wait = (run.lock_timeout / 2).as_millis().clamp(1, i32::MAX as u128);
+        let choices = literal(&serde_json::to_string(choices).map_err(std::io::Error::from)?);
+        writeln!(
+            script,
+            "INSERT INTO undo_options VALUES ({}, {}, {choices}, {table_wait});",
+            !run.commit,
+            !schema.before_rows.is_empty()
+        )?;
+        if run.commit {
+            writeln!(script, "SELECT pg_advisory_xact_lock({ADVISORY_LOCK});")?;
+        }
         for (number, subject) in self.subjects.iter().enumerate() {
             let description = serde_json::to_string(subject).map_err(std::io::Error::from)?;
             writeln!(
@@ -154,30 +241,43 @@ impl Changes {
                 literal(&description)
             )?;
         }
-        writeln!(
-            script,
-            "COPY undo_changes (tab, identity, is_disputed, old_place, old, new_place, new_xmin, new) FROM STDIN (ENCODING {});",
-            literal(&self.encoding)
-        )?;
+        // As much as possible is copied before any row is locked.
+        let mut in_bulk = Vec::new();
         for (number, subject) in self.subjects.iter().enumerate() {
-            let (mut changes, prefix) = (read::open(&subject.path)?, format!("{number}\t"));
-            while let Some(change) = Change::read(&mut changes)? {
-                script.write_all(prefix.as_bytes())?;
-                change.write(script)?;
-            }
+            let is_simple = self.retry.is_none() && schema.before_rows.is_empty() && !subject.is_rewritten;
+            let updates = if is_simple {
+                Updates::find(&subject.path, &subject.columns, &subject.key)?
+            } else {
+                None
+            };
+            self.copy(script, number, |change| {
+                updates.is_none() || !change.is_plain_update()
+            })?;
+            in_bulk.extend(updates.map(|updates| (number, updates)));
         }
-        script.write_all(b"\\.\n")?;
+        for (table, updates) in in_bulk {
+            let (rest, mut number) = (updates.revert(table, &self.encoding, script, output)?, 0);
+            self.copy(script, table, |change| {
+                number += u64::from(change.is_plain_update());
+                change.is_plain_update()
+                    && rest
+                        .as_ref()
+                        .is_none_or(|rest| rest.binary_search(&number).is_ok())
+            })?;
+        }
         if let Some(path) = &self.retry {
             send_retried(script, path)?;
         }
         // Defaults and materialized views are computed in the database's own time zone.
         script.write_all(b"CALL pg_temp.undo_prepare();\nRESET TimeZone;\n")?;
-        script.write_all(&schema.before_rows)?;
+        if run.commit {
+            script.write_all(&schema.before_rows)?;
+        }
         script.write_all(
             b"SET TimeZone = UTC;\nSELECT pg_temp.undo_run() AS refusal \\gset\n\\o\n\\if :{?refusal}\n\
               SELECT json_build_object('refusal', :'refusal');\n\\else\nRESET TimeZone;\n",
         )?;
-        if !schema.after_rows.is_empty() {
+        if run.commit && !schema.after_rows.is_empty() {
             script.write_all(&schema.after_rows)?;
             writeln!(script, "INSERT INTO undo_object_conflicts {};", schema::CONFLICTS)?;
         }
@@ -187,11 +287,38 @@ impl Changes {
         )?)
     }
 
-    fn receive(&self, output: &mut impl BufRead, schema: &Script) -> Result<Outcome> {
+    /// Copies some changes of the subject with this number.
+    fn copy(
+        &self,
+        script: &mut impl Write,
+        number: usize,
+        mut is_wanted: impl FnMut(&Change) -> bool,
+    ) -> Result<()> {
+        writeln!(
+            script,
+            "COPY undo_changes (tab, identity, is_disputed, old_place, old, new_place, new_xmin, new) FROM STDIN (ENCODING {});",
+            literal(&self.encoding)
+        )?;
+        let (mut changes, prefix) = (read::open(&self.subjects[number].path)?, format!("{number}\t"));
+        while let Some(change) = Change::read(&mut changes)? {
+            if is_wanted(&change) {
+                script.write_all(prefix.as_bytes())?;
+                change.write(script)?;
+            }
+        }
+        Ok(script.write_all(b"\\.\n")?)
+    }
+
+    /// Also returns the number of overwritten rows.
+    fn receive(&self, output: &mut impl BufRead, schema: &Script) -> Result<(Outcome, u64)> {
         let mut line = Vec::new();
         output.read_until(b'\n', &mut line)?;
         match serde_json::from_str(&String::from_utf8_lossy(&line)) {
-            Ok(Report::Written { items, notes }) => {
+            Ok(Report::Written {
+                items,
+                notes,
+                overwritten,
+            }) => {
                 let is_recreated = |object: &&String| items.iter().all(|item| item.name != **object);
                 let mut notes = [self.notes.as_slice(), &schema.notes, &schema.published, &notes].concat();
                 notes.retain(|note| {
@@ -200,12 +327,15 @@ impl Changes {
                         .iter()
                         .any(|view| *note == schema::stale_view_note(view))
                 });
-                Ok(Outcome {
-                    objects: schema.objects.iter().filter(is_recreated).cloned().collect(),
-                    items,
-                    notes,
-                    is_committed: false,
-                })
+                Ok((
+                    Outcome {
+                        objects: schema.objects.iter().filter(is_recreated).cloned().collect(),
+                        items,
+                        notes,
+                        is_committed: false,
+                    },
+                    overwritten,
+                ))
             }
             Ok(Report::Refused { refusal }) => Err(DumpError::unsupported(refusal)),
             Err(_) => Err(DumpError::unavailable("the target did not report the result")),
@@ -269,6 +399,14 @@ fn save_lines(input: &mut impl BufRead, count: u64, path: &Path) -> Result<()> {
     Ok(File::open(dir.unwrap_or(Path::new(".")))?.sync_all()?)
 }
 
+/// Whether the transaction gave way to another one. `begin.sql` selects untranslated messages where it may.
+fn has_yielded(error: &DumpError) -> bool {
+    let text = error.to_string();
+    text.contains("lock timeout")
+        || text.contains("deadlock detected")
+        || text.contains("moved to another partition")
+}
+
 /// States what happened to the transaction, and what to do.
 fn advise(error: DumpError, is_commit_sent: bool) -> DumpError {
     let text = error.to_string();
@@ -280,8 +418,11 @@ fn advise(error: DumpError, is_commit_sent: bool) -> DumpError {
         ErrorKind::Denied if text.contains("session_replication_role") => {
             "nothing was changed; connect as a superuser, or as a role that may set this parameter"
         }
-        _ if text.contains("lock timeout") || text.contains("deadlock") => {
-            "nothing was changed; another transaction holds a lock, so try again, or raise --lock-timeout"
+        _ if has_yielded(&error) => {
+            return DumpError::new(
+                ErrorKind::Timeout,
+                "nothing was changed, because other transactions held locks in every attempt",
+            );
         }
         _ => "nothing was changed",
     };

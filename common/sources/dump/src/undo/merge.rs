@@ -83,6 +83,12 @@ impl Change {
         Ok(output.write_all(b"\n")?)
     }
 
+    /// Whether both rows are versions of the same one, and only the incident changed it.
+    pub fn is_plain_update(&self) -> bool {
+        let is_replaced = self.old_place.contains(&b':') && self.old_place != self.new_place;
+        self.old != NULL && self.new != NULL && self.is_disputed != TRUE && !is_replaced
+    }
+
     /// The net effect of this change and a later one to the same key, if there is any.
     fn then(mut self, later: Self) -> Option<Self> {
         let mut is_disputed = self.is_disputed == TRUE || later.is_disputed == TRUE;
@@ -179,7 +185,7 @@ fn rebase(old: &[u8], new: &[u8], seen: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Splits an array. `COPY` has doubled its backslashes, and has escaped control characters with single ones.
-fn elements(array: &[u8]) -> Option<Vec<&[u8]>> {
+pub(super) fn elements(array: &[u8]) -> Option<Vec<&[u8]>> {
     let text = array.strip_prefix(b"{")?.strip_suffix(b"}")?;
     let (mut elements, mut start, mut position, mut is_quoted) = (Vec::new(), 0, 0, false);
     while position < text.len() {

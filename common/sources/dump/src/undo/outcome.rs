@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 pub const EXAMPLES_MAX: usize = 3;
 
 /// The result of an undo or its preview.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outcome {
     /// One item for each affected table, or other group of data.
     pub items: Vec<Item>,

@@ -10,7 +10,7 @@ use crate::{
 };
 use holdfast_core::ErrorKind;
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs::File,
     io::{self, BufRead as _, BufReader, BufWriter, Write},
     ops::RangeInclusive,
@@ -20,6 +20,9 @@ use std::{
 
 /// For each relfilenode, disjoint ranges that include all heap blocks that a step wrote.
 pub type Blocks = BTreeMap<u32, Vec<RangeInclusive<u32>>>;
+
+/// Row versions, by their relfilenode, block and line pointer.
+pub type Places = BTreeSet<(u32, u32, u16)>;
 
 pub(super) const SETTINGS: &str = include_str!("settings.sql");
 /// Size of the buffers of spool files.
@@ -46,6 +49,8 @@ pub(super) struct Selection<'s> {
     /// The value of a dropped column. It differs from the real ones, so every row counts as changed.
     pub dropped: &'s str,
     pub encoding: &'s str,
+    /// The rows that belong to other transactions.
+    pub ignored: &'s Places,
 }
 
 impl Selection<'_> {
@@ -73,11 +78,21 @@ impl Selection<'_> {
             None => select,
             Some(blocks) => self.in_blocks(&select, blocks, major),
         };
+        let file = self.table.file;
+        let ignored = self.ignored.range((file, 0, 0)..=(file, u32::MAX, u16::MAX));
+        let ignored = list(ignored.map(|(_, block, line)| format!("\"({block},{line})\"")));
+        let mut is_own = "true".to_owned();
+        if !ignored.is_empty() {
+            is_own =
+                format!("NOT EXISTS (SELECT FROM unnest('{{{ignored}}}'::tid[]) other WHERE other = place)");
+            rows = format!("SELECT * FROM ({rows} OFFSET 0) t WHERE {is_own}");
+        }
         if is_keyless {
             // The selected copies of a row get the highest numbers among all its copies in the table, in order of age.
             rows = format!(
                 "WITH selected AS MATERIALIZED ({rows}), totals AS MATERIALIZED (SELECT identity, count(*) FROM \
-                 (SELECT {hash} AS identity FROM ONLY {name} t OFFSET 0) t WHERE identity IN (SELECT identity FROM selected) GROUP BY 1) \
+                 (SELECT {hash} AS identity, t.ctid AS place FROM ONLY {name} t OFFSET 0) t \
+                 WHERE {is_own} AND identity IN (SELECT identity FROM selected) GROUP BY 1) \
                  SELECT identity || ':' || count + 1 - row_number() OVER (PARTITION BY identity ORDER BY age(writer), place DESC) AS identity, \
                  place, writer, fields FROM selected JOIN totals USING (identity)"
             );

@@ -122,7 +122,7 @@ impl Lost {
 
     /// The statements that restore what the target still lacks. It reads the target's schema, and writes nothing.
     pub fn script(&self, target: &Client, lock_timeout: Duration) -> Result<Script> {
-        let live = State::read_within(target, lock_timeout)
+        let live = State::read_within(target, lock_timeout, Some(&self.affected()))
             .map_err(|error| error.context("cannot read the target's schema"))?;
         let plan = Plan::new(&self.before, &self.after, &live, &self.skipped)?;
         let mut script = Script {
@@ -176,6 +176,37 @@ impl Lost {
             format!("{STEPS}INSERT INTO pg_temp.holdfast_steps VALUES {rows};\nCALL pg_temp.holdfast_run_steps(false);\n").into_bytes();
         script.after_rows = b"CALL pg_temp.holdfast_run_steps(true);\n".to_vec();
         Ok(script)
+    }
+
+    /// The objects that differ between the states, and those that they need.
+    fn affected(&self) -> Vec<&Object> {
+        let states = [&self.before, &self.after];
+        let is_intact = |key: &&Key| {
+            self.before
+                .get(key)
+                .zip(self.after.get(key))
+                .is_some_and(|(old, new)| {
+                    old.equals(new) && old.progress <= new.progress && old.identity == new.identity
+                })
+        };
+        let all = states
+            .into_iter()
+            .flat_map(|state| &state.objects)
+            .map(|object| &object.key);
+        let (mut pending, mut seen, mut affected) = (
+            Vec::from_iter(all.filter(|key| !is_intact(key))),
+            HashSet::new(),
+            Vec::new(),
+        );
+        while let Some(key) = pending.pop() {
+            if seen.insert(key) {
+                for object in states.into_iter().filter_map(|state| state.get(key)) {
+                    pending.extend(&object.needs);
+                    affected.push(object);
+                }
+            }
+        }
+        affected
     }
 
     fn lost(&self) -> impl Iterator<Item = &Object> {

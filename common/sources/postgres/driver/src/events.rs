@@ -5,13 +5,13 @@
 
 mod incident;
 
-pub use incident::find_incident;
+pub use incident::{Found, find_incident, find_selection};
 
 use crate::restore::{Backup, DATA, TABLESPACES, WAL};
 use holdfast_core::{UnixMillis, limits::PG_HISTORY_MAX};
 use holdfast_postgres::{
-    AccidentScan, BackupFiles, DatabaseFiles, Incident, Lsn, Mark, MarkScan, PgVersion, ScanEnd, Segment,
-    SegmentSize, TimelineHistory, TimelineId, Unresolved, WalFile,
+    AccidentScan, BackupFiles, DatabaseFiles, Lsn, Mark, MarkScan, PgVersion, ScanEnd, Segment, SegmentSize,
+    Selected, TimelineHistory, TimelineId, Unresolved, WalFile,
 };
 use holdfast_repo::EntryKind;
 use holdfast_restore_core::{
@@ -30,8 +30,8 @@ const RECORD_SEGMENTS_MAX: u64 = 32;
 /// The scan continues this long after the period, to find the rest of an incident that began in it.
 const OVERRUN_MAX_MS: u64 = 3_600_000;
 /// What the search does not find.
-const SCOPE: &str = "not searched: rows of unlogged tables, large objects, and sequences; small changes, runs of small \
-                     updates, and drops of other objects than tables and columns are listed only with --all or --around";
+const SCOPE: &str = "not searched: rows of unlogged tables, large objects, and sequences; small changes, and \
+                     drops of other objects than tables and columns are listed only with --all or --around";
 
 /// How a restore stops before an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -115,7 +115,7 @@ async fn scan_period(
             }
             let (wal, snapshot, history) = (Arc::clone(wal), snapshot.clone(), history.clone());
             let scan = move |opener: &mut BlobOpener| {
-                let run = wal.scan(opener, &snapshot, &backup, &history, None, &mut findings)?;
+                let run = wal.scan(opener, &snapshot, &backup, &history, |_| {}, &mut findings)?;
                 Ok((run, findings))
             };
             let run;
@@ -195,7 +195,7 @@ struct Run {
     /// Why it stopped before the end of the WAL or of the period.
     failure: Option<String>,
     /// The incident that the scan was to collect.
-    incident: Result<Incident, Unresolved>,
+    incident: Result<Selected, Unresolved>,
 }
 
 impl Run {
@@ -266,15 +266,14 @@ impl Wal {
             .find(|name| self.journal.files().contains_key(name))
     }
 
-    /// Scans from a backup to the end of a timeline, or to the first gap. `tracked` is the first commit of an incident to
-    /// collect, and whether to take only that commit.
+    /// Scans from a backup to the end of a timeline, or to the first gap. `select` may choose transactions to collect.
     fn scan(
         &self,
         opener: &mut BlobOpener,
         snapshot: &Snapshot,
         backup: &Backup,
         history: &TimelineHistory,
-        tracked: Option<(Mark, bool)>,
+        select: impl FnOnce(&mut AccidentScan),
         findings: &mut Findings,
     ) -> Result<Run> {
         let manifest = &backup.manifest;
@@ -282,9 +281,7 @@ impl Wal {
             .map_err(PostgresError::Way)?;
         let range = manifest.start_lsn..=manifest.stop_lsn;
         let mut scan = AccidentScan::new(version, range, findings.query.threshold);
-        if let Some((commit, is_single)) = tracked {
-            scan.track(commit, is_single);
-        }
+        select(&mut scan);
         if findings.listing.filter.includes_all {
             scan.report_all(findings.query.since..=findings.query.until);
         }
@@ -356,7 +353,7 @@ impl Wal {
         }
         scan.finish();
         collect(&mut scan, history, run.time, findings);
-        run.incident = scan.take_incident(history.timeline(), manifest.system_id.0);
+        run.incident = scan.take_selected(history.timeline(), manifest.system_id.0);
         findings.cover(finished_at(snapshot), run.time);
         if scan.has_lost_names() {
             findings.omit(format!(

@@ -5,6 +5,7 @@ use super::{
     catalog::{Catalog, Change, Database, SHARED},
     record::FileId,
     rows::{Persistence, RelationKind, Row, SystemTable},
+    versions::Place,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,8 +20,11 @@ pub(super) struct RowCounts {
     pub(super) copied: u64,
     /// Insertions that `ON CONFLICT` withdrew, or that moved a row to another partition.
     pub(super) not_new: u64,
-    /// The WAL position and the block of the first and of the last deletion.
-    pub(super) deletions: Option<[(u64, u32); 2]>,
+    /// The WAL position and the place of the first and of the last deleted row, and the same for updates.
+    pub(super) deletions: Option<[(u64, Place); 2]>,
+    pub(super) updates: Option<[(u64, Place); 2]>,
+    /// The WAL position of the last update, and the place of its new version.
+    pub(super) last_version: Option<(u64, Place)>,
     /// Whether the file was shortened to no blocks.
     pub(super) is_emptied: bool,
 }
@@ -32,10 +36,16 @@ impl RowCounts {
         self.inserted += other.inserted;
         self.copied += other.copied;
         self.not_new += other.not_new;
-        self.deletions = match (self.deletions, other.deletions) {
-            (Some(one), Some(other)) => Some([one[0].min(other[0]), one[1].max(other[1])]),
-            (one, other) => one.or(other),
-        };
+        for (own, other) in [
+            (&mut self.deletions, other.deletions),
+            (&mut self.updates, other.updates),
+        ] {
+            *own = match (*own, other) {
+                (Some(one), Some(other)) => Some([one[0].min(other[0]), one[1].max(other[1])]),
+                (one, other) => one.or(other),
+            };
+        }
+        self.last_version = self.last_version.max(other.last_version);
         self.is_emptied |= other.is_emptied;
     }
 
@@ -107,11 +117,15 @@ impl Transaction {
 
     pub(super) fn histories(&self, table: SystemTable) -> Histories<'_> {
         // A rewrite fills the file of a transient table and then takes it over. A truncation creates its own file.
-        let mut first_owners = BTreeMap::new();
+        let (mut first_owners, mut seen) = (BTreeMap::new(), BTreeSet::new());
         for (database, change) in self.changes_of(table) {
             let row = change.row();
             if let Some(class) = row.class() {
-                first_owners.entry((database, class.file)).or_insert(row.oid);
+                let owner = first_owners.entry((database, class.file)).or_insert(row.oid);
+                // `pg_repack` exchanges the files of two tables that existed before the transaction.
+                if seen.insert((database, row.oid)) && matches!(change, Change::Removed(_)) {
+                    *owner = row.oid;
+                }
             }
         }
         // `TRUNCATE` empties a file in place if the same subtransaction created it. `VACUUM` also empties files, but

@@ -2,12 +2,12 @@
 
 use super::{
     accident::{Damage, DamageKind},
-    blocks::Blocks,
     catalog::{Catalog, Database, SHARED, quoted},
     classify::{Histories, RowCounts, Transaction, dropped_database, estimated_rows, lost_tables},
     columns::column_changes,
     mark::Mark,
     rows::{Details, FIRST_USER_OID, Persistence, RelationKind, Row, SystemTable},
+    versions::Written,
 };
 use holdfast_core::UnixMillis;
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,7 +42,9 @@ pub(super) struct TableChange {
     pub(super) is_altered: bool,
     /// The files without a primary key or unique constraint that `COPY` filled, as when a dump is loaded.
     pub(super) loaded_files: Vec<u32>,
-    /// The tables that its foreign keys reference, if it lost rows.
+    /// The files to which it wrote rows.
+    pub(super) files: Vec<u32>,
+    /// The tables that its foreign keys reference, if the transaction removed rows.
     pub(super) references: BTreeSet<Vec<u8>>,
 }
 
@@ -64,11 +66,13 @@ pub(super) struct Commit {
     /// Whether it was running at the start of the scan.
     pub(super) is_early: bool,
     pub(super) lacks_names: bool,
+    /// If it is an undo, a line for each of its markers.
     pub(super) undo_marker: Option<String>,
     /// The earlier files of the tables that it dropped or rewrote, or whose columns it dropped or retyped.
     pub(super) whole: BTreeSet<u32>,
-    /// The written blocks by file, if the scan collects them.
-    pub(super) blocks: BTreeMap<u32, Blocks>,
+    /// What it wrote to each file, and the name of its database, if the scan has a selection.
+    pub(super) written: BTreeMap<u32, Written>,
+    pub(super) database_name: Option<String>,
 }
 
 impl Commit {
@@ -88,8 +92,13 @@ impl Commit {
             lacks_names: false,
             undo_marker: None,
             whole: BTreeSet::new(),
-            blocks: BTreeMap::new(),
+            written: BTreeMap::new(),
+            database_name: None,
         }
+    }
+
+    pub(super) fn rows_written(&self) -> u64 {
+        self.tables.values().map(|table| table.rows.written()).sum()
     }
 
     /// The damage, the most severe first. `threshold` replaces the default rules for mass changes.
@@ -185,6 +194,12 @@ impl Commit {
             }
             if history.after.is_none() {
                 self.table(catalog, row).is_dropped = true;
+                // The parent loses these rows too, as a hypertable does with a chunk.
+                if let Some(Details::Inherits { parent }) =
+                    database.row(SystemTable::Inherits, oid).map(|link| link.details)
+                {
+                    redefined.entry(parent).or_default();
+                }
             } else if history.is_truncated {
                 self.table(catalog, database.root(row)).is_truncated = true;
                 self.add_references(catalog, database, database.root(row));
@@ -291,6 +306,7 @@ impl Commit {
                 let root = database.root(row);
                 let table = self.table(catalog, root);
                 table.rows.add(rows);
+                table.files.push(file.number);
                 if rows.copied > 0 && !database.keys(row.oid).any(|key| key.is_key) {
                     table.loaded_files.push(file.number);
                 }
@@ -299,18 +315,19 @@ impl Commit {
                     let before = counted.map(|after| (after + rows.deleted).saturating_sub(rows.added()));
                     table.size = before.unwrap_or_else(|| database.estimated_rows(root));
                 }
-                if table.rows.deleted + table.rows.updated >= FEW_ROWS {
+                if table.rows.deleted + table.rows.updated > 0 {
                     roots.insert(root.oid, root);
                 }
             }
         }
-        // This is slow for a table with many partitions, so small changes skip it.
+        let has_deletions = self.tables.values().any(|table| table.rows.deleted > 0);
         for root in roots.into_values() {
             let table = self.table(catalog, root);
-            if table.size == 0 {
+            // This is slow for a table with many partitions, so small changes skip it.
+            if table.size == 0 && table.rows.deleted + table.rows.updated >= FEW_ROWS {
                 table.size = database.estimated_rows(root);
             }
-            if table.rows.deleted > 0 {
+            if has_deletions {
                 self.add_references(catalog, database, root);
             }
         }
@@ -374,8 +391,18 @@ pub(super) fn damage(lost: &[Damage], tables: &Tables, threshold: Option<u64>) -
             }
         }
     }
+    damage.retain(|found| !is_work_table(&found.name));
     damage.sort_by_key(|found| (found.kind, std::cmp::Reverse((found.bytes, found.rows))));
     damage
+}
+
+/// Whether this is one of the tables through which `pg_repack` copies another.
+fn is_work_table(name: &[u8]) -> bool {
+    let stem = &name[..name
+        .iter()
+        .rposition(|byte| !byte.is_ascii_digit())
+        .map_or(0, |last| last + 1)];
+    stem.ends_with(b".repack.table_") || stem.ends_with(b".repack.log_")
 }
 
 /// The changes that `damage` does not show. `schema_change` adds a line for the database with this name.

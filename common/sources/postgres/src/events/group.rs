@@ -1,4 +1,4 @@
-//! Groups related transactions into incidents.
+//! Proposes incidents: bursts, and the statements of a script.
 //!
 //! WAL does not identify sessions, so the relation is inferred from what the transactions did and when. An undo reverts
 //! every member, so a transaction joins only if an application is unlikely to have made it. The rules use the default
@@ -9,24 +9,22 @@ mod tests;
 
 use super::{
     accident::{Damage, DamageKind, Summary},
-    commit::{self, Commit, FEW_ROWS, TableChange, Tables, is_large_part},
+    burst::{Burst, PAUSE_MAX_MS, Shape},
+    commit::{self, Commit, FEW_ROWS, TableChange, Tables},
     mark::Mark,
+    selection::Operation,
 };
 use holdfast_core::UnixMillis;
 use std::collections::BTreeSet;
 
 /// The longest pause between the destructive statements of a script.
 const SCRIPT_GAP_MS: u64 = 5000;
-/// The longest pause between the deletions of a loop.
-pub(super) const RUN_GAP_MS: u64 = 10_000;
 /// The longest pause between schema changes of the same table. A tool may restart, or wait for a lock.
 const REBUILD_GAP_MS: u64 = 60_000;
 /// WAL has only commit times, so a transaction is assumed to have run for a millisecond per this many rows.
 const ROWS_PER_MS: u64 = 10;
 /// The longest time that a group with damage waits for such a transaction.
 const WAIT_MAX_MS: u64 = 3_600_000;
-/// Minimum number of deletions that are an incident although none of them is damage.
-const RUN_TRANSACTIONS: u64 = 5;
 /// Maximum number of open groups. The least recently active one without damage is closed first.
 const OPEN_MAX: usize = 64;
 /// A group is closed when it has this many tables.
@@ -46,6 +44,7 @@ enum Family {
     Drop,
     Truncate,
     Delete,
+    Update,
 }
 
 #[derive(Debug)]
@@ -56,7 +55,7 @@ pub(super) struct Group {
     xid: u32,
     began_at: UnixMillis,
     ended_at: UnixMillis,
-    count: u64,
+    pub(super) count: u64,
     tables: Tables,
     lost: Vec<Damage>,
     schema_change: Option<Vec<u8>>,
@@ -67,52 +66,22 @@ pub(super) struct Group {
     /// The dropped or truncated tables into which other transactions have inserted since.
     refilled: BTreeSet<Vec<u8>>,
     loaded_files: BTreeSet<u32>,
-    run: Option<Run>,
-}
-
-/// Deletions that start in the same table.
-#[derive(Debug)]
-struct Run {
-    table: Vec<u8>,
-    /// The least and the most rows that one transaction deleted.
-    least: u64,
-    most: u64,
-    last_block: u32,
-    /// The rows that any transaction has inserted into the table since the run began.
-    inserted: u64,
-}
-
-/// The deletions of one transaction.
-struct Deletion<'c> {
-    /// The table of the first deleted row. The others may follow from a cascade.
-    table: &'c Vec<u8>,
-    rows: u64,
-    first_block: u32,
-    last_block: u32,
+    burst: Option<Burst>,
 }
 
 /// A transaction, with the properties that the rules use.
 struct Candidate<'c> {
     commit: &'c Commit,
     family: Option<Family>,
-    deletion: Option<Deletion<'c>>,
+    shape: Option<&'c Shape>,
     has_damage: bool,
     is_mass_delete: bool,
     duration_ms: u64,
 }
 
 impl<'c> Candidate<'c> {
-    fn of(commit: &'c Commit) -> Self {
+    fn of(commit: &'c Commit, shape: Option<&'c Shape>) -> Self {
         let (damage, tables) = (commit.damage(None), &commit.tables);
-        let deletions = tables
-            .iter()
-            .filter_map(|(name, table)| Some((table.rows.deletions?, name)));
-        let deletion = deletions.min().map(|([first, last], table)| Deletion {
-            table,
-            rows: tables.values().map(|table| table.rows.deleted).sum(),
-            first_block: first.1,
-            last_block: last.1,
-        });
         let family = if commit.drops_objects {
             Some(Family::Drop)
         } else if tables.values().any(|table| table.is_truncated) {
@@ -122,44 +91,49 @@ impl<'c> Candidate<'c> {
                 .any(|table| table.is_truncated && table.rows.added() > 0);
             (!is_reload).then_some(Family::Truncate)
         } else {
-            // An application commonly deletes a few rows as a part of other work, such as the job that it has done.
-            let only_deletes = tables
-                .values()
-                .all(|table| table.rows.deleted == table.rows.written());
-            let is_purge = deletion
-                .as_ref()
-                .is_some_and(|deletion| deletion.rows >= FEW_ROWS || only_deletes);
-            (is_purge && commit.schema_change.is_none()).then_some(Family::Delete)
+            shape.map(|shape| {
+                if shape.operation == Operation::Delete {
+                    Family::Delete
+                } else {
+                    Family::Update
+                }
+            })
         };
         Self {
             commit,
             family,
-            deletion,
+            shape,
             has_damage: !damage.is_empty(),
             is_mass_delete: damage.iter().any(|found| found.kind == DamageKind::Delete),
-            duration_ms: tables.values().map(|table| table.rows.written()).sum::<u64>() / ROWS_PER_MS,
+            duration_ms: commit.rows_written() / ROWS_PER_MS,
         }
     }
 }
 
 impl Groups {
     /// Assigns a transaction to a group, and returns the group's first commit.
-    pub(super) fn add(&mut self, commit: &Commit) -> Option<Mark> {
+    pub(super) fn add(&mut self, commit: &Commit, shape: Option<&Shape>) -> Option<Mark> {
         let ends_all = commit.undo_marker.is_some() || commit.drops_database;
         self.close(|group| group.has_ended(commit.at) || (ends_all && group.database == commit.database));
         if ends_all {
             return None;
         }
-        let candidate = Candidate::of(commit);
-        let mut first = None;
+        let candidate = Candidate::of(commit, shape);
+        let accepting = self
+            .open
+            .iter()
+            .filter(|group| group.database == commit.database && group.accepts(&candidate));
+        // A script takes precedence. Of several bursts, the transaction continues the most recently active one.
+        let mut first = accepting
+            .min_by_key(|group| group.burst.as_ref().map(|_| std::cmp::Reverse(group.ended_at)))
+            .map(|group| group.first);
         for group in self
             .open
             .iter_mut()
             .filter(|group| group.database == commit.database)
         {
-            if first.is_none() && group.accepts(&candidate) {
+            if first == Some(group.first) {
                 group.join(&candidate);
-                first = Some(group.first);
             } else {
                 group.observe(&candidate);
             }
@@ -190,7 +164,10 @@ impl Groups {
 
     /// Whether a group that had begun at `begun_at` had a member shortly before `now`.
     pub(super) fn is_active(&self, begun_at: UnixMillis, now: UnixMillis) -> bool {
-        let mut begun = self.open.iter().filter(|group| group.began_at <= begun_at);
+        let mut begun = self.open.iter().filter(|group| {
+            group.began_at <= begun_at
+                && (group.family != Family::Update || group.has_damage || group.is_unusual())
+        });
         begun.any(|group| now.abs_diff(group.ended_at) <= REBUILD_GAP_MS)
     }
 }
@@ -198,16 +175,21 @@ impl Groups {
 impl Group {
     /// Whether the members are listed and undone together.
     pub(super) fn is_incident(&self) -> bool {
-        let is_long_run = self.run.as_ref().is_some_and(|run| {
-            // Applications delete single rows all the time, but that does not remove half of a table.
-            let is_halved = |table: &TableChange| is_large_part(table.rows.deleted, table.size);
-            self.count >= RUN_TRANSACTIONS
-                && (run.most >= FEW_ROWS || self.tables.get(&run.table).is_some_and(is_halved))
-        });
-        let is_loss = |found: &Damage| self.has_damage || found.kind == DamageKind::Delete;
+        let kind = if self.family == Family::Update {
+            DamageKind::Update
+        } else {
+            DamageKind::Delete
+        };
+        let is_loss = |found: &Damage| self.has_damage || found.kind == kind;
         self.count > 1
-            && (self.has_damage || is_long_run)
+            && (self.has_damage || self.is_unusual())
             && commit::damage(&self.lost, &self.tables, None).iter().any(is_loss)
+    }
+
+    fn is_unusual(&self) -> bool {
+        self.burst
+            .as_ref()
+            .is_some_and(|burst| burst.is_unusual(&self.tables))
     }
 
     pub(super) fn summary(&self, threshold: Option<u64>) -> Option<Summary> {
@@ -229,7 +211,6 @@ impl Group {
 
     fn start(family: Family, candidate: &Candidate<'_>) -> Self {
         let commit = candidate.commit;
-        let deletion = candidate.deletion.as_ref().filter(|_| family == Family::Delete);
         let mut group = Self {
             first: commit.mark,
             family,
@@ -245,15 +226,11 @@ impl Group {
             is_unbroken: true,
             refilled: BTreeSet::new(),
             loaded_files: BTreeSet::new(),
-            run: deletion.map(|deletion| Run {
-                table: deletion.table.clone(),
-                least: deletion.rows,
-                most: deletion.rows,
-                last_block: deletion.last_block,
-                inserted: 0,
-            }),
+            burst: None,
         };
         group.join(candidate);
+        group.burst = candidate.shape.map(Burst::new);
+        group.count_insertions(commit);
         group
     }
 
@@ -261,22 +238,32 @@ impl Group {
         let wait = match self.family {
             _ if self.has_damage => WAIT_MAX_MS,
             Family::Drop => REBUILD_GAP_MS,
-            _ => RUN_GAP_MS,
+            _ => PAUSE_MAX_MS,
         };
-        // Deletions that insertions balance are the normal life of a queue.
-        let is_balanced = self.run.as_ref().is_some_and(|run| {
-            let deleted = || self.tables.get(&run.table).map_or(0, |table| table.rows.deleted);
-            run.inserted >= FEW_ROWS && run.inserted >= deleted() / 2
-        });
+        let is_balanced = self.burst.as_ref().is_some_and(Burst::is_balanced);
         now.abs_diff(self.ended_at) > wait || is_balanced || self.tables.len() > TABLES_MAX
     }
 
-    fn accepts(&self, candidate: &Candidate<'_>) -> bool {
-        let commit = candidate.commit;
-        let pause = commit
+    fn pause_before(&self, candidate: &Candidate<'_>) -> u64 {
+        candidate
+            .commit
             .at
             .abs_diff(self.ended_at)
-            .saturating_sub(candidate.duration_ms);
+            .saturating_sub(candidate.duration_ms)
+    }
+
+    fn accepts(&self, candidate: &Candidate<'_>) -> bool {
+        let (commit, pause) = (candidate.commit, self.pause_before(candidate));
+        if let (Some(burst), Some(shape)) = (&self.burst, candidate.shape)
+            && burst.is_continued_by(
+                shape,
+                pause,
+                self.has_damage || candidate.has_damage,
+                &self.tables,
+            )
+        {
+            return true;
+        }
         // Destroying what others have written since is a new loss.
         if pause > REBUILD_GAP_MS
             || (candidate.has_damage && commit.tables.keys().any(|name| self.refilled.contains(name)))
@@ -295,10 +282,18 @@ impl Group {
             }
             (Family::Drop, _) => self.is_rebuilt_by(commit),
             (Family::Truncate, Some(Family::Truncate)) if is_next_statement => true,
-            (_, Some(Family::Delete)) if pause <= RUN_GAP_MS && self.is_continued_by(candidate) => true,
-            (_, Some(family @ (Family::Truncate | Family::Delete))) => {
+            (Family::Truncate | Family::Delete, Some(family @ (Family::Truncate | Family::Delete)))
+                if self.has_damage && pause <= SCRIPT_GAP_MS =>
+            {
                 let is_wipe = family == Family::Truncate || candidate.is_mass_delete;
-                is_wipe && self.has_damage && pause <= SCRIPT_GAP_MS && self.is_linked_to(commit)
+                // A script deletes the children first, and then their parents, which are fewer.
+                let is_last_statement = candidate.shape.is_some_and(|shape| shape.rows >= FEW_ROWS)
+                    && commit.tables.iter().all(|(name, table)| {
+                        table.rows.deleted == 0
+                            || self.tables.get(name).is_none_or(|own| own.rows.deleted == 0)
+                    });
+                ((is_wipe || is_last_statement) && references(&self.tables, &commit.tables))
+                    || (is_wipe && references(&commit.tables, &self.tables))
             }
             _ => false,
         }
@@ -336,52 +331,8 @@ impl Group {
             && !commit.tables.iter().any(is_foreign)
     }
 
-    /// Whether a transaction is the next iteration of a loop of deletions.
-    fn is_continued_by(&self, candidate: &Candidate<'_>) -> bool {
-        let (Some(run), Some(deletion)) = (&self.run, &candidate.deletion) else {
-            return false;
-        };
-        let rows = deletion.rows;
-        let is_similar = rows * 3 > run.least * 2 && rows * 2 < run.most * 3;
-        let is_uniform = self.count >= 3 && run.most - run.least <= run.least / 4;
-        // The last batch is smaller, and starts where the previous one ended.
-        let is_remainder =
-            is_uniform && rows < run.least && deletion.first_block.abs_diff(run.last_block) <= 1;
-        // A transaction that also writes what the loop does not is the application's.
-        let is_alike = |(name, table): (&Vec<u8>, &TableChange)| {
-            table.rows.inserted == 0 || self.tables.get(name).is_some_and(|own| own.rows.inserted > 0)
-        };
-        run.table == *deletion.table
-            && candidate.commit.tables.iter().all(is_alike)
-            && match (run.most >= FEW_ROWS, rows >= FEW_ROWS) {
-                (false, false) => !self.has_damage && !candidate.has_damage,
-                (true, true) => {
-                    is_similar || is_remainder || !(is_uniform || self.has_damage || candidate.has_damage)
-                }
-                _ => false,
-            }
-    }
-
-    /// Whether a foreign key connects a table that lost rows with another one that lost rows in the transaction.
-    fn is_linked_to(&self, commit: &Commit) -> bool {
-        let references = |children: &Tables, parents: &Tables| {
-            let has_lost = |name: &Vec<u8>| {
-                parents
-                    .get(name)
-                    .is_some_and(|table| table.is_truncated || table.rows.deleted >= FEW_ROWS)
-            };
-            children.iter().any(|(child, table)| {
-                table
-                    .references
-                    .iter()
-                    .any(|parent| parent != child && has_lost(parent))
-            })
-        };
-        references(&self.tables, &commit.tables) || references(&commit.tables, &self.tables)
-    }
-
     fn join(&mut self, candidate: &Candidate<'_>) {
-        let commit = candidate.commit;
+        let (commit, pause) = (candidate.commit, self.pause_before(candidate));
         self.count += 1;
         self.ended_at = commit.at;
         self.has_damage |= candidate.has_damage;
@@ -404,15 +355,8 @@ impl Group {
             table.references.extend(change.references.iter().cloned());
             self.loaded_files.extend(&change.loaded_files);
         }
-        if let (Some(run), Some(deletion)) = (&mut self.run, &candidate.deletion)
-            && run.table == *deletion.table
-        {
-            run.last_block = deletion.last_block;
-            // A remainder must not make the run accept smaller deletions.
-            if self.count <= 3 || run.most - run.least > run.least / 4 {
-                run.least = run.least.min(deletion.rows);
-            }
-            run.most = run.most.max(deletion.rows);
+        if let (Some(burst), Some(shape)) = (&mut self.burst, candidate.shape) {
+            burst.add(shape, pause);
         }
         self.count_insertions(commit);
     }
@@ -437,11 +381,22 @@ impl Group {
     }
 
     fn count_insertions(&mut self, commit: &Commit) {
-        if let Some(run) = &mut self.run {
-            run.inserted += commit
-                .tables
-                .get(&run.table)
-                .map_or(0, |table| table.rows.added());
+        if let Some(burst) = &mut self.burst {
+            burst.count_insertions(commit);
         }
     }
+}
+
+/// Whether a foreign key leads from one of the `children` to one of the `parents`, and both have lost rows.
+fn references(children: &Tables, parents: &Tables) -> bool {
+    let has_lost = |table: &TableChange| table.is_truncated || table.rows.deleted >= FEW_ROWS;
+    children
+        .iter()
+        .filter(|(_, table)| has_lost(table))
+        .any(|(child, table)| {
+            table
+                .references
+                .iter()
+                .any(|parent| parent != child && parents.get(parent).is_some_and(has_lost))
+        })
 }

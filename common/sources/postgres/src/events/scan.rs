@@ -5,15 +5,16 @@ mod commits;
 use super::{
     accident::{Accident, Summary},
     backup::{self, BackupFiles, DatabaseFiles},
-    blocks::Blocks,
+    burst::Lookahead,
     catalog::{COUNTED_BLOCKS, Catalog, Change, SHARED},
     classify::RowCounts,
     group::Groups,
     heap::{self, Heap},
-    incident::Tracker,
     mark::Mark,
     record::{Block, Body, FileId, OPERATION_MASK, Reader},
     rows::{Details, Row, SystemTable},
+    tracker::Tracker,
+    versions::{self, Written},
 };
 use crate::{
     lsn::Lsn,
@@ -45,6 +46,8 @@ const MESSAGE: u8 = 21;
 const CAPTURE_MAX: usize = 16 << 20;
 /// Number of bytes that are kept of a logical message. They suffice for the marker of an undo.
 const MESSAGE_CAPTURE_LEN: usize = 192;
+/// Maximum length of all markers of one undo.
+const MARKERS_LEN_MAX: usize = 32 << 20;
 /// Maximum approximate memory for catalogs and open transactions. It allows for about half a million relations.
 const MEMORY_MAX: usize = 512 << 20;
 /// The approximate memory of an entry in `counts` and in `changes`.
@@ -84,8 +87,8 @@ struct State {
     /// Their catalog changes, by their ID and a sequence number, with the OID of the database.
     changes: BTreeMap<(u32, u64), (u32, Change)>,
     next_sequence: u64,
-    /// The blocks that they have written, while `tracker` needs them.
-    blocks: BTreeMap<(u32, FileId), Blocks>,
+    /// What they have written, while `tracker` needs it.
+    written: BTreeMap<(u32, FileId), Written>,
     /// The markers that they have written to identify themselves as an undo.
     open_undos: BTreeMap<u32, String>,
     /// For each database that is being dropped, the first record that a restore must not replay.
@@ -104,6 +107,7 @@ struct State {
     exhaustive: Option<RangeInclusive<UnixMillis>>,
     /// How often all rows of each small table were reported as changed.
     small_tables: BTreeMap<Vec<u8>, u32>,
+    lookahead: Lookahead,
     groups: Groups,
     tracker: Option<Tracker>,
     summaries: Vec<Summary>,
@@ -135,7 +139,8 @@ impl AccidentScan {
                 has_invalid_record: false,
                 has_lost_names: false,
                 end: None,
-                blocks: BTreeMap::new(),
+                written: BTreeMap::new(),
+                lookahead: Lookahead::default(),
                 open_undos: BTreeMap::new(),
                 exhaustive: None,
                 small_tables: BTreeMap::new(),
@@ -180,6 +185,7 @@ impl AccidentScan {
     /// Returns the accidents that were found since the last call, in the order of their commits. This is a part of
     /// [`Self::take_summaries`], so use only one of the two.
     pub fn take_accidents(&mut self) -> Vec<Accident> {
+        self.state.report_waiting(true);
         let summaries = self.take_summaries().into_iter();
         let accidents = summaries.filter(|found| found.transactions == 1 && !found.damage.is_empty());
         accidents
@@ -263,7 +269,7 @@ impl State {
     fn memory(&self) -> usize {
         self.catalog.memory()
             + (self.counts.len() + self.drop_starts.len() + self.small_tables.len()) * COUNT_MEMORY
-            + (self.changes.len() + self.open_undos.len() + self.blocks.len()) * CHANGE_MEMORY
+            + (self.changes.len() + self.open_undos.len() + self.written.len()) * CHANGE_MEMORY
     }
 
     fn check_memory(&mut self) {
@@ -291,9 +297,13 @@ impl State {
     /// Returns `None` if the record cannot be decoded.
     fn apply(&mut self, record: &Record) -> Option<()> {
         let RecordKind { manager, info } = record.kind()?;
-        if manager == MESSAGE {
-            self.open_undos
-                .extend(record.xid().zip(commits::undo_marker(record)));
+        if manager == MESSAGE
+            && let Some((xid, marker)) = record.xid().zip(commits::undo_marker(record))
+        {
+            let lines = self.open_undos.entry(xid).or_default();
+            if lines.len() < MARKERS_LEN_MAX {
+                lines.extend([marker.as_str(), "\n"]);
+            }
         }
         if !matches!(
             manager,
@@ -357,7 +367,7 @@ impl State {
                 let is_running = |xid: u32| xid.wrapping_sub(oldest).cast_signed() >= 0;
                 self.counts.retain(|(xid, _), _| is_running(*xid));
                 self.changes.retain(|(xid, _), _| is_running(*xid));
-                self.blocks.retain(|(xid, _), _| is_running(*xid));
+                self.written.retain(|(xid, _), _| is_running(*xid));
                 self.open_undos.retain(|xid, _| is_running(*xid));
             }
             _ => {}
@@ -423,6 +433,7 @@ impl State {
             }
         }
         let mut counts = RowCounts::default();
+        let places = versions::old_place(operation, body).map(|place| [(record.at, place); 2]);
         match operation {
             heap::INSERT => {
                 counts.inserted = 1;
@@ -432,12 +443,13 @@ impl State {
                 match *body.main.get(7)? {
                     flags if flags & UNDOES_INSERT != 0 => counts.not_new = 1,
                     flags if flags & MOVES_TO_PARTITION != 0 => (counts.updated, counts.not_new) = (1, 1),
-                    _ => (counts.deleted, counts.deletions) = (1, Some([(record.at, block.number); 2])),
+                    _ => (counts.deleted, counts.deletions) = (1, places),
                 }
                 self.count_rows(block, -1);
             }
             heap::UPDATE | heap::HOT_UPDATE => {
-                counts.updated = 1;
+                (counts.updated, counts.updates) = (1, places);
+                counts.last_version = versions::new_place(body).map(|place| (record.at, place));
                 if let Some(old_block) = body.block(1) {
                     self.count_rows(block, 1);
                     self.count_rows(old_block, -1);
@@ -445,7 +457,7 @@ impl State {
             }
             _ => return Some(()),
         }
-        self.add_counts(record, body, counts)
+        self.add_counts(record, Some(operation), body, counts)
     }
 
     fn apply_multi_insert(&mut self, record: &Record, body: &Body<'_>) -> Option<()> {
@@ -462,7 +474,7 @@ impl State {
             copied: rows.into(),
             ..RowCounts::default()
         };
-        self.add_counts(record, body, counts)
+        self.add_counts(record, None, body, counts)
     }
 
     /// Adjusts the number of rows in a block. An image already includes the change.
@@ -475,13 +487,20 @@ impl State {
         }
     }
 
-    fn add_counts(&mut self, record: &Record, body: &Body<'_>, counts: RowCounts) -> Option<()> {
+    fn add_counts(
+        &mut self,
+        record: &Record,
+        operation: Option<u8>,
+        body: &Body<'_>,
+        counts: RowCounts,
+    ) -> Option<()> {
         let key = (record.xid()?, body.block(0)?.file);
         self.counts.entry(key).or_default().add(counts);
-        if self.tracker.as_ref().is_some_and(Tracker::needs_blocks) {
-            let blocks = self.blocks.entry(key).or_default();
+        if self.tracker.as_ref().is_some_and(Tracker::is_open) {
+            let written = self.written.entry(key).or_default();
+            written.add(versions::changes_in(operation, body).as_deref());
             for block in &body.blocks {
-                blocks.add(block.number..=block.number);
+                written.blocks.add(block.number..=block.number);
             }
         }
         Some(())

@@ -1,23 +1,25 @@
 //! `undo` for deleted files, which an agent restores in place.
 
-use super::{CANCEL_POLL_INTERVAL, cancelled, recreated};
+use super::{CANCEL_POLL_INTERVAL, agent::OLD_AGENT_ERROR, cancelled, recreated};
 use crate::{
     address::{Address, At},
     cli::UndoArgs,
     cluster::{Cluster, bytes_of},
     commands::{backup::job, restore::by_kind::submit},
     error::{Result, fault, internal, invalid, lift, lift_display, not_found, unsupported},
-    rows::JobRow,
+    rows::{JobRow, SnapshotRow},
 };
 use holdfast_client::data::Opener;
 use holdfast_core::{ErrorKind, Name, SnapshotId, count_of, shell};
 use holdfast_dump::undo::{Item, Outcome};
 use holdfast_proto::{job_state, v1};
 use holdfast_restore::{
-    Snapshot, shown,
+    Snapshot,
+    events::EventId,
+    shown,
     undo::files::{COUNTS_FINDING, Lost, RECREATED_FINDING, RESTORED_FINDING, Request},
 };
-use serde_json::json;
+use serde_json::{Value, json};
 use std::{
     os::unix::ffi::OsStrExt as _,
     path::Path,
@@ -27,8 +29,8 @@ use std::{
     },
 };
 
-/// Part of the error with which an agent that predates `undo` rejects the job.
-const OLD_AGENT_ERROR: &str = "does not apply to the snapshot";
+/// Maximum number of snapshots before and after an event that are searched for the rest of its deletion.
+const NEIGHBOURS_MAX: usize = 20;
 
 /// The job of an undo.
 pub(super) struct Prepared {
@@ -41,8 +43,94 @@ pub(super) struct Prepared {
     cancel: Arc<AtomicBool>,
 }
 
-pub(super) async fn prepare(cluster: &Cluster, args: &UndoArgs, id: SnapshotId) -> Result<Prepared> {
-    let (source, event) = (&args.source, args.event);
+/// Prepares each event, the newest first, so that the last version of a file is the one that returns.
+pub(super) async fn prepare_all(cluster: &Cluster, args: &UndoArgs) -> Result<Vec<Prepared>> {
+    let mut all = Vec::new();
+    for event in std::collections::BTreeSet::from_iter(&args.events)
+        .into_iter()
+        .rev()
+    {
+        if let EventId::Files(id) = event {
+            all.push(prepare(cluster, args, *id).await?);
+        }
+    }
+    Ok(all)
+}
+
+pub(super) async fn run_all(
+    all: &[Prepared],
+    cluster: &Cluster,
+    commit: bool,
+    conflicts: Option<&Path>,
+) -> Result<Outcome> {
+    let (mut outcome, mut lines, mut result) = (
+        Outcome {
+            is_committed: commit,
+            ..Outcome::default()
+        },
+        Vec::new(),
+        Ok(()),
+    );
+    for prepared in all {
+        result = prepared.run(cluster, commit, &mut outcome, &mut lines).await;
+        if result.is_err() {
+            break;
+        }
+    }
+    recreated::write(conflicts, lines.into_iter())?;
+    result.map(|()| outcome)
+}
+
+/// Names the files that disappeared from `dir` in an unbroken series of snapshots before and after the one at `index`.
+async fn left_out(
+    opener: &Opener<'_>,
+    args: &UndoArgs,
+    rows: &[SnapshotRow],
+    index: usize,
+    dir: &Path,
+) -> Vec<String> {
+    let mut notes = Vec::new();
+    for (side, direction) in [("before", -1), ("after", 1)] {
+        let (mut events, mut count, mut next) = (args.events.clone(), 0, index);
+        for _ in 0..NEIGHBOURS_MAX {
+            next = next.wrapping_add_signed(direction);
+            let Some([earlier, later, ..]) = rows.get(next..) else {
+                break;
+            };
+            let compare = async {
+                Lost::between(&opener.open(earlier).await.ok()?, &opener.open(later).await.ok()?)
+                    .await
+                    .ok()
+            };
+            if events.contains(&EventId::Files(earlier.id)) {
+                break;
+            }
+            let Some(lost @ 1..) = compare.await.map(|lost| lost.count_in(dir)) else {
+                break;
+            };
+            count += lost;
+            events.push(EventId::Files(earlier.id));
+        }
+        if count > 0 {
+            let (files, dir) = (count_of(count, "file"), shown(dir.as_os_str().as_bytes()));
+            let ids = Vec::from_iter(events.iter().map(EventId::to_string)).join(" ");
+            let agent = args
+                .agent
+                .as_ref()
+                .map(|agent| format!(" --agent {agent}"))
+                .unwrap_or_default();
+            notes.push(format!(
+                "left out, but may belong to it: {files} that disappeared from {dir} in the \
+             snapshots just {side}; to undo that too: holdfastctl undo {} {ids}{agent}",
+                args.source
+            ));
+        }
+    }
+    notes
+}
+
+async fn prepare(cluster: &Cluster, args: &UndoArgs, id: SnapshotId) -> Result<Prepared> {
+    let (source, event) = (&args.source, EventId::Files(id));
     let mut rows = cluster.snapshots(Some(source), false).await?;
     rows.retain(|row| row.is_visible());
     rows.reverse();
@@ -65,6 +153,11 @@ pub(super) async fn prepare(cluster: &Cluster, args: &UndoArgs, id: SnapshotId) 
         );
     }
     let mut lost = Lost::between(&snapshot, &previous).await.map_err(lift)?;
+    // A recursive deletion may have been within one subdirectory at the time.
+    let nearby = match lost.common_dir().zip(index) {
+        Some((dir, index)) => left_out(&opener, args, &rows, index, dir.parent().unwrap_or(&dir)).await,
+        None => Vec::new(),
+    };
     let mut request = Request {
         undo_until: second.id,
         deleted_again: Vec::new(),
@@ -134,7 +227,7 @@ pub(super) async fn prepare(cluster: &Cluster, args: &UndoArgs, id: SnapshotId) 
             ..v1::SourceRestoreSpec::default()
         }),
         restore,
-        notes: notes.into_iter().flatten().collect(),
+        notes: nearby.into_iter().chain(notes.into_iter().flatten()).collect(),
         cancel: Arc::clone(&args.cancel),
     })
 }
@@ -155,19 +248,17 @@ async fn require_files(snapshot: &Snapshot, restore: &str) -> Result<()> {
 }
 
 impl Prepared {
-    pub(super) async fn run(
+    /// Adds the results to `outcome`, and the lines for the conflicts file to `conflicts`.
+    async fn run(
         &self,
         cluster: &Cluster,
         commit: bool,
-        conflicts: Option<&Path>,
-    ) -> Result<Outcome> {
-        let mut outcome = Outcome {
-            notes: self.notes.clone(),
-            is_committed: commit,
-            ..Outcome::default()
-        };
+        outcome: &mut Outcome,
+        conflicts: &mut Vec<Value>,
+    ) -> Result<()> {
+        outcome.notes.extend_from_slice(&self.notes);
         let Some(spec) = &self.spec else {
-            return Ok(outcome);
+            return Ok(());
         };
         let (restore, agent, dir) = (&self.restore, &self.agent, shell::word(&spec.target));
         let job = self
@@ -209,10 +300,7 @@ impl Prepared {
         let paths = found(RECREATED_FINDING);
         let omitted = Some(kept.saturating_sub(paths.len() as u64)).filter(|count| *count > 0);
         let lines = paths.iter().map(|path| json!({"path": path}));
-        recreated::write(
-            conflicts,
-            lines.chain(omitted.map(|count| json!({"omitted": count}))),
-        )?;
+        conflicts.extend(lines.chain(omitted.map(|count| json!({"omitted": count}))));
         outcome.notes.extend(found("note"));
         if job.state == job_state::PARTIAL && !commit {
             outcome.notes.extend(job.error.clone());
@@ -245,7 +333,7 @@ impl Prepared {
                 .collect(),
             ..Item::default()
         });
-        Ok(outcome)
+        Ok(())
     }
 
     async fn run_job(&self, cluster: &Cluster, spec: v1::SourceRestoreSpec) -> Result<JobRow> {

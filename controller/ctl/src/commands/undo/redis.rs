@@ -21,7 +21,6 @@ use holdfast_restore::{
     },
     shown,
 };
-use serde_json::json;
 use std::{
     path::{Path, PathBuf},
     sync::{Arc, atomic::AtomicBool},
@@ -34,6 +33,7 @@ pub(super) struct Prepared {
     into: InstanceConfig,
     single: bool,
     again: bool,
+    skip_conflicts: bool,
     cancel: Arc<AtomicBool>,
 }
 
@@ -58,6 +58,7 @@ pub(super) fn prepare(args: &UndoArgs, flush: StreamPosition) -> Result<Prepared
         into,
         single: args.single,
         again: args.again,
+        skip_conflicts: args.skip_conflicts,
         cancel: Arc::clone(&args.cancel),
     })
 }
@@ -100,7 +101,14 @@ impl Prepared {
             single: self.single,
             again: self.again,
         };
-        let undone = undo::run(&base, temporary.path().to_owned(), options, request).await;
+        let undone = undo::run_checked(
+            &base,
+            temporary.path().to_owned(),
+            options,
+            request,
+            self.skip_conflicts,
+        )
+        .await;
         let undone = undone.map_err(lift).map_err(|fault| match fault.kind {
             ErrorKind::Conflict => fault.with_hint(format!(
                 "to copy the missing keys of all databases into this server anyway: {} --keys '*' {}",
@@ -118,8 +126,7 @@ impl Prepared {
             outcome.notes.push(note);
         }
         outcome.notes.extend(self.remedies(&undone.recreated));
-        let line = |key: &Recreated| json!({"database": key.database, "key": shown(&key.name), "event": EventId::Redis(key.flush)});
-        recreated::write(conflicts, undone.recreated.iter().map(line))?;
+        recreated::write(conflicts, undone.recreated.iter().map(Recreated::to_json))?;
         Ok(outcome)
     }
 

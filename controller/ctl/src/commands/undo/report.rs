@@ -7,18 +7,19 @@ use crate::{
 };
 use holdfast_core::{SourceRef, escape};
 use holdfast_dump::undo::{Item, Outcome};
-use holdfast_restore::events::EventId;
+use holdfast_restore::{
+    events::EventId,
+    undo::order::{Extent, Report},
+};
 use serde::Serialize;
-use std::path::Path;
 
 #[derive(Serialize)]
 struct UndoReport<'a> {
     source: &'a SourceRef,
-    event: EventId,
+    event: Option<EventId>,
     dry_run: bool,
     #[serde(flatten)]
-    outcome: &'a Outcome,
-    conflicts_file: Option<String>,
+    report: &'a Report,
 }
 
 columns! {
@@ -34,12 +35,73 @@ columns! {
 
 /// Whether conflicts prevent the undo.
 pub(super) fn is_stopped(args: &UndoArgs, outcome: &Outcome) -> bool {
-    outcome.conflicts() > 0 && args.stops_at_conflicts()
+    outcome.conflicts() > 0 && !outcome.is_committed && args.stops_at_conflicts()
 }
 
-/// Prints the counts, examples and notes.
-pub(super) fn preview(outcome: &Outcome, format: Format) -> Result<()> {
-    let mut lines = Vec::new();
+fn describe(extent: &Extent) -> String {
+    let Extent {
+        transactions,
+        first,
+        began_at,
+        last,
+        ended_at,
+    } = extent;
+    match transactions {
+        1 => format!("transaction {first} at {began_at}"),
+        _ => format!("{transactions} transactions, from {first} at {began_at} through {last} at {ended_at}"),
+    }
+}
+
+/// Describes the selected transactions, and the similar ones that are left out.
+pub(crate) fn edges(report: &Report) -> Vec<String> {
+    let mut lines = Vec::from_iter(
+        report
+            .selected
+            .iter()
+            .map(|extent| format!("selected: {}", describe(extent))),
+    );
+    for others in &report.left_out {
+        let rows = if others.rows > 0 {
+            format!("{} in ", count_of(others.rows, "row"))
+        } else {
+            String::new()
+        };
+        lines.push(format!(
+            "left out, {}: {} of {rows}{}, {} the selection",
+            if others.routine {
+                "and probably the application's usual work"
+            } else {
+                "but may belong to it"
+            },
+            others.operation.as_str(),
+            others.table,
+            others.side
+        ));
+        lines.push(format!("  {}", describe(&others.extent)));
+        lines.push(format!("  to undo that too: {}", others.command));
+    }
+    lines
+}
+
+/// Prints the counts, examples, edges and notes, except those that were already `shown`.
+pub(super) fn preview(report: &Report, shown: Option<&Report>, format: Format) -> Result<()> {
+    let (items, known) = (&report.outcome.items, shown.map(details).unwrap_or_default());
+    let counts = |report: &Report| Vec::from_iter(report.outcome.items.iter().map(output::Row::cells));
+    let is_new = shown.is_none_or(|shown| counts(shown) != counts(report));
+    if is_new && !items.is_empty() {
+        output::report(&output::rows(items, format)?);
+    }
+    for line in details(report)
+        .iter()
+        .filter(|line| is_new || (line.starts_with("note:") && !known.contains(line)))
+    {
+        output::report(&format!("{}\n", escape(line)));
+    }
+    Ok(())
+}
+
+fn details(report: &Report) -> Vec<String> {
+    let (outcome, mut lines) = (&report.outcome, Vec::new());
     for item in &outcome.items {
         if !item.examples.is_empty() || !item.conflict_examples.is_empty() {
             lines.push(format!("{}, for example:", item.name));
@@ -52,30 +114,18 @@ pub(super) fn preview(outcome: &Outcome, format: Format) -> Result<()> {
         );
     }
     lines.extend(outcome.objects.iter().map(|object| format!("recreate {object}")));
+    lines.extend(edges(report));
     lines.extend(outcome.notes.iter().map(|note| format!("note: {note}")));
-    if !outcome.items.is_empty() {
-        output::report(&output::rows(&outcome.items, format)?);
-    }
-    for line in lines {
-        output::report(&format!("{}\n", escape(&line)));
-    }
-    Ok(())
+    lines
 }
 
-/// Prints the result. The details are omitted if they equal those that were already `shown`.
-pub(super) fn result(
-    args: &UndoArgs,
-    outcome: &Outcome,
-    shown: Option<&Outcome>,
-    conflicts_file: Option<&Path>,
-) -> Result<()> {
+/// Prints the result.
+pub(super) fn result(args: &UndoArgs, report: &Report, shown: Option<&Report>) -> Result<()> {
     let format = args.output.output;
-    let is_new = shown.is_none_or(|shown| {
-        shown.items != outcome.items || shown.objects != outcome.objects || shown.notes != outcome.notes
-    });
-    if is_new && !matches!(format, Format::Json | Format::Yaml) {
+    if !matches!(format, Format::Json | Format::Yaml) {
         preview(
-            outcome,
+            report,
+            shown,
             if format == Format::Name {
                 Format::Table
             } else {
@@ -83,19 +133,25 @@ pub(super) fn result(
             },
         )?;
     }
-    let report = UndoReport {
+    let json = UndoReport {
         source: &args.source,
-        event: args.event,
+        event: args.events.first().copied(),
         dry_run: args.dry_run,
-        outcome,
-        conflicts_file: conflicts_file.map(|path| path.display().to_string()),
+        report,
     };
-    output::report_as(&report, format, || {
+    output::report_as(&json, format, || {
+        let host = report
+            .agent
+            .as_ref()
+            .map(|agent| format!(" on {agent}"))
+            .unwrap_or_default();
         let file = report
             .conflicts_file
             .iter()
-            .map(|path| format!("the conflicts are listed in {path}\n"));
-        std::iter::once(summary(args, outcome)).chain(file).collect()
+            .map(|path| escape(&format!("the conflicts are listed in {path}{host}")) + "\n");
+        std::iter::once(summary(args, &report.outcome))
+            .chain(file)
+            .collect()
     })
 }
 
@@ -108,10 +164,10 @@ fn summary(args: &UndoArgs, outcome: &Outcome) -> String {
     if changed == 0 && conflicts == 0 && outcome.objects.is_empty() {
         return "nothing was changed\n".into();
     }
-    let unit = match args.event {
-        EventId::Postgres(..) | EventId::Transaction(_) => "row",
-        EventId::Redis(_) => "key",
-        EventId::Files(_) => "file",
+    let unit = match args.events.first() {
+        Some(EventId::Redis(_)) => "key",
+        Some(EventId::Files(_)) => "file",
+        _ => "row",
     };
     let mut text = count_of(changed, unit);
     if !outcome.objects.is_empty() {

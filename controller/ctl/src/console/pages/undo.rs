@@ -40,6 +40,15 @@ struct Fields {
     republish: String,
     conflicts: String,
     skip_tables: String,
+    from: String,
+    through: String,
+    tables: String,
+    operation: String,
+    include: String,
+    exclude: String,
+    prefer_old: String,
+    remove_from: String,
+    lock_tables: String,
 }
 
 impl Fields {
@@ -61,8 +70,23 @@ impl Fields {
         command.flag("skip-conflicts", !self.skip_conflicts.is_empty());
         command.flag("republish", !self.republish.is_empty());
         command.option("conflicts", self.conflicts.trim());
-        for table in self.skip_tables.lines() {
-            command.option("skip-table", table.trim());
+        command.flag("lock-tables", !self.lock_tables.is_empty());
+        for (option, lines) in [
+            ("skip-table", &self.skip_tables),
+            ("from", &self.from),
+            ("through", &self.through),
+            ("table", &self.tables),
+            ("operation", &self.operation),
+            ("include", &self.include),
+            ("exclude", &self.exclude),
+            ("remove-from", &self.remove_from),
+        ] {
+            for line in lines.lines() {
+                command.option(option, line.trim());
+            }
+        }
+        for table in self.prefer_old.lines().map(str::trim) {
+            command.flag(&format!("prefer-old={table}"), !table.is_empty());
         }
         Ok(command)
     }

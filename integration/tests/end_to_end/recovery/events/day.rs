@@ -298,7 +298,7 @@ fn check_day(major: u32) {
 
     // The advice skips the later purges, and its command keeps the application's deletion.
     let (id, into) = (accidents[14].1["id"].as_str().unwrap(), server.connection());
-    let advice = |id: &str| format!("next: holdfastctl undo {SOURCE} {id} --into URL");
+    let advice = |id: &str| format!("next: holdfastctl undo {SOURCE} {id}\n");
     assert_reports(cluster.ctl(["events", SOURCE]), 0, &advice(id));
     let purge = cluster.ctl(["undo", SOURCE, purges.id(24), "--into", &into, "--yes"]);
     assert_reports(purge, 11, "repeat the command with --recurring");

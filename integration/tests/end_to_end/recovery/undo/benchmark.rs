@@ -1,4 +1,4 @@
-//! Compares `undo` with a restore by pgBackRest to the same point, while pgbench runs on the server.
+//! Compares `undo` with a restore by pgBackRest, and measures its cost for the live server.
 
 use crate::postgres::instant::median;
 use holdfast_integration::{
@@ -67,6 +67,68 @@ fn benchmark_undo_against_pgbackrest() {
         other / own
     );
     assert!(pgbench.exited().is_none(), "{}", pgbench.tail(20));
+}
+
+#[test]
+#[ignore = "a benchmark"]
+fn benchmark_undo_costs() {
+    let world = Archiving::start("autovacuum = off");
+    let server = &world.server;
+    // The CPU time of the sessions that have ended, in clock ticks.
+    let ticks = || {
+        wait::pause_for(std::time::Duration::from_secs(1));
+        let pid = fs::read_to_string(server.data().join("postmaster.pid")).unwrap();
+        let stat = fs::read_to_string(format!("/proc/{}/stat", pid.lines().next().unwrap())).unwrap();
+        stat.split(' ')
+            .skip(15)
+            .take(2)
+            .map(|field| field.parse::<f64>().unwrap())
+            .sum::<f64>()
+    };
+    let batches = "DO $$ BEGIN FOR n IN 0..4999 LOOP UPDATE accounts SET plan = 'free' WHERE id BETWEEN n * 20 + 1 AND n * 20 + 20; COMMIT;
+        UPDATE accounts SET balance = balance + 1 WHERE id = 100001 + n % 100; COMMIT; END LOOP; END $$";
+    let (mut results, mut memory) = (<[[Vec<f64>; 3]; 2]>::default(), 0);
+    for _ in 0..RUNS {
+        for (accident, [update, live, wall]) in
+            ["UPDATE accounts SET plan = 'free' WHERE id <= 100000", batches]
+                .into_iter()
+                .zip(&mut results)
+        {
+            server.execute("DROP TABLE IF EXISTS accounts; CREATE TABLE accounts (id int PRIMARY KEY, name text, plan text, balance int, created timestamptz);
+                INSERT INTO accounts SELECT n, md5(n::text), 'paid', n, now() FROM generate_series(1, 100100) n");
+            server.execute("VACUUM ANALYZE accounts");
+            let _ = world.cluster.backup(SOURCE).ok();
+            let (now, before) = (server.query("SELECT to_json(now()) #>> '{}'"), ticks());
+            server.execute(accident);
+            update.push(ticks() - before);
+            world.archive_all();
+            let listed = world
+                .cluster
+                .ctl(["events", SOURCE, "--since", &now, "-o", "name"])
+                .ok()
+                .text();
+            let (event, before) = (listed.trim(), ticks());
+            let _ = world
+                .cluster
+                .ctl(["undo", SOURCE, event, "--into", &server.connection(), "--dry-run"])
+                .ok();
+            let (seconds, mib) = undo(&world, event);
+            live.push(ticks() - before);
+            wall.push(seconds);
+            memory = memory.max(mib);
+            assert_eq!(
+                server.number("SELECT count(*) FROM accounts WHERE plan = 'paid'"),
+                100_100
+            );
+        }
+    }
+    println!("{results:.1?}");
+    let [[update, live, single], [.., batched]] = results.map(|series| series.map(median));
+    println!(
+        "CPU of the live server: {:.1} times the update's; 5,000 batches: {:.1} times one statement; {memory} MiB",
+        live / update,
+        batched / single
+    );
 }
 
 /// Loads the data without WAL, which would otherwise be archived.

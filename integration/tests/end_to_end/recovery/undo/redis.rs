@@ -60,14 +60,22 @@ fn flushes_are_undone_and_later_writes_are_kept() {
     );
     assert_reports(refused, code(ErrorKind::Conflict), "not the event's server");
     let damaged = server.digest();
-    let preview = undo(&first, "--dry-run -o json").ok().json();
-    assert_reports(undo(&first, ""), 2, "--yes");
+    assert_reports(
+        undo(&first, "--yes"),
+        code(ErrorKind::Conflict),
+        "--skip-conflicts",
+    );
+    let preview = undo(&first, "--dry-run --skip-conflicts -o json").ok().json();
+    assert_reports(undo(&first, "--skip-conflicts"), 2, "--yes");
     assert_eq!(server.digest(), damaged);
 
     let conflicts = cluster.dir().join("conflicts");
     let undone = undo(
         &first,
-        &format!("--yes -o json --conflicts {}", conflicts.display()),
+        &format!(
+            "--yes --skip-conflicts -o json --conflicts {}",
+            conflicts.display()
+        ),
     );
     let undone = undone.ok().json();
     server.assert_data(&twin.digest(), "a");
@@ -84,7 +92,7 @@ fn flushes_are_undone_and_later_writes_are_kept() {
     server.run("LTRIM {a}list 1 0");
     let _ = stored_events(4);
     let consumed = server.digest();
-    let repeated = undo(&first, "--yes -o json").ok().json();
+    let repeated = undo(&first, "--yes --skip-conflicts -o json").ok().json();
     assert!(
         matches!(counts(&repeated), [0, already, 1] if already == restored),
         "{repeated}"
@@ -107,5 +115,18 @@ fn flushes_are_undone_and_later_writes_are_kept() {
     let complete = server.digest();
     server.run("FLUSHALL");
     let _ = undo(&stored_events(6)[4], "--yes").ok();
+    server.assert_data(&complete, "a");
+
+    super::allow_undo(&cluster, SOURCE, &[]);
+    server.run("SET counter 500; FLUSHALL; INCR counter");
+    let on_agent = format!("undo {SOURCE} {} --yes", stored_events(8)[6]);
+    assert_reports(
+        ctl(&cluster, &on_agent),
+        code(ErrorKind::Conflict),
+        "a number below the old one",
+    );
+    server.run("SET counter 500");
+    let _ = ctl(&cluster, &on_agent).ok();
+    server.run("DEL counter");
     server.assert_data(&complete, "a");
 }

@@ -3,6 +3,7 @@
 //! Each case is determined by its seed and the server's version. To repeat one and print its SQL, set `HOLDFAST_SEED` and
 //! `HOLDFAST_CASES=1`. The short run uses fixed seeds, and the long run new ones. `TMPDIR=/dev/shm` makes it faster.
 
+mod bursts;
 mod case;
 mod schema;
 
@@ -125,8 +126,8 @@ impl Servers {
         )
     }
 
-    /// Returns the damaged state of each case, and the listed incidents.
-    fn cause_accidents(&self, batch: &[Case]) -> (Vec<String>, Vec<Value>) {
+    /// Creates the database anew on both servers, takes a backup, and returns the time.
+    fn reset(&self, setup: &str) -> String {
         // The default strategy writes the whole template to the WAL.
         let strategy = if self.major >= 15 {
             "STRATEGY file_copy"
@@ -136,11 +137,16 @@ impl Servers {
         let mut script = format!(
             "DROP DATABASE IF EXISTS {DATABASE} WITH (FORCE);\nCREATE DATABASE {DATABASE} TEMPLATE template0 {strategy};\n\\c {DATABASE}\n"
         );
-        script.extend(batch.iter().map(|case| case.setup.as_str()));
+        script += setup;
         self.run(self.live(), "postgres", &script);
         self.run(&self.twin, "postgres", &script);
         self.shop.backup();
-        let now = self.live().query("SELECT to_json(now()) #>> '{}'");
+        self.live().query("SELECT to_json(now()) #>> '{}'")
+    }
+
+    /// Returns the damaged state of each case, and the listed incidents.
+    fn cause_accidents(&self, batch: &[Case]) -> (Vec<String>, Vec<Value>) {
+        let now = self.reset(&String::from_iter(batch.iter().map(|case| case.setup.as_str())));
         let damaged = batch.iter().map(|case| {
             // An unrelated schema change ends an incident. Otherwise, the drops of two cases would look like one script.
             let separator = format!("CREATE SCHEMA before_{};\n", case.prefix);
@@ -166,7 +172,7 @@ impl Servers {
     fn check(&self, case: &Case, damaged: &str, events: &[Value]) -> Result<String, String> {
         let is_own = |event: &&Value| event["name"].as_str().unwrap().contains(&case.prefix);
         let listed: Vec<_> = events.iter().filter(is_own).collect();
-        if listed.len() != if case.kind == Kind::TwoUpdates { 2 } else { 1 } {
+        if listed.is_empty() || listed.len() > if case.kind == Kind::TwoUpdates { 2 } else { 1 } {
             return Err(format!(
                 "{} incidents are listed: {}",
                 listed.len(),
@@ -176,7 +182,17 @@ impl Servers {
         let url = self.shop.url();
         let undo_event = |event: &Value, options: &[&str]| {
             let id = event["id"].as_str().unwrap();
-            let command = ["undo", SOURCE, id, "--into", &url, "--yes", "-o", "json"];
+            let command = [
+                "undo",
+                SOURCE,
+                id,
+                "--into",
+                &url,
+                "--yes",
+                "--remove-from=*",
+                "-o",
+                "json",
+            ];
             self.shop.world.cluster.ctl([&command[..], options].concat())
         };
         let undo = |options: &[&str]| undo_event(listed[0], options);

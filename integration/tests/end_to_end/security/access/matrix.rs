@@ -14,7 +14,7 @@ const VIEWER: &str = "Status ListSites ListAgents ListApprovals ListJobs ListJou
     GetDrillReport ListDrillReports GetRecoveryRun ListRecoveryPlans ListRecoveryRuns GetPrimaryStore";
 const GROUP_VIEWER: &str = "ListGroupRuns ListGroups";
 const AUDITOR: &str = "ListAudit ListReusableTokens ListUsers";
-const OPERATOR: &str = "CancelJob CheckRecovery RunBackup RunCheck RunClusterRestore RunRestore RunTestRestore VerifyStores \
+const OPERATOR: &str = "CancelJob CheckRecovery RunBackup RunCheck RunClusterRestore RunRestore RunTestRestore RunUndo VerifyStores \
     StartDrill StartRecoveryRun ControlRecoveryRun";
 const DATA_READS: &str = "BrowseJournal Fetch FindJournal GetRoot ReportLocalRestore";
 const KIT_ADMIN: &str = "BeginRenewal DistributeKeys FinishRenewal PutVault RotateKey TakeOver";
@@ -22,7 +22,7 @@ const KIT_ADMIN: &str = "BeginRenewal DistributeKeys FinishRenewal PutVault Rota
 pub(super) const LIMITED: &str = "Status ListAgents ListApprovals ListJobs ListJournal ListMembers ListPolicies \
     Discover FindSuccessor PlanRestore IgnoreDiscovered \
     ListSchedule ListSnapshots ListSources ListVaults PlanRetention WatchJob CancelJob RunBackup RunCheck \
-    RunClusterRestore RunRestore RunTestRestore AcceptChange DeleteSnapshot DeleteSource GiveUpTail HoldSnapshot \
+    RunClusterRestore RunRestore RunTestRestore RunUndo AcceptChange DeleteSnapshot DeleteSource GiveUpTail HoldSnapshot \
     PutSource ResetJournal UndeleteSnapshot";
 
 /// Whether the documented roles allow this call.

@@ -179,6 +179,7 @@ async fn refusals(connection: &Connection, target: &Target, own: SnapshotId) -> 
         control.run_backup(RunBackupRequest { source: source() });
         control.run_backup(RunBackupRequest { source: source_of("own"), agent: agent() });
         control.run_check(RunCheckRequest { source: source() });
+        control.run_undo(RunUndoRequest { source: source() });
         control.run_restore(RunRestoreRequest { agent: "own".into(), restore: restore(target.snapshot) });
         control.run_restore(RunRestoreRequest { agent: agent(), restore: restore(own) });
         control.run_cluster_restore(RunClusterRestoreRequest { agent: "own".into(), restore: cluster_restore });

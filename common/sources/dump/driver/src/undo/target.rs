@@ -4,7 +4,7 @@ use crate::restore::bin_dirs;
 use holdfast_core::{ErrorKind, HasKind as _, limits::PG_HISTORY_MAX};
 use holdfast_driver_postgres::restore::{Backup, RecoverTo, followed};
 use holdfast_dump::{Client, DumpError, Server};
-use holdfast_postgres::{Incident, Lsn, TimelineHistory, TimelineId};
+use holdfast_postgres::{Incident, Lsn, TimelineHistory, TimelineId, Versions};
 use holdfast_restore_core::{RestoreError, Result};
 use serde::Deserialize;
 use std::sync::{Arc, atomic::AtomicBool};
@@ -17,6 +17,8 @@ const SUPERUSERS_SQL: &str = "SELECT to_json(ARRAY(SELECT rolname FROM pg_roles 
 pub struct Target {
     pub(super) client: Client,
     pub(super) incident: Incident,
+    /// For each step, the rows of other transactions.
+    pub(super) foreign: Vec<Versions>,
     /// The start of the incident's last commit record.
     pub(super) last_commit: Lsn,
     pub(super) cancel: Arc<AtomicBool>,
@@ -31,6 +33,22 @@ struct Identity {
     database: Option<String>,
     /// The end of the WAL, and the segment that contains it. `None` during recovery.
     position: Option<(String, String)>,
+}
+
+/// Logs in to a live server. Where peer authentication refuses root, it logs in from the server's own account.
+///
+/// # Errors
+/// Those of [`Client::connect`].
+pub fn connect(server: &Server, cancel: Arc<AtomicBool>) -> holdfast_dump::Result<Client> {
+    Client::connect(server, &bin_dirs(), Arc::clone(&cancel)).or_else(|error| {
+        match server
+            .through_owner()
+            .filter(|_| rustix::process::geteuid().is_root())
+        {
+            Some(server) => Client::connect(&server, &bin_dirs(), cancel),
+            None => Err(error),
+        }
+    })
 }
 
 impl Target {
@@ -55,7 +73,8 @@ impl Target {
         server.database = server.database.or_else(|| incident.database.clone());
         let connect = move || -> Result<Self> {
             let mut target = Self {
-                client: Client::connect(&server, &bin_dirs(), Arc::clone(&cancel))?,
+                client: connect(&server, Arc::clone(&cancel))?,
+                foreign: Vec::new(),
                 incident,
                 last_commit,
                 cancel,

@@ -7,15 +7,32 @@ DECLARE
     by_oid regclass := (SELECT oid FROM pg_class WHERE oid = (d->>'oid')::oid AND relkind = 'r');
     target regclass := coalesce(by_oid, to_regclass(label));
     problem text;
+    lock_timeout text := current_setting('lock_timeout');
+    o undo_options := (SELECT u FROM undo_options u);
 BEGIN
-    IF target IS NULL THEN
+    -- A preview cannot compare a table that the undo first recreates or completes, so it counts all changes.
+    IF o.is_preview AND o.recreates_objects AND (target IS NULL OR EXISTS (
+        SELECT c->>'name' FROM jsonb_array_elements(d->'columns') c EXCEPT SELECT c->>'name' FROM jsonb_array_elements(d->'last_columns') c
+        EXCEPT SELECT attname FROM pg_attribute WHERE attrelid = target))
+    THEN
+        INSERT INTO undo_columns (tab, place, name, is_key) SELECT this, place, c->>'name', d->'key' ? (c->>'name') OR d->'key' = '[]'
+        FROM jsonb_array_elements(d->'columns') WITH ORDINALITY e (c, place);
+        INSERT INTO undo_work SELECT id, tab, CASE WHEN new IS NULL THEN 'restore' WHEN old IS NULL THEN 'remove' ELSE 'revert' END
+        FROM undo_changes WHERE tab = this;
+        RETURN;
+    ELSIF target IS NULL THEN
         PERFORM pg_temp.undo_refuse(label, 'the table no longer exists on the target');
     ELSIF target <> to_regclass(label) OR EXISTS (SELECT FROM undo_tables WHERE rel = target) THEN
         PERFORM pg_temp.undo_refuse(label, format('the table was renamed to %s, and it is unclear which table is meant', target));
     ELSIF (SELECT relkind FROM pg_class WHERE oid = target) <> 'r' THEN
         PERFORM pg_temp.undo_refuse(label, 'it is no longer an ordinary table on the target');
     END IF;
-    EXECUTE format('LOCK TABLE ONLY %s IN ROW EXCLUSIVE MODE', target);
+    -- A long wait can cause no deadlock while no other lock is held.
+    PERFORM set_config('lock_timeout', o.table_wait_ms::text, true)
+    WHERE (o.choices->'lock_tables')::bool AND NOT o.recreates_objects AND NOT EXISTS (SELECT FROM undo_tables WHERE rel IS NOT NULL);
+    EXECUTE format('LOCK TABLE ONLY %s IN %s MODE', target,
+        CASE WHEN o.is_preview THEN 'ACCESS SHARE' WHEN (o.choices->'lock_tables')::bool THEN 'EXCLUSIVE' ELSE 'ROW EXCLUSIVE' END);
+    PERFORM set_config('lock_timeout', lock_timeout, true);
     UPDATE undo_tables SET rel = target, width = jsonb_array_length(d->'columns'), has_key = d->'key' <> '[]',
         lineage = ARRAY(SELECT target::oid UNION SELECT relid::oid FROM pg_partition_ancestors(target))
     WHERE tab = this;
@@ -48,6 +65,11 @@ BEGIN
             ELSE 'plain' END,
         blank, place IS NOT NULL AND (d->'key' ? name OR d->'key' = '[]')
     FROM earlier FULL JOIN live USING (attnum);
+
+    PERFORM pg_temp.undo_refuse(label, format('the column %1$I was renamed to %2$I, and another column has its name; to restore the values '
+        'into the new column, first drop %2$I', other.name, c.name))
+    FROM undo_columns c JOIN undo_columns other ON other.tab = this AND other.name = d->'columns'->(c.place - 1)->>'name'
+    WHERE c.tab = this AND other.number <> c.number;
 
     -- Within these groups of types, a change of type does not normally convert the values.
     SELECT CASE WHEN number IS NULL THEN format('the column %I, which identifies its rows, no longer exists', name)
@@ -95,44 +117,55 @@ BEGIN
     ANALYZE undo_pairs;
 END $$;
 
--- Locks the live rows of a table's changes, and compares the three versions of each.
+-- The condition that finds the row `t` by the key in an array, and the clauses that lock such rows in the key's order.
+-- `places` lists the columns in the array, unless it is a whole row. The text decides; the operator only makes the search fast.
+CREATE FUNCTION pg_temp.undo_key(t undo_tables, fields text, places int[], OUT matches text, OUT locking text, OUT is_indexed bool, OUT is_unique bool)
+LANGUAGE sql AS $$
+    SELECT string_agg(concat_ws(' AND ', format('concat(t.%I) COLLATE "C" = %s', name, value), equal), ' AND '),
+        CASE WHEN (SELECT is_preview FROM undo_options) THEN 'OFFSET 0' ELSE
+            concat('ORDER BY ' || string_agg(format('t.%I', name), ', ' ORDER BY rank) FILTER (WHERE equal IS NOT NULL), ' OFFSET 0 FOR NO KEY UPDATE OF t') END,
+        every(equal IS NOT NULL),
+        EXISTS (SELECT FROM pg_index WHERE indrelid = t.rel AND indisunique AND indisvalid AND indpred IS NULL
+            AND indkey[0:indnkeyatts - 1] <@ ARRAY(SELECT number FROM undo_columns WHERE tab = t.tab AND is_key))
+    FROM undo_columns, format('(%s)[%s]', fields, coalesce(array_position(places, place), place)) value LEFT JOIN LATERAL (
+        SELECT pg_temp.undo_equal(amopopr, format('t.%I', name), value || '::' || format_type(base, -1), base, indcollation[i]), i
+        FROM pg_index, generate_series(0, indnkeyatts - 1) i, pg_opclass o, pg_amop
+        WHERE indrelid = t.rel AND indisunique AND indisvalid AND indpred IS NULL AND indkey[i] = number AND o.oid = indclass[i]
+            AND (amopfamily, amoplefttype, amoprighttype, amopstrategy) = (opcfamily, opcintype, opcintype, 3)
+            AND amopmethod = (SELECT oid FROM pg_am WHERE amname = 'btree')
+        ORDER BY indisprimary DESC LIMIT 1) e (equal, rank) ON true
+    WHERE tab = t.tab AND is_key;
+$$;
+
+-- Locks the live rows of a table's changes in the order of their keys, and compares the three versions of each.
 CREATE FUNCTION pg_temp.undo_compare(t undo_tables) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
     matches text;
     is_indexed bool := false;
+    locking text := (SELECT CASE WHEN NOT is_preview THEN 'FOR NO KEY UPDATE OF t' END FROM undo_options);
 BEGIN
     IF t.has_key THEN
-        -- The text decides. The operator of a unique index only makes the search fast.
-        SELECT string_agg(concat_ws(' AND ', format('concat(t.%I) COLLATE "C" = %s', name, value), equal), ' AND '), every(equal IS NOT NULL)
-        INTO matches, is_indexed
-        FROM undo_columns, format('(coalesce(c.new, c.old))[%s]', place) value LEFT JOIN LATERAL (
-            SELECT pg_temp.undo_equal(amopopr, format('t.%I', name), value || '::' || format_type(base, -1), base, indcollation[i])
-            FROM pg_index, generate_series(0, indnkeyatts - 1) i, pg_opclass o, pg_amop
-            WHERE indrelid = t.rel AND indisunique AND indisvalid AND indpred IS NULL AND indkey[i] = number AND o.oid = indclass[i]
-                AND (amopfamily, amoplefttype, amoprighttype, amopstrategy) = (opcfamily, opcintype, opcintype, 3)
-                AND amopmethod = (SELECT oid FROM pg_am WHERE amname = 'btree')
-            ORDER BY indisprimary DESC LIMIT 1) e (equal) ON true
-        WHERE tab = t.tab AND is_key;
-        matches := format('SELECT c.id, t.ctid, %s FROM undo_changes c JOIN ONLY %s t ON %s WHERE c.tab = $1 FOR NO KEY UPDATE OF t',
-            pg_temp.undo_row(t.tab), t.rel, matches);
+        SELECT format('SELECT c.id, t.ctid, %s, t.xmin::text::int8 <> c.new_xmin FROM undo_changes c JOIN ONLY %s t ON %s WHERE c.tab = $1 %s',
+            pg_temp.undo_row(t.tab), t.rel, k.matches, k.locking), k.is_indexed
+        INTO matches, is_indexed FROM pg_temp.undo_key(t, 'coalesce(c.new, c.old)', NULL) k;
     ELSE
         -- Identical rows are numbered, and the end of `identity` is the number that a change concerns. An inserted row is
         -- distinguished from later copies by its xmin instead, unless a rewrite or the filling of a new column may have changed that.
         matches := format($sql$
             WITH locked (tid, writer, live) AS MATERIALIZED (
                 SELECT t.ctid, t.xmin::text::int8, %1$s FROM ONLY %2$s t
-                WHERE %1$s[:%3$s] IN (SELECT coalesce(new, old) FROM undo_changes WHERE tab = $1) FOR NO KEY UPDATE OF t
+                WHERE %1$s[:%3$s] IN (SELECT coalesce(new, old) FROM undo_changes WHERE tab = $1) %5$s
             ), changes AS MATERIALIZED (
                 SELECT c.*, old IS NULL AND p.id IS NULL AND %4$L AS has_xmin
                 FROM undo_changes c LEFT JOIN (SELECT DISTINCT id FROM undo_pairs) p USING (id) WHERE tab = $1)
-            SELECT id, tid, live FROM (SELECT *, row_number() OVER (PARTITION BY live[:%3$s] ORDER BY tid) AS copy FROM locked) l
+            SELECT id, tid, live, false AS is_touched FROM (SELECT *, row_number() OVER (PARTITION BY live[:%3$s] ORDER BY tid) AS copy FROM locked) l
             JOIN changes ON coalesce(new, old) = live[:%3$s] AND split_part(identity, ':', 2)::int8 = copy AND NOT has_xmin
             UNION ALL
-            SELECT id, tid, live FROM (SELECT *, row_number() OVER (PARTITION BY live[:%3$s], writer) AS copy FROM locked) l
+            SELECT id, tid, live, false AS is_touched FROM (SELECT *, row_number() OVER (PARTITION BY live[:%3$s], writer) AS copy FROM locked) l
             JOIN (SELECT *, row_number() OVER (PARTITION BY new, new_xmin) AS copy FROM changes WHERE has_xmin) c
                 ON new = live[:%3$s] AND new_xmin = writer AND c.copy = l.copy
         $sql$, pg_temp.undo_row(t.tab), t.rel, t.width, (pg_relation_filenode(t.rel) = (t.description->>'file')::oid) IS TRUE
-            AND NOT EXISTS (SELECT FROM undo_columns WHERE tab = t.tab AND role = 'newer'));
+            AND NOT EXISTS (SELECT FROM undo_columns WHERE tab = t.tab AND role = 'newer'), locking);
     END IF;
     PERFORM set_config('enable_nestloop', is_indexed::text, true);
     EXECUTE 'INSERT INTO undo_found ' || matches USING t.tab;
@@ -144,9 +177,9 @@ BEGIN
             CASE WHEN reason IS NOT NULL THEN 'conflict'
                 WHEN live IS NULL THEN CASE WHEN new IS NULL THEN 'restore' WHEN old IS NULL THEN 'done' ELSE 'gone' END
                 WHEN old IS NULL THEN 'remove' WHEN new IS NOT NULL AND reset IS NOT NULL THEN 'revert' ELSE 'done' END,
-            tid, live, CASE WHEN live IS NULL THEN old ELSE wanted END, reset, reason
+            tid, live, CASE WHEN live IS NULL THEN old ELSE wanted END, reset, reason, is_touched
         FROM (
-            SELECT c.id, c.tab, c.old, c.new, f.tid, f.live, v.*, CASE
+            SELECT c.id, c.tab, c.old, c.new, f.tid, f.live, f.is_touched, v.*, CASE
                 WHEN is_disputed THEN 'another transaction changed the row during the incident'
                 WHEN copies > 1 THEN 'several rows have this key'
                 WHEN live IS NULL THEN CASE WHEN old IS NOT NULL AND new IS NOT NULL AND pg_temp.undo_is_replaced($5, old_place, new_place)

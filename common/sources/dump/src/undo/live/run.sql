@@ -10,8 +10,12 @@ BEGIN
     JOIN pg_attribute ON attrelid IN ((description->>'oid')::oid, to_regclass(description->>'name'));
 END $$;
 
--- Extends the conflicts to the other halves of key changes. Otherwise a row would be lost or duplicated.
+-- Extends the conflicts to the other halves of key changes, and to the rows of `undo_displace`. Otherwise a row
+-- would be lost or duplicated.
 CREATE FUNCTION pg_temp.undo_reject_partners() RETURNS void LANGUAGE sql AS $$
+    SELECT pg_temp.undo_reject(ARRAY(SELECT id FROM undo_changes WHERE identity = '' AND tab IN (
+        SELECT tab FROM undo_conflicts JOIN undo_changes USING (id) WHERE old IS NOT NULL)
+    ), 'it has the unique value of an earlier row, but not all earlier rows can be restored');
     WITH RECURSIVE affected AS (
         SELECT id FROM undo_conflicts UNION SELECT partner FROM affected JOIN undo_pairs USING (id)
     )
@@ -24,6 +28,7 @@ CREATE FUNCTION pg_temp.undo_rows() RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
     -- Each pass follows the conflicts through at least one more foreign key.
     passes_max CONSTANT int := 100;
+    is_preview bool := (SELECT o.is_preview FROM undo_options o);
     t undo_tables;
     toggle record;
     enables text[] := '{}';
@@ -31,28 +36,14 @@ DECLARE
     known int8;
     conflicts undo_conflicts[];
 BEGIN
-    FOR t IN SELECT * FROM undo_tables ORDER BY tab LOOP
+    FOR t IN SELECT * FROM undo_tables WHERE rel IS NULL ORDER BY tab LOOP
         PERFORM pg_temp.undo_map(t.tab, t.description);
     END LOOP;
-    -- The replica role suppresses ordinary triggers and rules. The effects of the others are among the changes too, so they
-    -- are disabled. It also suppresses the triggers that check deferrable unique constraints, so these are enabled.
-    FOR toggle IN
-        SELECT rel, kind, name, is_check, CASE mode WHEN 'A' THEN 'ENABLE ALWAYS' WHEN 'R' THEN 'ENABLE REPLICA' WHEN 'O' THEN 'ENABLE' ELSE 'DISABLE' END AS mode
-        FROM undo_tables JOIN (
-            SELECT tgrelid, 'TRIGGER', tgname, tgenabled, tgfoid = 'unique_key_recheck'::regproc FROM pg_trigger
-            UNION ALL SELECT ev_class, 'RULE', rulename, ev_enabled, false FROM pg_rewrite
-        ) actions (relation, kind, name, mode, is_check) ON relation = rel
-        WHERE is_check <> (mode IN ('A', 'R')) ORDER BY tab, name
-    LOOP
-        statement := format('ALTER TABLE ONLY %s ', toggle.rel);
-        EXECUTE statement || format('%s %s %I', CASE WHEN toggle.is_check THEN 'ENABLE ALWAYS' ELSE 'DISABLE' END, toggle.kind, toggle.name);
-        enables := enables || (statement || format('%s %s %I', toggle.mode, toggle.kind, toggle.name));
-    END LOOP;
-    SET CONSTRAINTS ALL IMMEDIATE;
-
     PERFORM pg_temp.undo_pair();
-    FOR t IN SELECT * FROM undo_tables ORDER BY tab LOOP
+    FOR t IN SELECT * FROM undo_tables WHERE rel IS NOT NULL ORDER BY tab LOOP
+        PERFORM pg_temp.undo_displace(t) WHERE t.has_key AND NOT EXISTS (TABLE undo_retried) AND pg_temp.undo_is_chosen('prefer_old', t);
         PERFORM pg_temp.undo_compare(t);
+        PERFORM pg_temp.undo_prefer_old(t) WHERE t.has_key AND pg_temp.undo_is_chosen('prefer_old', t);
     END LOOP;
     IF EXISTS (TABLE undo_retried) THEN
         ANALYZE undo_retried;
@@ -69,6 +60,7 @@ BEGIN
     CREATE UNIQUE INDEX ON undo_work (id);
     CREATE INDEX ON undo_work (tab, action);
     ANALYZE undo_work (id, tab, action);
+    PERFORM pg_temp.undo_review(u) FROM undo_tables u WHERE rel IS NOT NULL;
     INSERT INTO undo_conflicts SELECT id, reason FROM undo_work WHERE action = 'conflict';
     -- If the new version of a row is missing, the row was changed or deleted since, and its old version must not return.
     INSERT INTO undo_conflicts SELECT DISTINCT p.id, 'the incident changed its key or, without a key, its values, and it was changed or deleted since'
@@ -90,7 +82,8 @@ BEGIN
             PERFORM pg_temp.undo_reject(pg_temp.undo_filter(pg_temp.undo_pending(t.tab, 'done'),
                 'WHERE live IS NULL AND NOT EXISTS (SELECT FROM undo_pairs p WHERE p.id = w.id)'), 'changed or deleted since');
         END IF;
-        PERFORM pg_temp.undo_refuse(t.rel::text, format('the newer column %I is NOT NULL and has no default for restored rows', name))
+        PERFORM pg_temp.undo_refuse(t.rel::text, format('the newer column %I is NOT NULL and has no default for restored rows; '
+            'first run ALTER TABLE %s ALTER %1$I SET DEFAULT with a suitable value', name, t.rel))
         FROM undo_columns JOIN pg_attribute ON attrelid = t.rel AND attnum = number JOIN pg_type y ON y.oid = type
         WHERE tab = t.tab AND place > t.width AND attnotnull AND NOT atthasdef AND attidentity = '' AND typdefaultbin IS NULL;
         INSERT INTO undo_notes SELECT format('restored rows of %s get the default of the newer column %I', t.rel, name)
@@ -102,14 +95,29 @@ BEGIN
     LOOP
         INSERT INTO undo_notes SELECT format('%s: %s of the reverted rows were updated since; other columns keep their values, '
             'but if such an update set the same value as the incident, that value is reverted too', t.rel, count)
-        FROM cardinality(pg_temp.undo_filter(pg_temp.undo_pending(t.tab, 'revert'), format(
-            'JOIN undo_changes c USING (id), LATERAL (SELECT FROM ONLY %s t WHERE t.ctid = w.tid AND t.xmin::text::int8 <> c.new_xmin OFFSET 0) t',
-            t.rel))) count WHERE count > 0;
+        FROM (SELECT count(*) + t.bulk_touched AS count FROM undo_work WHERE tab = t.tab AND action = 'revert' AND is_touched) touched WHERE count > 0;
     END LOOP;
+
+    -- The replica role suppresses ordinary triggers and rules. The effects of the others are among the changes too, so they
+    -- are disabled. It also suppresses the triggers that check deferrable unique constraints, so these are enabled.
+    FOR toggle IN
+        SELECT rel, kind, name, is_check, CASE mode WHEN 'A' THEN 'ENABLE ALWAYS' WHEN 'R' THEN 'ENABLE REPLICA' WHEN 'O' THEN 'ENABLE' ELSE 'DISABLE' END AS mode
+        FROM undo_tables JOIN (
+            SELECT tgrelid, 'TRIGGER', tgname, tgenabled, tgfoid = 'unique_key_recheck'::regproc FROM pg_trigger
+            UNION ALL SELECT ev_class, 'RULE', rulename, ev_enabled, false FROM pg_rewrite
+        ) actions (relation, kind, name, mode, is_check) ON relation = rel
+        WHERE NOT is_preview AND is_check <> (mode IN ('A', 'R')) ORDER BY tab, name
+    LOOP
+        statement := format('ALTER TABLE ONLY %s ', toggle.rel);
+        EXECUTE statement || format('%s %s %I', CASE WHEN toggle.is_check THEN 'ENABLE ALWAYS' ELSE 'DISABLE' END, toggle.kind, toggle.name);
+        enables := enables || (statement || format('%s %s %I', toggle.mode, toggle.kind, toggle.name));
+    END LOOP;
+    SET CONSTRAINTS ALL IMMEDIATE;
 
     FOR pass IN 1..passes_max LOOP
         ANALYZE undo_conflicts (id);
         PERFORM pg_temp.undo_reject_partners();
+        EXIT WHEN is_preview;
         known := (SELECT count(*) FROM undo_conflicts);
         BEGIN
             FOR t IN SELECT * FROM undo_tables ORDER BY tab LOOP
@@ -141,6 +149,8 @@ BEGIN
     FROM undo_work JOIN undo_tables USING (tab) WHERE action = 'gone' GROUP BY rel;
     INSERT INTO undo_notes SELECT format('changes to unlogged tables are not in the WAL and are not undone; the database has %s', count(*))
     FROM pg_class WHERE relkind = 'r' AND relpersistence = 'u' HAVING count(*) > 0;
+    INSERT INTO undo_notes SELECT 'a preview writes nothing, so constraints and foreign keys were not tried'
+        || CASE WHEN recreates_objects THEN ', nor were the recreated objects and their rows' ELSE '' END FROM undo_options o WHERE o.is_preview;
 END $$;
 
 -- Returns the reason for a refusal, or NULL.
@@ -164,12 +174,18 @@ CREATE FUNCTION pg_temp.undo_example(change int8) RETURNS text LANGUAGE sql AS $
     WHERE id = change
 $$;
 
+-- The later rows that `--prefer-old` overwrites or removes.
+CREATE TEMPORARY VIEW undo_overwritten AS
+    (SELECT id FROM undo_work WHERE reason = 'overwritten' AND action = 'revert' UNION SELECT id FROM undo_changes WHERE identity = '')
+    EXCEPT SELECT id FROM undo_conflicts;
+
 -- The lines of the conflicts file.
 CREATE TEMPORARY VIEW undo_conflict_lines AS
     SELECT json_build_object('table', rel::text, 'reason', k.reason, 'old', json_object(names[:width], old),
         'incident', json_object(names[:width], new), 'live', json_object(names, live),
-        'change', pg_temp.undo_token(description->>'name', identity, old, new)) AS line
-    FROM undo_conflicts k JOIN undo_changes USING (id) JOIN undo_work USING (id, tab) JOIN undo_tables USING (tab)
+        'change', CASE WHEN k.reason <> 'overwritten' AND identity <> '' THEN pg_temp.undo_token(description->>'name', identity, old, new) END) AS line
+    FROM (TABLE undo_conflicts UNION ALL SELECT id, 'overwritten' FROM undo_overwritten) k
+    JOIN undo_changes USING (id) JOIN undo_work USING (id, tab) JOIN undo_tables USING (tab)
     JOIN (SELECT tab, array_agg(name::text ORDER BY place) AS names FROM undo_columns GROUP BY tab) columns USING (tab)
     UNION ALL
     SELECT json_build_object('object', name, 'reason', reason, 'statement', statement) FROM undo_object_conflicts;
@@ -181,9 +197,9 @@ CREATE FUNCTION pg_temp.undo_report(examples_max int) RETURNS json LANGUAGE sql 
             count(*), (array_agg(id))[:examples_max] AS ids
         FROM undo_work LEFT JOIN undo_conflicts k USING (id) GROUP BY 1, 2
     ), items AS (
-        SELECT rel::text AS name,
+        SELECT coalesce(rel::text, description->>'name') AS name,
             coalesce(sum(count) FILTER (WHERE action = 'restore'), 0) AS restored,
-            coalesce(sum(count) FILTER (WHERE action = 'revert'), 0) AS reverted,
+            coalesce(sum(count) FILTER (WHERE action = 'revert'), 0) + bulk AS reverted,
             coalesce(sum(count) FILTER (WHERE action = 'remove'), 0) AS removed,
             coalesce(sum(count) FILTER (WHERE action = 'done'), 0) AS already_undone,
             coalesce(sum(count) FILTER (WHERE action = 'conflict'), 0) AS conflicts,
@@ -194,5 +210,6 @@ CREATE FUNCTION pg_temp.undo_report(examples_max int) RETURNS json LANGUAGE sql 
         UNION ALL
         SELECT name, 0, 0, 0, 0, count(*), '{}', (array_agg(reason))[:examples_max] FROM undo_object_conflicts GROUP BY name
     )
-    SELECT json_build_object('items', ARRAY(SELECT to_json(i) FROM items i ORDER BY name), 'notes', ARRAY(TABLE undo_notes))
+    SELECT json_build_object('items', ARRAY(SELECT to_json(i) FROM items i ORDER BY name), 'notes', ARRAY(TABLE undo_notes),
+        'overwritten', (SELECT count(*) FROM undo_overwritten))
 $$;

@@ -1,9 +1,14 @@
 -- The temporary tables of the live transaction, and the functions that the other scripts share.
 -- A row is an array with the text of each column, in the order of `undo_columns.place`.
 
+-- One row. `choices` is `Choices` in live.rs. A preview neither locks nor writes rows, and recreates no object.
+CREATE TEMPORARY TABLE undo_options (is_preview bool, recreates_objects bool, choices jsonb, table_wait_ms int);
+
 -- The tables, as `Subject` in live.rs describes them. `undo_map` fills the columns from `rel` on.
 CREATE TEMPORARY TABLE undo_tables (
-    tab int PRIMARY KEY, description jsonb, rel regclass, lineage oid[], width int, has_key bool
+    tab int PRIMARY KEY, description jsonb, rel regclass, lineage oid[], width int, has_key bool,
+    -- The rows that bulk.sql has reverted, and those of them that a later transaction wrote.
+    bulk int8 DEFAULT 0, bulk_touched int8 DEFAULT 0
 );
 -- The columns of each table before the incident, followed by those that only the target has. `role` is one of:
 --   plain    is compared and written
@@ -24,11 +29,12 @@ CREATE TEMPORARY TABLE undo_changes (
 );
 -- Changes that concern the same row, because its key changed. Each pair is stored in both directions.
 CREATE TEMPORARY TABLE undo_pairs (id int8, partner int8);
--- The live rows of one table's changes.
-CREATE TEMPORARY TABLE undo_found (id int8, tid tid, live text[] COLLATE "C");
+-- The live rows of one table's changes. `is_touched` means that a later transaction wrote the row.
+CREATE TEMPORARY TABLE undo_found (id int8, tid tid, live text[] COLLATE "C", is_touched bool);
 -- What to do about each change: restore, revert, remove, done, gone or conflict. `reset` lists the reverted columns.
 CREATE TEMPORARY TABLE undo_work (
-    id int8, tab int, action text, tid tid, live text[] COLLATE "C", wanted text[] COLLATE "C", reset int[], reason text
+    id int8, tab int, action text, tid tid, live text[] COLLATE "C", wanted text[] COLLATE "C", reset int[], reason text,
+    is_touched bool
 );
 CREATE TEMPORARY TABLE undo_conflicts (id int8 PRIMARY KEY, reason text);
 -- The row versions that the current pass has written.

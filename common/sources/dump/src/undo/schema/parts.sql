@@ -4,7 +4,7 @@ WITH schemas AS (
     SELECT tableoid AS class, oid, nspname, nspowner, nspacl FROM pg_namespace WHERE nspname !~ '^pg_' AND nspname <> 'information_schema'
 ), relations AS (
     SELECT c.tableoid AS class, c.*, c.oid::regclass::text AS id FROM pg_class c JOIN schemas n ON n.oid = relnamespace
-    WHERE relkind IN ('r', 'p', 'f', 'v', 'm', 'S')
+    WHERE relkind IN ('r', 'p', 'f', 'v', 'm', 'S') AND {is_wanted}
 ), tables AS (
     SELECT * FROM relations WHERE relkind IN ('r', 'p', 'f')
 ), columns AS (
@@ -117,4 +117,4 @@ SELECT format($query$SELECT json_build_object('class', %s, 'oid', %s, 'kind', 'S
     FROM (SELECT *, %5$s AS progress FROM %6$s) s$query$,
     c.tableoid, c.oid, relfilenode, seqincrement,
     format('(last_value + is_called::int * (%s)::numeric) * %s', seqincrement, sign(seqincrement::numeric)), c.oid::regclass)
-FROM pg_sequence JOIN pg_class c ON c.oid = seqrelid WHERE relpersistence = 'p' AND has_sequence_privilege(seqrelid, 'SELECT') \gexec
+FROM pg_sequence JOIN pg_class c ON c.oid = seqrelid WHERE relpersistence = 'p' AND {is_wanted} AND has_sequence_privilege(seqrelid, 'SELECT') \gexec

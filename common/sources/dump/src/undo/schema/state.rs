@@ -7,7 +7,7 @@ use super::{
 use crate::{
     Client, DumpError, Result,
     client::{MONETARY_LOCALE, QUERY_TIMEOUT},
-    sql::{identifier, literal},
+    sql::{identifier, list, literal},
 };
 use serde::Deserialize;
 use std::{
@@ -61,11 +61,16 @@ struct Part {
 impl State {
     /// Reads the state of a scratch server.
     pub(in crate::undo) fn read(client: &Client) -> Result<Self> {
-        Self::read_within(client, SCRATCH_LOCK_WAIT_MAX)
+        Self::read_within(client, SCRATCH_LOCK_WAIT_MAX, None)
     }
 
-    /// Reads a state. It takes only the locks of a query, and waits at most `lock_timeout` for each.
-    pub(super) fn read_within(client: &Client, lock_timeout: Duration) -> Result<Self> {
+    /// Reads a state. It takes only the locks of a query, and waits at most `lock_timeout` for each. With
+    /// `wanted`, all other relations are neither read nor locked.
+    pub(super) fn read_within(
+        client: &Client,
+        lock_timeout: Duration,
+        wanted: Option<&[&Object]>,
+    ) -> Result<Self> {
         let lock_timeout = lock_timeout.as_millis().max(1).to_string();
         // Constants in definitions must have the same text on every server.
         let client = client
@@ -74,6 +79,24 @@ impl State {
             .with_setting("lc_monetary", MONETARY_LOCALE)
             .with_setting("lock_timeout", &lock_timeout);
         let mut process = client.connected("pg_dump")?;
+        let mut is_wanted = "true".to_owned();
+        if let Some(objects) = wanted {
+            let named = objects.iter().filter(|object| !object.is_part).map(|object| {
+                let oid = object.identity.map_or(0, |(_, oid, _)| oid);
+                format!(
+                    "({oid}, {}, {})",
+                    literal(&object.key.schema),
+                    literal(&object.key.name)
+                )
+            });
+            let rows = list(named.chain(["(0, '', '')".into()]));
+            let (oids, others): (String, Vec<String>) =
+                client.query(&include_str!("scope.sql").replace("{wanted}", &rows))?;
+            process
+                .command
+                .args(others.iter().map(|pattern| format!("--exclude-table={pattern}")));
+            is_wanted = format!("c.oid = ANY ({}::oid[])", literal(&oids));
+        }
         process
             .command
             .args([
@@ -89,7 +112,9 @@ impl State {
         } else {
             "NULL"
         };
-        let query = PARTS.replace("{compression}", compression);
+        let query = PARTS
+            .replace("{compression}", compression)
+            .replace("{is_wanted}", &is_wanted);
         let output = client.execute(&format!("SET DateStyle = ISO; SET jit = off;\n{query}"))?;
         let parts = serde_json::Deserializer::from_str(&output).into_iter::<Part>();
         let parts = parts.collect::<Result<Vec<_>, _>>().map_err(|_| {

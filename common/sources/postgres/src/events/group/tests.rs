@@ -1,10 +1,13 @@
 //! Tests the grouping of transactions, and the steps of an incident.
 
 use super::*;
-use crate::{Lsn, TimelineId, events::incident::Tracker};
+use crate::{
+    Lsn, TimelineId,
+    events::{burst::Lookahead, steps::Steps, tracker::Tracker},
+};
 
 /// Builds transactions from lines of the form `PAUSE_MS OPERATION TABLE [ROWS]`. Every table has 5,000 rows, and
-/// `items` references `orders`.
+/// `items` references `orders`. The rows are in no order.
 fn commits(script: &[&str]) -> Vec<Commit> {
     let mut at = 1_000_000;
     let build = |(index, line): (usize, &&str)| {
@@ -20,13 +23,14 @@ fn commits(script: &[&str]) -> Vec<Commit> {
             size: 5000,
             ..TableChange::default()
         };
+        let places = Some([(0, (index as u32 * 37 % 100, 1)); 2]);
         let mut lost = None;
         match words[1] {
             "insert" => table.rows.inserted = rows,
-            "update" => table.rows.updated = rows,
+            "update" => (table.rows.updated, table.rows.updates) = (rows, places),
             "work" => {
                 (table.rows.deleted, table.rows.updated) = (1, 1);
-                table.rows.deletions = Some([(0, 0); 2]);
+                table.rows.deletions = places;
             }
             "copy" => {
                 (table.rows.inserted, table.rows.copied, table.loaded_files) =
@@ -34,7 +38,7 @@ fn commits(script: &[&str]) -> Vec<Commit> {
             }
             "delete" => {
                 table.rows.deleted = rows;
-                table.rows.deletions = Some([(0, 10 * index as u32); 2]);
+                table.rows.deletions = places;
                 table
                     .references
                     .extend((name == b"items").then(|| b"orders".to_vec()));
@@ -64,10 +68,21 @@ fn commits(script: &[&str]) -> Vec<Commit> {
     script.iter().enumerate().map(build).collect()
 }
 
+/// The group of each transaction.
+fn assign(groups: &mut Groups, script: &[&str]) -> Vec<Option<Mark>> {
+    let mut lookahead = Lookahead::default();
+    commits(script)
+        .into_iter()
+        .for_each(|commit| lookahead.push(commit));
+    std::iter::from_fn(|| lookahead.pop(true))
+        .map(|(commit, shape)| groups.add(&commit, shape.as_ref()))
+        .collect()
+}
+
 /// The line numbers of the members of each incident with several transactions.
 fn incidents(script: &[&str]) -> Vec<Vec<usize>> {
     let mut groups = Groups::default();
-    let assigned: Vec<_> = commits(script).iter().map(|commit| groups.add(commit)).collect();
+    let assigned = assign(&mut groups, script);
     groups.close(|_| true);
     let closed = groups.take_closed().into_iter().filter(Group::is_incident);
     let members = |group: Group| {
@@ -108,7 +123,8 @@ fn unrelated_work_is_never_grouped() {
             "1 delete a 1",
             "1 delete b 3000",
         ],
-        &["0 delete items 3000", "1 delete orders 10"],
+        &["0 delete items 3000", "1 delete orders 1"],
+        &["1 update a 1"; 4000],
         &["0 delete items 3000", "6000 delete orders 3000"],
         &["0 truncate a", "1 copy a 5000", "1 truncate a", "1 drop b"],
         &["0 drop a", "6000 drop b", "1 create c", "1 copy c 10", "1 drop d"],
@@ -133,7 +149,7 @@ fn scripts_and_loops_are_grouped() {
     );
     assert_eq!(incidents(&["1 delete a 1"; 2600]), [Vec::from_iter(0..2600)]);
     let mut script = vec!["100 delete a 20"; 60];
-    (script[7], script[30], script[59]) = ("1 delete a 1", "1 update a 1", "1 delete a 10");
+    (script[7], script[30], script[59]) = ("1 delete a 1", "1 update a 1", "4000 delete a 20");
     let members = (0..59).filter(|line| ![7, 30].contains(line));
     assert_eq!(incidents(&script), [Vec::from_iter(members)]);
 }
@@ -142,13 +158,14 @@ fn scripts_and_loops_are_grouped() {
 fn a_step_ends_where_another_transaction_wrote_to_its_tables() {
     let steps = |script: &[&str], target: usize, is_single| {
         let (commits, mut groups) = (commits(script), Groups::default());
-        let mut tracker = Tracker::new(commits[target].mark, is_single);
+        let mut tracker = Tracker::of_event(commits[target].mark, is_single);
         commits
             .iter()
-            .for_each(|commit| tracker.observe(commit, groups.add(commit)));
+            .zip(assign(&mut groups, script))
+            .for_each(|(commit, group)| tracker.observe(commit, group));
         groups.close(|_| true);
         groups.take_closed().iter().for_each(|group| tracker.close(group));
-        let steps = tracker.finish(TimelineId::FIRST, 0).unwrap().steps;
+        let steps = tracker.finish(TimelineId::FIRST, 0).unwrap().incident.steps;
         Vec::from_iter(steps.iter().map(|step| (step.first.0, step.last.0)))
     };
     assert_eq!(steps(&RESTORE, 1, false), [(1, 3), (4, 5), (8, 9)]);
@@ -156,4 +173,71 @@ fn a_step_ends_where_another_transaction_wrote_to_its_tables() {
     assert_eq!(steps(&RESTORE, 4, true), [(4, 4)]);
     assert_eq!(steps(&RESTORE, 7, false), [(7, 7)]);
     assert_eq!(steps(&["1 delete a 1"; 9], 2, false), [(2, 2)]);
+}
+
+#[test]
+fn a_burst_begins_and_ends_where_its_pace_changes() {
+    let (application, fast) = (["700 delete a 1"; 6], ["1 delete a 1"; 1500]);
+    let script = [&application[..], &fast, &["3000 delete a 1"], &fast, &application].concat();
+    assert_eq!(incidents(&script), [Vec::from_iter(5..3007)]);
+    assert_eq!(
+        incidents(&[
+            "0 update a 1000",
+            "9 update a 1000",
+            "9 update a 700",
+            "9 update a 1"
+        ]),
+        [[0, 1, 2]]
+    );
+    assert_eq!(
+        incidents(&["0 delete items 3000", "1 delete orders 10"]),
+        [[0, 1]]
+    );
+}
+
+#[test]
+fn a_step_ends_only_where_both_sides_wrote_the_same_row() {
+    // Each transaction is selected or not, and moves a row from one line pointer to another.
+    let steps = |moves: &[(bool, u16, u16)]| {
+        let mut steps = Steps::by_row(&[]);
+        for (mut commit, &(is_selected, from, to)) in
+            commits(&vec!["1 update a 1"; moves.len()]).into_iter().zip(moves)
+        {
+            commit.tables.values_mut().for_each(|table| table.files.push(7));
+            commit
+                .written
+                .entry(7)
+                .or_default()
+                .add(Some(&[((0, from), -1), ((0, to), 1)]));
+            if is_selected {
+                steps.add(&commit)
+            } else {
+                steps.interrupt(&commit)
+            }
+        }
+        let lines = |places: BTreeSet<(u32, u32, u16)>| Vec::from_iter(places.iter().map(|place| place.2));
+        Vec::from_iter(
+            steps
+                .finish()
+                .1
+                .into_iter()
+                .map(|foreign| (lines(foreign.removed), lines(foreign.added))),
+        )
+    };
+    // The other row passes through a place that the first transaction has vacated.
+    assert_eq!(
+        steps(&[
+            (true, 1, 11),
+            (false, 2, 1),
+            (false, 1, 12),
+            (true, 3, 13),
+            (false, 4, 14)
+        ]),
+        [(vec![2], vec![12])]
+    );
+    assert_eq!(steps(&[(true, 1, 11), (false, 11, 12), (true, 3, 13)]).len(), 2);
+    assert_eq!(
+        steps(&[(true, 1, 11), (false, 2, 12), (true, 3, 13), (true, 12, 14)]).len(),
+        2
+    );
 }

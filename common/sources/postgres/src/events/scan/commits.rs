@@ -4,14 +4,18 @@ use super::{AccidentScan, State};
 use crate::{
     events::{
         accident::{Damage, Summary},
-        blocks::Blocks,
+        burst::Shape,
         catalog::{Change, SHARED},
         classify::{Transaction, dropped_database},
         commit::{Commit, LARGE_PART_ROWS},
-        incident::{Incident, Tracker, Unresolved},
+        incident::{Incident, Unresolved},
         mark::Mark,
         record::{self, Body, FileId, OPERATION_MASK, Reader, TransactionEnd},
         rows::SystemTable,
+        selection::Selection,
+        steps::Steps,
+        tracker::{Selected, Tracker},
+        versions::Written,
     },
     lsn::TimelineId,
     wal::records::Record,
@@ -33,10 +37,17 @@ impl AccidentScan {
 
     /// Collects the incident of this commit from that commit on, or only that commit. Call this before the first segment.
     pub fn track(&mut self, commit: Mark, is_single: bool) {
-        self.state.tracker = Some(Tracker::new(commit, is_single));
+        self.state.tracker = Some(Tracker::of_event(commit, is_single));
     }
 
-    /// Returns the transactions that committed since the last call, and the incidents that have ended.
+    /// Like [`Self::track`], for any selection.
+    pub fn select(&mut self, selection: Selection) {
+        let steps = Steps::by_row(&selection.skipped_tables);
+        self.state.tracker = Some(Tracker::new(selection, steps));
+    }
+
+    /// Returns the transactions that committed since the last call, and the incidents that have ended. The newest
+    /// transactions are withheld until [`Self::finish`].
     pub fn take_summaries(&mut self) -> Vec<Summary> {
         std::mem::take(&mut self.state.summaries)
     }
@@ -49,12 +60,14 @@ impl AccidentScan {
     /// Whether an incident that had begun at this time may still be in progress.
     #[must_use]
     pub fn is_within_incident(&self, begun_at: UnixMillis) -> bool {
-        let now = self.state.last_commit_at.unwrap_or(0);
-        self.state.groups.is_active(begun_at, now)
+        let waiting = self.state.lookahead.oldest().map(|commit| commit.at);
+        let now = waiting.or(self.state.last_commit_at).unwrap_or(0);
+        waiting.is_some_and(|at| at <= begun_at) || self.state.groups.is_active(begun_at, now)
     }
 
     /// Ends the open incidents. Call this after the last segment.
     pub fn finish(&mut self) {
+        self.state.report_waiting(true);
         self.state.groups.close(|_| true);
         self.state.report_groups();
     }
@@ -64,6 +77,14 @@ impl AccidentScan {
     /// # Errors
     /// If its transactions or their changes are not known.
     pub fn take_incident(&mut self, timeline: TimelineId, system_id: u64) -> Result<Incident, Unresolved> {
+        Ok(self.take_selected(timeline, system_id)?.incident)
+    }
+
+    /// Like [`Self::take_incident`], for [`Self::select`].
+    ///
+    /// # Errors
+    /// If nothing is selected, or its changes are not known.
+    pub fn take_selected(&mut self, timeline: TimelineId, system_id: u64) -> Result<Selected, Unresolved> {
         let tracker = self.state.tracker.take().ok_or(Unresolved::NotFound)?;
         tracker.finish(timeline, system_id)
     }
@@ -118,7 +139,7 @@ impl State {
         Some(())
     }
 
-    /// Removes the state of a transaction and its subtransactions. Their blocks and their marker are moved to `commit`.
+    /// Removes the state of a transaction and its subtransactions. Their writes and their marker are moved to `commit`.
     fn take_transaction(&mut self, commit: &mut Commit, children: &[u32]) -> Transaction {
         const LAST_FILE: FileId = FileId {
             database: u32::MAX,
@@ -126,15 +147,15 @@ impl State {
             tablespace: u32::MAX,
         };
         let (mut transaction, mut changes) = (Transaction::default(), Vec::new());
-        let mut written = BTreeMap::<u32, Blocks>::new();
+        let mut written = BTreeMap::<u32, Written>::new();
         for xid in std::iter::once(commit.xid).chain(children.iter().copied()) {
             let files = (xid, FileId::default())..=(xid, LAST_FILE);
             for ((_, file), counts) in self.counts.extract_if(files.clone(), |_, _| true) {
                 transaction.counts.entry(file).or_default().add(counts);
             }
-            for ((_, file), blocks) in self.blocks.extract_if(files, |_, _| true) {
+            for ((_, file), part) in self.written.extract_if(files, |_, _| true) {
                 if file.database != SHARED {
-                    written.entry(file.number).or_default().merge(&blocks);
+                    written.entry(file.number).or_default().merge(&part);
                 }
             }
             changes.extend(self.changes.extract_if((xid, 0)..=(xid, u64::MAX), |_, _| true));
@@ -142,7 +163,7 @@ impl State {
                 commit.undo_marker = Some(marker);
             }
         }
-        commit.blocks = written;
+        commit.written = written;
         changes.sort_by_key(|((_, sequence), _)| *sequence);
         transaction.changes = changes.into_iter().map(|(_, change)| change).collect();
         transaction
@@ -158,8 +179,8 @@ impl State {
                 oid,
                 self.catalog.database_name(oid),
             )];
-            self.name_database(&commit);
-            self.report(&commit);
+            self.name_database(&mut commit);
+            self.enqueue(commit);
         }
     }
 
@@ -181,7 +202,7 @@ impl State {
             }
             self.catalog.databases.remove(&row.oid);
         }
-        self.name_database(&commit);
+        self.name_database(&mut commit);
         for (database, change) in transaction.changes {
             if let Change::Added(row) = &change
                 && row.table() == SystemTable::Database
@@ -191,36 +212,43 @@ impl State {
             self.catalog.database(database).apply(change);
         }
         commit.add_new_names(changed_tables, &self.catalog);
-        self.report(&commit);
+        self.enqueue(commit);
     }
 
-    fn name_database(&mut self, commit: &Commit) {
-        if let Some(tracker) = self
-            .tracker
-            .as_mut()
-            .filter(|tracker| tracker.target == commit.mark)
-        {
+    fn name_database(&mut self, commit: &mut Commit) {
+        if self.tracker.is_some() {
             let row = self
                 .catalog
                 .database(SHARED)
                 .row(SystemTable::Database, commit.database);
-            tracker.database = row.and_then(|row| String::from_utf8(row.name.to_vec()).ok());
+            commit.database_name = row.and_then(|row| String::from_utf8(row.name.to_vec()).ok());
         }
     }
 
-    fn report(&mut self, commit: &Commit) {
+    fn enqueue(&mut self, commit: Commit) {
         // Before the end of the backup, names may be from a later state, and no server can stop.
-        if commit.mark.lsn < *self.backup.end() {
-            return;
+        if commit.mark.lsn >= *self.backup.end() {
+            self.lookahead.push(commit);
+            self.report_waiting(false);
         }
-        let group = self.groups.add(commit);
+    }
+
+    pub(super) fn report_waiting(&mut self, is_final: bool) {
+        while let Some((commit, shape)) = self.lookahead.pop(is_final) {
+            self.report(&commit, shape.as_ref());
+        }
+    }
+
+    fn report(&mut self, commit: &Commit, shape: Option<&Shape>) {
+        let group = self.groups.add(commit, shape);
         self.report_groups();
         if let Some(tracker) = &mut self.tracker {
             tracker.observe(commit, group);
         }
         let mut damage = commit.damage(self.threshold);
-        if let Some(marker) = &commit.undo_marker {
-            self.undos.push((marker.clone(), commit.at));
+        if let Some(markers) = &commit.undo_marker {
+            self.undos
+                .extend(markers.lines().map(|marker| (marker.into(), commit.at)));
             damage.clear();
         } else if self.is_routine(commit, &damage) {
             damage.clear();

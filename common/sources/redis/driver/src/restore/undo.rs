@@ -44,9 +44,11 @@ const BATCH_BYTES: usize = 8 << 20;
 const PAYLOAD_TRAILER_LEN: usize = 10;
 /// The reasons for a conflict.
 const RECREATED: &str = "recreated, and keeps its new value";
+const COUNTER: &str = "recreated, and is a number below its old value";
 const SUPERSEDED: &str = "recreated between two flushes, so its older value is not restored";
 
 /// The parameters of an undo.
+#[derive(Clone)]
 pub struct Request {
     /// The position of the flush.
     pub flush: StreamPosition,
@@ -70,6 +72,15 @@ pub struct Recreated {
     pub database: u32,
     /// The key's name.
     pub name: Vec<u8>,
+}
+
+impl Recreated {
+    /// Its line in the conflicts file.
+    #[must_use]
+    pub fn to_json(&self) -> serde_json::Value {
+        let event = holdfast_restore_core::events::EventId::Redis(self.flush);
+        serde_json::json!({"database": self.database, "key": shown(&self.name), "event": event})
+    }
 }
 
 /// The result of an undo or its preview.
@@ -116,12 +127,60 @@ pub async fn run(base: &Snapshot, dir: PathBuf, options: RestoreOptions, request
             items: BTreeMap::new(),
             newer: HashMap::new(),
             deleted: 0,
+            counters: 0,
             bytes: 0,
             undone: Undone::default(),
         };
         undo.run(job)
     };
     base.reader().blocking(work).await
+}
+
+/// Like [`run`], but writes nothing if a key was recreated, unless `skip_conflicts` is set.
+///
+/// # Errors
+/// Those of [`run`].
+pub async fn run_checked(
+    base: &Snapshot,
+    dir: PathBuf,
+    options: RestoreOptions,
+    request: Request,
+    skip_conflicts: bool,
+) -> Result<Undone> {
+    if !options.dry_run && !skip_conflicts {
+        let preview = run(
+            base,
+            dir.clone(),
+            RestoreOptions {
+                dry_run: true,
+                ..options.clone()
+            },
+            request.clone(),
+        )
+        .await?;
+        if !preview.recreated.is_empty() {
+            return Ok(preview);
+        }
+    }
+    run(base, dir, options, request).await
+}
+
+/// Connects to the primary as an undo does.
+///
+/// # Errors
+/// If that fails.
+pub fn try_login(into: &InstanceConfig) -> Result<(), RedisError> {
+    Target::connect(&Client::new(into, Arc::default())?).map(drop)
+}
+
+/// The value in a `DUMP` reply, if it is a string in one of the integer encodings.
+fn integer_in(payload: &[u8]) -> Option<i32> {
+    match *payload {
+        [0, 0xC0, a, ..] => Some(a.cast_signed().into()),
+        [0, 0xC1, a, b, ..] => Some(i16::from_le_bytes([a, b]).into()),
+        [0, 0xC2, a, b, c, d, ..] => Some(i32::from_le_bytes([a, b, c, d])),
+        _ => None,
+    }
 }
 
 fn no_flush() -> RestoreError {
@@ -141,6 +200,8 @@ struct Undo<'u> {
     newer: HashMap<(u32, Vec<u8>), u64>,
     /// The number of keys that were deleted after the flush.
     deleted: u64,
+    /// The number of recreated keys whose number is lower than before.
+    counters: u64,
     /// The serialised size of the restored keys.
     bytes: u64,
     undone: Undone,
@@ -164,12 +225,17 @@ impl Undo<'_> {
             }
         }
         let notes = [
+            (self.counters > 0).then(|| {
+                let keys = count_of(self.counters, "recreated key");
+                format!("found {keys} with a number below the old one; if it generates IDs, raise it before you use \
+                 --skip-conflicts, or new jobs and records overwrite restored ones")
+            }),
             (flushes.len() > 1).then(|| format!("the incident consists of {} flushes", flushes.len())),
             (self.deleted > 0).then(|| {
                 let keys = count_of(self.deleted, "key");
                 format!("not restored: {keys} that existed again and then expired or were deleted; --again includes them")
             }),
-            (!self.commit).then(|| "a preview does not test the permission to write".to_owned()),
+            (!self.commit).then(|| "the permission to write was not tested".to_owned()),
             free.filter(|_| !self.commit).map(|free| {
                 let (free, needed) = (format_size(free), format_size(self.bytes));
                 format!("the target has {free} left below maxmemory, and the keys need more than {needed}")
@@ -395,9 +461,13 @@ impl Undo<'_> {
         target.send(&keys.iter().flat_map(dump).collect::<Vec<u8>>())?;
         let (mut missing, mut recreated) = (Vec::new(), Vec::new());
         for key in keys {
-            let live = target
-                .receive::<Option<Vec<u8>>>("DUMP")?
-                .map(|payload| hash(&payload));
+            let live = target.receive::<Option<Vec<u8>>>("DUMP")?;
+            let is_behind = live
+                .as_deref()
+                .and_then(integer_in)
+                .zip(integer_in(key.payload()))
+                .is_some_and(|(live, old)| live < old);
+            let live = live.map(|payload| hash(&payload));
             let (id, old) = ((database, key.name.clone()), hash(key.payload()));
             match (self.newer.get(&id).copied(), live) {
                 // The key has been counted with a later flush.
@@ -405,6 +475,10 @@ impl Undo<'_> {
                 (None, Some(live)) if live == old => self.item(database).already_undone += 1,
                 (None, None) => missing.push(key),
                 (Some(_), _) => recreated.push((key.name, SUPERSEDED)),
+                (None, Some(_)) if is_behind => {
+                    self.counters += 1;
+                    recreated.insert(0, (key.name, COUNTER));
+                }
                 (None, Some(_)) => recreated.push((key.name, RECREATED)),
             }
             if flush != self.request.flush {

@@ -8,7 +8,7 @@ use crate::{
     error::{Result, conflict, internal, not_found},
 };
 use holdfast_core::{ErrorKind, message};
-use holdfast_dump::undo::Outcome;
+use holdfast_restore::undo::order::Report;
 use minijinja::{Value, context, value::Serde};
 use parking_lot::Mutex;
 use std::{
@@ -85,14 +85,15 @@ impl Runs {
         runs.insert(id, run);
         self.spawn(id, cluster, async move |cluster| {
             let prepared = Box::pin(undo::prepare(cluster, &args)).await?;
-            let outcome = Box::pin(prepared.run(cluster, false)).await?;
+            let report = Box::pin(prepared.run(cluster, false)).await?;
+            let outcome = &report.outcome;
             // Like the command, offer no confirmation for an undo that would be rolled back or change nothing.
             let state = match outcome.conflicts() {
                 1.. if args.stops_at_conflicts() => "conflicts",
                 0 if outcome.changed() == 0 && outcome.objects.is_empty() => "unchanged",
                 _ => "preview",
             };
-            let result = result_view(&outcome, &prepared);
+            let result = result_view(&report);
             Ok((state, result, (state == "preview").then(|| Arc::new(prepared))))
         });
         Ok(id)
@@ -109,19 +110,19 @@ impl Runs {
         (run.state, run.result, run.is_working) = ("running", context! {}, true);
         self.spawn(id, cluster, async move |cluster| {
             let outcome = Box::pin(prepared.run(cluster, true)).await;
-            let outcome = match outcome {
+            let report = match outcome {
                 Err(fault) if fault.kind == ErrorKind::ApprovalNeeded => {
                     let result = context! { failure => Failure::from(fault).view() };
                     return Ok(("approval", result, Some(prepared)));
                 }
                 outcome => outcome?,
             };
-            let state = match (outcome.is_committed, outcome.conflicts()) {
+            let state = match (report.outcome.is_committed, report.outcome.conflicts()) {
                 (true, _) => "undone",
                 (false, 0) => "unchanged",
                 (false, _) => "conflicts",
             };
-            Ok((state, result_view(&outcome, &prepared), None))
+            Ok((state, result_view(&report), None))
         });
         Ok(())
     }
@@ -208,13 +209,12 @@ fn find(runs: &mut BTreeMap<usize, Run>, id: usize) -> Result<&mut Run> {
     runs.get_mut(&id).ok_or_else(missing)
 }
 
-fn result_view(outcome: &Outcome, prepared: &Prepared) -> Value {
-    let file = prepared
-        .conflicts_file()
-        .and_then(|file| std::path::absolute(file).ok());
+fn result_view(report: &Report) -> Value {
     context! {
-        outcome => Serde(outcome),
-        conflicts => outcome.conflicts(),
-        conflicts_file => file.map(|file| file.display().to_string()),
+        outcome => Serde(&report.outcome),
+        edges => undo::report::edges(report).join("\n"),
+        conflicts => report.outcome.conflicts(),
+        conflicts_file => report.conflicts_file.clone(),
+        agent => report.agent.clone(),
     }
 }

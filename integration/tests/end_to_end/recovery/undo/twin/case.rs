@@ -22,7 +22,7 @@ pub(super) enum Kind {
     Update,
     Mixed,
     DeleteBurst,
-    /// Updates of the same rows. They are not grouped, so each is undone, the newer one first.
+    /// Updates of the same rows. If they are not grouped, each is undone, the newer one first.
     TwoUpdates,
     Truncate,
     DropTable,

@@ -40,6 +40,10 @@ const NOBODY: RunAs = RunAs {
     gid: 65534,
 };
 const INITDB_SEGMENT_LEN: u64 = 16 << 20;
+/// The least size of the lock table for an undo, whose `pg_dump` locks every table. It is allocated for each connection,
+/// and for about this many other processes.
+const LOCKS_MIN: u32 = 100_000;
+const OTHER_PROCESSES: u32 = 20;
 const DATA_DIR: &str = "data";
 const SOCKET_DIR: &str = "s";
 const SETTINGS: &str = "postgresql.conf";
@@ -217,7 +221,15 @@ impl ScratchServer {
         };
         let limits = (restored.way.as_ref())
             .and_then(|path| path.limits)
-            .or(backup.standby_limits());
+            .or(backup.standby_limits())
+            .map(|mut limits| {
+                if stop.is_some() {
+                    limits.max_locks_per_transaction = limits
+                        .max_locks_per_transaction
+                        .max(LOCKS_MIN / limits.max_connections.saturating_add(OTHER_PROCESSES));
+                }
+                limits
+            });
         scratch.configure(manifest.version, manifest.wal_segment_size, limits, extensions)?;
         if let Some(stop) = stop {
             scratch.set_target(stop, until)?;

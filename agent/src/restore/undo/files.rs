@@ -1,0 +1,98 @@
+//! The restore job that undoes a deletion of files.
+
+use crate::restore::job;
+use holdfast_core::{SnapshotId, SourceRef, count_of};
+use holdfast_engine::{
+    error::{AgentError, Result, error_with_hint},
+    job_context::JobContext,
+    sources::findings,
+};
+use holdfast_proto::v1::{JobResult, SourceRestoreSpec};
+use holdfast_restore_core::{
+    Progress, RestoreOptions, Snapshot, shown,
+    undo::files::{COUNTS_FINDING, Lost, RECREATED_FINDING, RESTORED_FINDING, Request},
+};
+use std::{os::unix::ffi::OsStrExt as _, path::Path, sync::Arc};
+
+/// Maximum numbers of restored and of recreated paths that are reported. The controllers see them, and keep 16 findings.
+const LISTED_RESTORED_MAX: usize = 3;
+const LISTED_RECREATED_MAX: usize = 8;
+
+/// Restores the files to their original paths, which must be in `restore_targets`.
+pub(crate) async fn run(
+    context: &JobContext,
+    source: &SourceRef,
+    spec: &SourceRestoreSpec,
+    request: &Request,
+) -> Result<JobResult> {
+    let snapshot = open(context, source, job::snapshot_id(&spec.snapshot)?).await?;
+    let next = open(context, source, request.undo_until).await?;
+    let mut lost = Lost::between(&snapshot, &next).await.map_err(error_with_hint)?;
+    for [before, after] in &request.deleted_again {
+        let (before, after) = (
+            open(context, source, *before).await?,
+            open(context, source, *after).await?,
+        );
+        lost.omit_deleted(&before, &after)
+            .await
+            .map_err(error_with_hint)?;
+    }
+    // The audit log and an approval name the target.
+    let common_dir = lost.common_dir().map(|dir| shown(dir.as_os_str().as_bytes()));
+    if common_dir.is_some_and(|dir| !Path::new(&dir).starts_with(&spec.target)) {
+        return Err(AgentError::Invalid(
+            "the deleted files are not below the job's target".into(),
+        ));
+    }
+    let progress = Arc::new(Progress::default());
+    let options = RestoreOptions {
+        allowed: Some(job::allowed_targets(context)),
+        unprivileged: !(job::is_own_snapshot(context, &snapshot)
+            || context.config.restore_foreign_privileges),
+        ..job::options(context, &progress, spec.dry_run)
+    };
+    let mut undone = tokio::select! {
+        undone = lost.restore(&snapshot, options) => undone.map_err(error_with_hint)?,
+        never = job::track_progress(context, &progress) => match never {},
+    };
+    let (report, orphaned) = (&undone.report, &undone.orphaned);
+    let counts = [
+        report.files + report.symlinks + report.others,
+        undone.same,
+        undone.recreated.count + orphaned.count,
+    ];
+    let notes = [
+        orphaned.listed.first().map(|path| {
+            format!(
+                "not restored: {} whose -wal or -journal file still exists and may hold later changes, such as {path}; \
+                 stop the application, move those files away, and repeat the command",
+                count_of(orphaned.count, "SQLite database")
+            )
+        }),
+        job::privileges_finding(report).map(|finding| finding.why),
+        report.owners_in_doubt.first().map(ToString::to_string),
+    ];
+    undone.examples.truncate(LISTED_RESTORED_MAX);
+    undone.recreated.listed.truncate(LISTED_RECREATED_MAX);
+    Ok(JobResult {
+        snapshot: spec.snapshot.clone(),
+        stats: Some(job::restore_stats(report)),
+        findings: findings(COUNTS_FINDING, vec![format!("{counts:?}")])
+            .chain(findings("note", notes.into_iter().flatten().collect()))
+            .chain(findings(RESTORED_FINDING, undone.examples))
+            .chain(findings(RECREATED_FINDING, undone.recreated.listed))
+            .collect(),
+        ..job::completed_result((report.problems.count > 0).then(|| job::describe_problems(report)))
+    })
+}
+
+async fn open(context: &JobContext, source: &SourceRef, id: SnapshotId) -> Result<Snapshot> {
+    let opened = job::open(context, id).await?;
+    opened.check_source(source)?;
+    if opened.snapshot.root().sealed.source_kind().is_some() {
+        return Err(AgentError::Invalid(
+            "only a file source can be undone on an agent".into(),
+        ));
+    }
+    Ok(opened.snapshot)
+}

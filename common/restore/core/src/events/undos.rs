@@ -1,0 +1,135 @@
+//! The markers with which an undo records in the WAL what it has reverted.
+//!
+//! | Marker | Meaning |
+//! | --- | --- |
+//! | `ID`, `ID --single` | The incident, or the transaction. Version 0.3.0 writes and reads only these. |
+//! | `ID until TIME` | The incident, unless it continued after this time |
+//! | `pg-!TABLE` | A table that was skipped |
+//! | `pg-=A,B,…` | The commits at the hexadecimal positions A, A + B, and so on |
+
+use super::EventId;
+use holdfast_core::UnixMillis;
+use holdfast_postgres::Lsn;
+use std::collections::BTreeMap;
+
+const SKIPPED_PREFIX: &str = "pg-!";
+const COMMITS_PREFIX: &str = "pg-=";
+/// A marker gets no further position beyond this length, because a scan reads only the start of a message.
+const MARKER_LEN: usize = 96;
+/// Maximum numbers of events and of commits that are remembered.
+const EVENTS_MAX: usize = 100_000;
+const COMMITS_MAX: usize = 4_000_000;
+
+/// The undos that a scan has found, each with its time.
+#[derive(Debug, Clone, Default)]
+pub struct Undos {
+    events: BTreeMap<String, UnixMillis>,
+    ends: BTreeMap<String, UnixMillis>,
+    /// The tables that were skipped.
+    pub skipped: Vec<(String, UnixMillis)>,
+    /// The reverted commits.
+    pub commits: BTreeMap<Lsn, UnixMillis>,
+}
+
+impl Undos {
+    /// The marker of an undo that only retries conflicts, and so completes no transaction.
+    pub const RETRY: &str = "pg-retry";
+
+    /// The markers for ascending commits, which cover these incidents until a time, and these single transactions.
+    #[must_use]
+    pub fn markers(
+        commits: &[Lsn],
+        incidents: &[EventId],
+        until: UnixMillis,
+        singles: &[EventId],
+    ) -> Vec<String> {
+        let (mut markers, mut previous) = (Vec::<String>::new(), 0);
+        for &Lsn(position) in commits {
+            match markers.last_mut().filter(|last| last.len() < MARKER_LEN) {
+                Some(last) => *last += &format!(",{:X}", position.wrapping_sub(previous)),
+                None => markers.push(format!("{COMMITS_PREFIX}{position:X}")),
+            }
+            previous = position;
+        }
+        markers.extend(singles.iter().map(|id| format!("{id} --single")));
+        markers.extend(
+            incidents
+                .iter()
+                .flat_map(|id| [format!("{id} until {until}"), id.to_string()]),
+        );
+        markers
+    }
+
+    /// The marker for a skipped table.
+    #[must_use]
+    pub fn marker_of_skipped(table: &str) -> String {
+        format!("{SKIPPED_PREFIX}{}", table.replace('\n', " "))
+    }
+
+    pub(super) fn add(&mut self, marker: String, at: UnixMillis) {
+        if let Some(list) = marker.strip_prefix(COMMITS_PREFIX) {
+            let mut position = 0_u64;
+            for distance in list
+                .split(',')
+                .map_while(|digits| u64::from_str_radix(digits, 16).ok())
+                .take(COMMITS_MAX - self.commits.len())
+            {
+                position = position.wrapping_add(distance);
+                self.commits.insert(Lsn(position), at);
+            }
+        } else if let Some(table) = marker.strip_prefix(SKIPPED_PREFIX) {
+            self.skipped
+                .extend((self.skipped.len() < EVENTS_MAX).then(|| (table.into(), at)));
+        } else if self.events.len() + self.ends.len() < EVENTS_MAX {
+            match marker.split_once(" until ") {
+                Some((id, time)) => self.ends.insert(
+                    id.into(),
+                    time.parse().ok().max(self.ends.get(id).copied()).unwrap_or(0),
+                ),
+                None => self.events.insert(marker, at),
+            };
+        }
+    }
+
+    /// When this number of transactions, from an event until a time, was undone.
+    pub(super) fn time_of(&self, id: EventId, transactions: u64, ended_at: UnixMillis) -> Option<UnixMillis> {
+        let single = self
+            .events
+            .get(&format!("{id} --single"))
+            .filter(|_| transactions == 1);
+        let is_complete = self
+            .ends
+            .get(&id.to_string())
+            .is_none_or(|until| ended_at <= *until);
+        self.events
+            .get(&id.to_string())
+            .filter(|_| is_complete)
+            .or(single)
+            .copied()
+    }
+
+    /// Whether the undo of an incident has listed its commits.
+    #[must_use]
+    pub fn lists_commits_of(&self, id: EventId) -> bool {
+        self.ends.contains_key(&id.to_string())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn markers_name_every_commit_and_do_not_cover_a_continued_incident() {
+        let (id, commits) = (
+            "pg-1-10-AB".parse().unwrap(),
+            Vec::from_iter((1..2000_u64).map(|number| Lsn(number.pow(5)))),
+        );
+        let mut undos = Undos::default();
+        Undos::markers(&commits, &[id], 50, &[])
+            .into_iter()
+            .for_each(|marker| undos.add(marker, 70));
+        assert!(undos.commits.keys().eq(&commits));
+        assert_eq!([50, 51].map(|end| undos.time_of(id, 9, end)), [Some(70), None]);
+    }
+}

@@ -1,0 +1,251 @@
+//! Carries out an [`Order`]. `holdfastctl` and the agent differ only in how they reach the backups and the server.
+
+use super::{
+    Request, Target, Undo,
+    advice::Advice,
+    search::{self, Backups, Search, lift},
+};
+use holdfast_core::{ErrorKind, SourceRef};
+use holdfast_driver_postgres::restore::{
+    NO_ARCHIVE, RecoverTo, Recovery, RecoveryMode, RecoveryTarget, TargetAction, TargetTimeline,
+};
+use holdfast_dump::{
+    Server,
+    undo::{Choices, Options, Run},
+};
+use holdfast_net::Fault;
+use holdfast_restore_core::{
+    Journal,
+    undo::{
+        log_phase,
+        order::{Order, Report},
+    },
+};
+use std::{
+    path::{Path, PathBuf},
+    sync::{Arc, atomic::AtomicBool},
+    time::{Duration, Instant},
+};
+
+const DEFAULT_LOCK_TIMEOUT_MS: u64 = 5000;
+
+/// Where an undo runs.
+pub struct Setting<'s> {
+    /// The source of the events.
+    pub source: &'s SourceRef,
+    /// Its snapshots.
+    pub backups: &'s dyn Backups,
+    /// Its WAL.
+    pub journal: Journal,
+    /// The live server.
+    pub server: Server,
+    /// The options with which advised commands reach that server, each after a space. Empty on an agent.
+    pub into: String,
+    /// See [`Request::temporary_dir`].
+    pub temporary_dir: PathBuf,
+    /// Stops the work when it is set.
+    pub cancel: Arc<AtomicBool>,
+}
+
+/// An order whose changes are known.
+pub struct Prepared {
+    order: Order,
+    /// The parts that do not depend on the live data.
+    report: Report,
+    /// `None` if everything was undone before.
+    work: Option<(Arc<Undo>, Advice, Choices)>,
+}
+
+impl Prepared {
+    /// Finds the selected transactions, verifies the server, and reads their changes through a scratch server.
+    ///
+    /// # Errors
+    /// If the selection is invalid or cannot be undone exactly. The hint then gives an alternative.
+    pub async fn new(setting: &Setting<'_>, order: Order) -> Result<Self, Fault> {
+        let find = |order| search::find(setting.source, setting.backups, &setting.journal, order);
+        let search = find(order.clone()).await?;
+        let drops_end = search
+            .found
+            .selected
+            .before_rebuild
+            .map(|mark| search.found.id_of(mark));
+        let whole_end = Some(search.found.id_of(search.found.selected.edges.1.0));
+        let markers = drops_end.map(|_| search.found.markers.clone());
+        match (Self::capture(setting, &order, search).await, drops_end) {
+            // Migrations pass through definitions that match neither the earlier table nor the live one.
+            (Err(refusal), Some(end))
+                if refusal.kind == ErrorKind::Unsupported
+                    && order.from.is_none()
+                    && order.ids().count() == 1 =>
+            {
+                let mut shorter = order.clone();
+                shorter.end = Some(end);
+                let mut search = find(shorter).await?;
+                // This undoes the whole incident, so a repetition must not revert the rest.
+                search.found.markers = markers.unwrap_or_default();
+                let mut prepared = Self::capture(setting, &order, search)
+                    .await
+                    .map_err(|_| refusal)?;
+                prepared.report.outcome.notes.push(
+                    "the transactions that created the tables again are left out, so \
+                 their rows count as later changes"
+                        .into(),
+                );
+                prepared.report.end = whole_end;
+                Ok(prepared)
+            }
+            (result, _) => result,
+        }
+    }
+
+    async fn capture(setting: &Setting<'_>, order: &Order, search: Search) -> Result<Self, Fault> {
+        let (mut report, started) = (
+            search.report(setting.source, order, &setting.into),
+            Instant::now(),
+        );
+        let Search {
+            found,
+            snapshot,
+            is_undone,
+            skip_tables,
+            ..
+        } = search;
+        let (first, is_repeat) = (
+            found.id_of(found.selected.edges.0.0),
+            found.selected.incident.undone_at.is_some(),
+        );
+        let (incident, backup) = (found.selected.incident, found.backup);
+        let database = incident
+            .database
+            .as_deref()
+            .or(setting.server.database.as_deref());
+        let advice = Advice::new(setting.source, first, &setting.into, database.unwrap_or("NAME"));
+        if incident.drops_database {
+            return Err(Fault::new(
+                ErrorKind::Unsupported,
+                "a dropped database is not undone, but restored",
+            )
+            .with_hint(format!(
+                "run this command, with --as NAME or --replace if the database was created again: {}",
+                advice.restore_database()
+            )));
+        }
+        let recovery = Recovery {
+            mode: RecoveryMode::Primary,
+            primary: None,
+            restore_command: NO_ARCHIVE.into(),
+            target: RecoveryTarget::Lsn(found.selected.edges.0.0.lsn),
+            inclusive: false,
+            action: TargetAction::Promote,
+            timeline: TargetTimeline::Is(incident.timeline),
+            keeps_archiving: false,
+        };
+        let recover_to = RecoverTo {
+            recovery,
+            journal: setting.journal.clone(),
+        };
+        let options = Options {
+            event: format!("{first}{}", if order.single { " --single" } else { "" }),
+            skip_tables,
+            changes_schema: incident.changes_schema,
+            steps: incident.steps.len(),
+            is_repeat,
+            retry: order.retry.as_ref().map(PathBuf::from),
+        };
+        let is_recurring = incident.is_recurring;
+        let target = Target::connect(
+            setting.server.clone(),
+            incident,
+            &backup,
+            &recover_to,
+            Arc::clone(&setting.cancel),
+        )
+        .await;
+        let mut target = target.map_err(|error| advice.about_target(lift(error)))?;
+        log_phase("undo-verify", started);
+        if is_undone {
+            (report.selected, report.base) = (None, None);
+            return Ok(Self {
+                order: order.clone(),
+                report,
+                work: None,
+            });
+        }
+        if is_recurring && !order.recurring {
+            return Err(Fault::new(
+                ErrorKind::Conflict,
+                "the event is a run of a recurring job, so it is probably no accident",
+            )
+            .with_hint("to undo it anyway, repeat the command with --recurring"));
+        }
+        target.foreign = found.selected.foreign;
+        let request = Request {
+            target,
+            snapshot,
+            backup,
+            recover_to,
+            options,
+            temporary_dir: setting.temporary_dir.clone(),
+        };
+        let undo = Undo::capture(request)
+            .await
+            .map_err(|error| advice.add_to(lift(error)))?;
+        let mut choices = Choices::default();
+        (choices.prefer_old, choices.remove_from) = (order.prefer_old.clone(), order.remove_from.clone());
+        (choices.lock_tables, choices.markers) = (order.lock_tables, found.markers);
+        Ok(Self {
+            order: order.clone(),
+            report,
+            work: Some((Arc::new(undo), advice, choices)),
+        })
+    }
+
+    /// Compares the changes with the live rows and, with `commit`, reverts them. `conflicts` is as in [`Run`].
+    ///
+    /// # Errors
+    /// If the transaction is refused or fails.
+    pub async fn run(&self, commit: bool, conflicts: Option<&Path>) -> Result<Report, Fault> {
+        let mut report = self.report.clone();
+        let Some((undo, advice, choices)) = &self.work else {
+            return Ok(report);
+        };
+        let (undo, choices, conflicts) = (
+            Arc::clone(undo),
+            choices.clone(),
+            conflicts.map(Path::to_path_buf),
+        );
+        let Order {
+            skip_conflicts,
+            republish,
+            lock_timeout_ms,
+            ..
+        } = self.order;
+        let lock_timeout = Duration::from_millis(lock_timeout_ms.unwrap_or(DEFAULT_LOCK_TIMEOUT_MS));
+        let apply = move || {
+            undo.apply_with(
+                &Run {
+                    commit,
+                    skip_conflicts,
+                    republish,
+                    lock_timeout,
+                    conflicts: conflicts.as_deref(),
+                },
+                &choices,
+            )
+        };
+        let outcome = tokio::task::spawn_blocking(apply)
+            .await
+            .map_err(|_| Fault::new(ErrorKind::Internal, "the undo's thread failed"))?;
+        report.outcome = outcome.map_err(|error| match lift(error) {
+            fault if fault.kind == ErrorKind::Timeout => fault.with_hint(
+                "repeat the command with a longer --lock-timeout or, if the rows are always in use, with \
+                 --lock-tables, which makes all writes to their tables wait"),
+            // The commit may have reached the server.
+            fault if commit && matches!(fault.kind, ErrorKind::Unavailable | ErrorKind::Interrupted) => fault.with_hint(
+                "the database is either unchanged or completely undone; to be certain, run SELECT pg_switch_wal() and repeat the command"),
+            fault => advice.add_to(fault),
+        })?;
+        report.outcome.notes.extend_from_slice(&self.report.outcome.notes);
+        Ok(report)
+    }
+}

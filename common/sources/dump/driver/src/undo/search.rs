@@ -1,0 +1,394 @@
+//! Resolves the selection of an order to transactions, and describes its edges.
+
+use async_trait::async_trait;
+use holdfast_core::{ErrorKind, HasKind as _, SourceRef};
+use holdfast_driver_postgres::{
+    events::{Found, find_selection, locate_in_wal},
+    restore::Backup,
+};
+use holdfast_dump::table::split_database;
+use holdfast_net::Fault;
+use holdfast_postgres::{Edge, LeftOut, Mark, Selection, Stamp, TimelineId, Unresolved};
+use holdfast_restore_core::{
+    Journal, RestoreError, Snapshot,
+    events::{EventId, Undos},
+    exact_time, shown,
+    undo::{
+        log_phase,
+        order::{Bound, Extent, Omitted, Order, Report},
+    },
+};
+use std::{cmp::Ordering, time::Instant};
+
+/// Maximum number of entries in [`Report::left_out`].
+const LEFT_OUT_MAX: usize = 8;
+/// Maximum number of transactions that an advised command includes by their IDs.
+const INCLUDED_MAX: usize = 10;
+const INCLUDED_BESIDE_RANGE_MAX: usize = 60;
+
+/// The snapshots of a source from which a recovery can start, the preferred one first.
+#[async_trait]
+pub trait Backups: Sync {
+    /// Opens the snapshot at this index; `None` after the last one.
+    async fn open(&self, index: usize) -> Option<Result<Snapshot, Fault>>;
+
+    /// Opens the next snapshot from `index` on that is neither damaged nor gone, and advances `index` past it.
+    async fn next(&self, index: &mut usize) -> Result<Option<Snapshot>, Fault> {
+        loop {
+            *index += 1;
+            match self.open(*index - 1).await {
+                Some(Err(fault)) if matches!(fault.kind, ErrorKind::Corrupt | ErrorKind::NotFound) => {}
+                other => return other.transpose(),
+            }
+        }
+    }
+}
+
+pub(super) struct Search {
+    pub found: Found,
+    pub snapshot: Snapshot,
+    /// Whether earlier undos have covered the whole selection.
+    pub is_undone: bool,
+    /// The tables of the order, and those that are already undone.
+    pub skip_tables: Vec<String>,
+    notes: Vec<String>,
+}
+
+pub(super) fn lift(error: RestoreError) -> Fault {
+    let fault = Fault::new(error.kind(), error.to_string());
+    match error.hint() {
+        Some(hint) => fault.with_hint(hint),
+        None => fault,
+    }
+}
+
+fn mark_of(id: &EventId) -> Option<Mark> {
+    match id {
+        EventId::Postgres(_, mark) => Some(*mark),
+        _ => None,
+    }
+}
+
+fn selection_of(order: &Order) -> Selection {
+    let marks = |ids: &[EventId]| Vec::from_iter(ids.iter().filter_map(mark_of));
+    let edge = |bound: Option<Bound>| match bound? {
+        Bound::Event(id) => mark_of(&id).map(Edge::Commit),
+        Bound::Time(time) => Some(Edge::Time(time)),
+    };
+    let mut selection = Selection::default();
+    (selection.events, selection.included, selection.excluded) =
+        (marks(&order.events), marks(&order.include), marks(&order.exclude));
+    if order.single {
+        selection.included.append(&mut selection.events);
+    }
+    (selection.range, selection.end) = (
+        edge(order.from).zip(edge(order.through)),
+        order.end.as_ref().and_then(mark_of),
+    );
+    (selection.tables, selection.operations, selection.skipped_tables) = (
+        order.tables.clone(),
+        order.operations.clone(),
+        order.skip_tables.clone(),
+    );
+    selection
+}
+
+/// Finds the transactions. The parts of the selection that were undone before are left out, unless the order repeats them.
+pub(super) async fn find(
+    source: &SourceRef,
+    backups: &dyn Backups,
+    journal: &Journal,
+    order: Order,
+) -> Result<Search, Fault> {
+    let (started, timeline) = (Instant::now(), locate(source, backups, journal, &order).await?);
+    let scan = |selection| scan(source, backups, journal, &order, timeline, selection);
+    let (mut snapshot, mut found) = scan(selection_of(&order)).await?;
+    if let Some(table) = order.tables.iter().find(|table| !found.selected.has_table(table)) {
+        return Err(Fault::new(
+            ErrorKind::NotFound,
+            format!("no selected transaction changed a table named {table:?}"),
+        )
+        .with_hint(format!(
+            "omit it, or spell it as this command does: holdfastctl events {source} --transactions"
+        )));
+    }
+    let (mut notes, mut is_undone, mut skip_tables) = (Vec::new(), false, order.skip_tables.clone());
+    let qualified = |name: &String| {
+        if name.contains('.') {
+            name.clone()
+        } else {
+            format!("public.{name}")
+        }
+    };
+    let mut skipped = Vec::from_iter(order.skip_tables.iter().map(qualified));
+    if let Some(at) = found
+        .selected
+        .incident
+        .undone_at
+        .filter(|_| !order.again && order.retry.is_none())
+    {
+        let pending = Vec::from_iter(
+            found
+                .skipped_before
+                .iter()
+                .filter(|table| !skipped.contains(table))
+                .cloned(),
+        );
+        let mut note = format!("was already undone at {}", exact_time(at));
+        if !pending.is_empty() {
+            note += &format!(" without {}", pending.join(", "));
+            if found.remaining.is_some()
+                || found.undo_count > 1
+                || !pending.iter().all(|table| found.selected.has_table(table))
+            {
+                return Err(Fault::new(ErrorKind::Conflict, format!("a part of the selection {note}")).with_hint(
+                    "add the same --skip-table or, to undo what was skipped, repeat that selection with --again and skip the other tables"));
+            }
+        } else if found.undo_count == 0 {
+            note += ", by a version that may have selected fewer transactions (--again --dry-run shows what remains)";
+        }
+        notes.push(format!(
+            "{} {note}; if that skipped conflicts, --retry with their file undoes those that are resolved",
+            if found.remaining.is_some() {
+                "a part of the selection"
+            } else {
+                "the incident"
+            }
+        ));
+        if let Some(remaining) = found.remaining.take() {
+            (snapshot, found) = scan(remaining).await?;
+        } else if pending.is_empty() {
+            is_undone = true;
+        } else {
+            // Only the tables that were skipped remain.
+            let names = found.selected.tables.iter().map(|name| shown(name));
+            let names =
+                names.map(|name| split_database(&name).map_or(name.clone(), |(_, table)| table.to_owned()));
+            skip_tables.extend(names.filter(|name| !pending.contains(name)));
+            skipped.retain(|table| found.skipped_before.contains(table));
+            found.selected.incident.undone_at = None;
+        }
+    }
+    found
+        .markers
+        .splice(..0, skipped.iter().map(|table| Undos::marker_of_skipped(table)));
+    if order.retry.is_some() {
+        found.markers = vec![Undos::RETRY.into()];
+    }
+    log_phase("undo-scan", started);
+    Ok(Search {
+        found,
+        snapshot,
+        is_undone,
+        skip_tables,
+        notes,
+    })
+}
+
+/// Checks that the WAL has every named transaction. Returns the timeline to follow, or `None` for the current one.
+async fn locate(
+    source: &SourceRef,
+    backups: &dyn Backups,
+    journal: &Journal,
+    order: &Order,
+) -> Result<Option<TimelineId>, Fault> {
+    let not_found = |what: String| {
+        Fault::new(
+            ErrorKind::NotFound,
+            format!("the backups of {source} do not contain {what}"),
+        )
+        .with_hint(format!("holdfastctl events {source}"))
+    };
+    let snapshot = backups
+        .next(&mut 0)
+        .await?
+        .ok_or_else(|| not_found("a usable snapshot".into()))?;
+    let backup = Backup::find(&snapshot)
+        .await
+        .map_err(lift)?
+        .ok_or_else(|| not_found("events in WAL".into()))?;
+    let mut followed = None;
+    for id in Vec::from_iter(order.ids()).iter().chain(&order.exclude) {
+        let stop = match *id {
+            EventId::Postgres(timeline, mark) => locate_in_wal(journal, &backup, timeline, mark)
+                .await
+                .map_err(lift)?,
+            _ => None,
+        };
+        followed = followed.max(Some(
+            stop.ok_or_else(|| not_found(format!("event {id}")))?.timeline,
+        ));
+    }
+    Ok(followed.filter(|_| !matches!(order.through, Some(Bound::Time(_)))))
+}
+
+async fn scan(
+    source: &SourceRef,
+    backups: &dyn Backups,
+    journal: &Journal,
+    order: &Order,
+    timeline: Option<TimelineId>,
+    selection: Selection,
+) -> Result<(Snapshot, Found), Fault> {
+    let (mut index, mut reason) = (0, "no snapshot with complete WAL precedes it".to_owned());
+    while let Some(snapshot) = backups.next(&mut index).await? {
+        match find_selection(journal, &snapshot, timeline, selection.clone())
+            .await
+            .map_err(lift)?
+        {
+            None => {}
+            Some(Ok(found)) if found.selected.has_other_database => {
+                return Err(Fault::new(
+                    ErrorKind::Invalid,
+                    "the selected transactions are in several databases",
+                )
+                .with_hint(
+                    "undo those of each database separately; in a range, use --table DATABASE.SCHEMA.TABLE",
+                ));
+            }
+            Some(Ok(found)) => match found
+                .selected
+                .missing
+                .iter()
+                .find(|mark| mark.lsn >= found.backup.manifest.stop_lsn)
+            {
+                None => return Ok((snapshot, found)),
+                Some(mark) => {
+                    reason = format!(
+                        "{} is not a commit in the same history, or the WAL before it is missing",
+                        found.id_of(*mark)
+                    );
+                    break;
+                }
+            },
+            Some(Err(Unresolved::BeganBeforeBackup)) => {
+                reason = "it began before the oldest usable snapshot".into()
+            }
+            Some(Err(Unresolved::NamesLost)) => {
+                reason = "changes of the system catalogs could not be decoded".into()
+            }
+            Some(Err(Unresolved::NotFound))
+                if selection.range.is_some() || !selection.excluded.is_empty() =>
+            {
+                return Err(Fault::new(
+                    ErrorKind::NotFound,
+                    "no transaction in the stored WAL matches the selection",
+                )
+                .with_hint(format!(
+                    "check the range, and spell the tables as this command does: holdfastctl \
+                     events {source} --transactions"
+                )));
+            }
+            Some(Err(Unresolved::NotFound)) => {
+                reason = "it is not a commit, or the WAL before it is missing or damaged".into();
+                break;
+            }
+            Some(Err(Unresolved::TooManySteps)) => {
+                reason = "it has millions of transactions, or alternates too often with other changes of the same \
+                 rows; leave a table of counters out with --skip-table, or undo shorter ranges, the newest first".into();
+                break;
+            }
+        }
+    }
+    let target = match (order.from, order.ids().min()) {
+        (Some(Bound::Time(time)), _) => format!("--at {}", exact_time(time)),
+        (_, first) => first.map(|id| format!("--before {id}")).unwrap_or_default(),
+    };
+    Err(Fault::new(
+        ErrorKind::Unsupported,
+        format!("cannot determine the changes of the selection: {reason}"),
+    )
+    .with_hint(format!("holdfastctl restore {source} {target} --to DIR")))
+}
+
+impl Search {
+    pub fn report(&self, source: &SourceRef, order: &Order, into: &str) -> Report {
+        let (selected, mut report) = (&self.found.selected, Report::default());
+        report.selected = Some(self.extent(selected.edges, selected.incident.transactions));
+        report.left_out = selected
+            .left_out
+            .iter()
+            .take(LEFT_OUT_MAX)
+            .filter_map(|others| self.omitted(others, source, order, into))
+            .collect();
+        report.end = Some(self.found.id_of(selected.edges.1.0));
+        report.base = Some(self.snapshot.root().clear.snapshot);
+        report.outcome.notes.clone_from(&self.notes);
+        let unlisted: usize = selected
+            .left_out
+            .iter()
+            .skip(LEFT_OUT_MAX)
+            .map(|others| others.transactions.len())
+            .sum();
+        let list = format!(
+            "holdfastctl events {source} --transactions --around {}",
+            exact_time(selected.edges.0.1)
+        );
+        if unlisted > 0 {
+            report.outcome.notes.push(format!(
+                "further similar transactions are left out ({unlisted}); to list them: {list}"
+            ));
+        }
+        if selected.incident.transactions > 1 && !selected.incident.changes_schema && !self.is_undone {
+            report.outcome.notes.push(format!("WAL does not identify sessions, so any transaction of the \
+             application that looks the same is selected too; --exclude leaves one out, and this lists them: {list}"));
+        }
+        report
+    }
+
+    fn extent(&self, (first, last): (Stamp, Stamp), transactions: u64) -> Extent {
+        Extent {
+            transactions,
+            first: self.found.id_of(first.0),
+            began_at: exact_time(first.1),
+            last: self.found.id_of(last.0),
+            ended_at: exact_time(last.1),
+        }
+    }
+
+    fn omitted(&self, others: &LeftOut, source: &SourceRef, order: &Order, into: &str) -> Option<Omitted> {
+        let (all, table) = (&others.transactions, shown(&others.table));
+        let extent = self.extent((*all.first()?, *all.last()?), all.len() as u64);
+        let mut wider = order.clone();
+        wider
+            .exclude
+            .retain(|id| all.iter().all(|(mark, _)| Some(*mark) != mark_of(id)));
+        let is_listed = all.len()
+            <= if order.from.is_some() {
+                INCLUDED_BESIDE_RANGE_MAX
+            } else {
+                INCLUDED_MAX
+            };
+        if is_listed {
+            wider
+                .include
+                .extend(all.iter().map(|(mark, _)| self.found.id_of(*mark)));
+        } else {
+            (wider.from, wider.through) = (Some(Bound::Event(extent.first)), Some(Bound::Event(extent.last)));
+            (wider.tables, wider.operations) = (vec![table.clone()], vec![others.operation]);
+        }
+        // An order has only one range, so a second one needs its own undo. The newer one comes first.
+        let (own, mut command) = (order.command(source, into), wider.command(source, into));
+        if order.from.is_some() && !is_listed {
+            command = if others.side.is_lt() {
+                format!("{own} && {command}")
+            } else {
+                format!("{command} && {own}")
+            };
+        }
+        let side = match others.side {
+            Ordering::Less => "before",
+            Ordering::Equal => "during",
+            Ordering::Greater => "after",
+        };
+        Some(Omitted {
+            extent,
+            side: side.into(),
+            table,
+            operation: others.operation,
+            rows: others.rows,
+            routine: others.is_routine,
+            command,
+        })
+    }
+}

@@ -1,0 +1,340 @@
+//! Recognises a *burst*: transactions of the same shape at a steady pace, as a loop or a batch job makes them.
+
+use super::{
+    commit::{Commit, FEW_ROWS, TableChange, Tables, is_large_part},
+    selection::Operation,
+    versions::Place,
+};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeSet, VecDeque},
+    hash::{DefaultHasher, Hash as _, Hasher as _},
+};
+
+/// The longest pause within a burst.
+pub(super) const PAUSE_MAX_MS: u64 = 10_000;
+/// A size or a pause that differs from the average by this factor has changed.
+const CHANGE_FACTOR: u64 = 10;
+/// Shorter pauses are no change of pace, between single rows and between batches.
+const ROW_JITTER_MS: u64 = 100;
+const BATCH_JITTER_MS: u64 = 3000;
+/// Averages and medians of pauses vary less.
+const PACE_JITTER_MS: u64 = 20;
+/// Maximum number of row versions that a burst remembers.
+const VERSIONS_MAX: usize = 256;
+/// Minimum number of transactions that are an incident although none of them is damage.
+const TRANSACTIONS_MIN: u64 = 5;
+/// The pace after a transaction is the median of up to this many pauses.
+const PAUSES_AHEAD: usize = 5;
+/// Maximum number of commits that wait for their successors, and of the rows that they wrote.
+const WAITING_MAX: usize = 2048;
+const WAITING_ROWS_MAX: u64 = 2_000_000;
+
+/// What a transaction that deletes or updates rows has in common with the other iterations of its loop.
+#[derive(Debug, Clone)]
+pub(super) struct Shape {
+    pub(super) operation: Operation,
+    /// The table through which the loop iterates. The other deletions follow from foreign keys.
+    table: Vec<u8>,
+    /// A hash of the above, of whether it is a batch, and of the other tables that it writes.
+    kind: u64,
+    pub(super) rows: u64,
+    /// Includes the other tables.
+    all_rows: u64,
+    /// The first and the last row.
+    places: [Place; 2],
+    /// The new version of the last updated row.
+    version: Option<Place>,
+    /// The usual pause between the next transactions of this kind, if there are several.
+    next_pace: Option<u64>,
+}
+
+impl Shape {
+    fn of(commit: &Commit) -> Option<Self> {
+        let tables = Some(&commit.tables)
+            .filter(|_| commit.schema_change.is_none() && commit.undo_marker.is_none())?;
+        let has_lost = |name: &Vec<u8>| tables.get(name).is_some_and(|table| table.rows.deleted > 0);
+        let thinned = tables.iter().filter(|(name, _)| has_lost(name));
+        let parents = thinned.clone().filter(|(name, table)| {
+            !table
+                .references
+                .iter()
+                .any(|parent| parent != *name && has_lost(parent))
+        });
+        let (name, table) = (parents
+            .min_by_key(|(_, table)| (table.rows.deleted, Reverse(table.rows.deletions))))
+        .or_else(|| thinned.min_by_key(|(_, table)| table.rows.deletions))
+        .or_else(|| tables.iter().max_by_key(|(_, table)| table.rows.updated))?;
+        let (operation, [first, last]) = match table.rows.deletions {
+            Some(places) => (Operation::Delete, places),
+            None => (Operation::Update, table.rows.updates?),
+        };
+        let rows = rows_of(operation, table);
+        // `ON DELETE SET NULL` updates rows in only some iterations.
+        let has_own_updates = |other: &TableChange| {
+            rows < FEW_ROWS && other.rows.updated > 0 && !other.references.iter().any(has_lost)
+        };
+        if operation == Operation::Delete && has_own_updates(table) {
+            return None;
+        }
+        let mut hasher = DefaultHasher::new();
+        (operation, name, rows < FEW_ROWS).hash(&mut hasher);
+        for (name, _) in tables
+            .iter()
+            .filter(|(_, other)| other.rows.added() > 0 || has_own_updates(other))
+        {
+            name.hash(&mut hasher);
+        }
+        let all_rows = tables.values().map(|table| rows_of(operation, table)).sum();
+        Some(Self {
+            operation,
+            table: name.clone(),
+            kind: hasher.finish(),
+            rows,
+            all_rows,
+            places: [first.1, last.1],
+            version: table
+                .rows
+                .last_version
+                .map(|(_, place)| place)
+                .filter(|_| operation == Operation::Update),
+            next_pace: None,
+        })
+    }
+
+    /// The longest pause that continues a pace.
+    fn tolerance(&self, pace: u64) -> u64 {
+        pace.saturating_mul(CHANGE_FACTOR).max(if self.rows < FEW_ROWS {
+            ROW_JITTER_MS
+        } else {
+            BATCH_JITTER_MS
+        })
+    }
+}
+
+fn rows_of(operation: Operation, table: &TableChange) -> u64 {
+    if operation == Operation::Delete {
+        table.rows.deleted
+    } else {
+        table.rows.updated
+    }
+}
+
+/// Delays commits until the pace after each is known.
+#[derive(Debug, Default)]
+pub(super) struct Lookahead {
+    waiting: VecDeque<(Commit, Option<Shape>)>,
+    rows: u64,
+}
+
+impl Lookahead {
+    pub(super) fn push(&mut self, commit: Commit) {
+        let shape = Shape::of(&commit);
+        self.rows += commit.rows_written();
+        self.waiting.push_back((commit, shape));
+    }
+
+    pub(super) fn oldest(&self) -> Option<&Commit> {
+        self.waiting.front().map(|(commit, _)| commit)
+    }
+
+    /// Returns the oldest commit if it has waited long enough, or if `is_final` is set.
+    pub(super) fn pop(&mut self, is_final: bool) -> Option<(Commit, Option<Shape>)> {
+        let waited = self.oldest()?.at.abs_diff(self.waiting.back()?.0.at);
+        if !is_final
+            && waited <= PAUSES_AHEAD as u64 * PAUSE_MAX_MS
+            && self.waiting.len() <= WAITING_MAX
+            && self.rows <= WAITING_ROWS_MAX
+        {
+            return None;
+        }
+        let (commit, mut shape) = self.waiting.pop_front()?;
+        self.rows -= commit.rows_written();
+        if let Some(shape) = &mut shape {
+            let alike = self
+                .waiting
+                .iter()
+                .filter(|(_, other)| other.as_ref().is_some_and(|other| other.kind == shape.kind));
+            let mut previous = commit.at;
+            let mut pauses = Vec::from_iter(
+                alike
+                    .take(PAUSES_AHEAD)
+                    .map(|(next, _)| next.at.abs_diff(std::mem::replace(&mut previous, next.at))),
+            );
+            let first = pauses.first().copied();
+            pauses.sort_unstable();
+            // A transaction shortly before a burst does not have the burst's pace.
+            shape.next_pace = pauses
+                .get(pauses.len() / 2)
+                .copied()
+                .filter(|pace| pauses.len() > 1 && first <= Some(shape.tolerance(*pace)));
+        }
+        Some((commit, shape))
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Burst {
+    last: Shape,
+    /// The first row versions that it wrote, and how many of them it updated again.
+    versions: BTreeSet<Place>,
+    revisits: u64,
+    count: u64,
+    rows: u64,
+    all_rows: u64,
+    /// Whether a transaction changed more than a few rows.
+    has_batch: bool,
+    /// The sum of the pauses, without stalls.
+    duration: u64,
+    /// The number of transactions that began at or before the row at which their predecessor ended.
+    reversals: u64,
+    /// The rows that any transaction has inserted into the table meanwhile.
+    inserted: u64,
+}
+
+impl Burst {
+    pub(super) fn new(first: &Shape) -> Self {
+        Self {
+            last: first.clone(),
+            versions: BTreeSet::from_iter(first.version),
+            revisits: 0,
+            count: 1,
+            rows: first.rows,
+            all_rows: first.all_rows,
+            has_batch: first.all_rows >= FEW_ROWS,
+            duration: 0,
+            reversals: 0,
+            inserted: 0,
+        }
+    }
+
+    /// The average pause; `None` after only one transaction.
+    fn pace(&self) -> Option<u64> {
+        self.duration.checked_div(self.count - 1)
+    }
+
+    /// Whether a transaction is the next iteration. `has_damage` is set if it or an earlier one is an accident by itself.
+    pub(super) fn is_continued_by(
+        &self,
+        next: &Shape,
+        pause: u64,
+        has_damage: bool,
+        tables: &Tables,
+    ) -> bool {
+        if next.kind != self.last.kind || pause > PAUSE_MAX_MS {
+            return self.is_finished_by(next)
+                && self.pace().is_some_and(|pace| pause <= next.tolerance(pace));
+        }
+        let keeps_pace = match (self.pace(), next.next_pace) {
+            (None, None) => true,
+            (Some(pace), None) | (None, Some(pace)) => pause <= next.tolerance(pace),
+            (Some(before), Some(after)) => {
+                let limit = |pace: u64| {
+                    if next.rows < FEW_ROWS {
+                        pace.saturating_mul(CHANGE_FACTOR).max(PACE_JITTER_MS)
+                    } else {
+                        next.tolerance(pace)
+                    }
+                };
+                // After a stall, the same pace resumes.
+                let resumes = after <= 3 * (before + 2) && self.count >= TRANSACTIONS_MIN;
+                let is_steady = pause <= next.tolerance(before) && pause.min(after) <= limit(before);
+                (is_steady || resumes)
+                    && before
+                        <= if self.count < TRANSACTIONS_MIN {
+                            next.tolerance(after)
+                        } else {
+                            limit(after)
+                        }
+            }
+        };
+        let usual = self.all_rows / self.count;
+        let is_similar = next.all_rows.max(usual) <= next.all_rows.min(usual).saturating_mul(CHANGE_FACTOR);
+        let keeps_size = is_similar
+            || if next.rows < FEW_ROWS {
+                // The cascades of single rows vary without limit.
+                !has_damage
+                    || self
+                        .pace()
+                        .or(next.next_pace)
+                        .is_some_and(|pace| pace <= ROW_JITTER_MS && self.is_in_order())
+            } else {
+                // The last batch is smaller, and starts where the previous one ended.
+                self.count > 1
+                    && next.all_rows < usual
+                    && next.places[0] > self.last.places[1]
+                    && next.places[0].0 - self.last.places[1].0 <= 1
+            };
+        // An update of the same rows may be an attempt to repair them.
+        keeps_pace && keeps_size && !(has_damage && self.exceeds_table(next.rows, tables))
+    }
+
+    /// Whether it moves through the table, and visits each row once.
+    fn is_in_order(&self) -> bool {
+        self.reversals <= self.count.div_ceil(CHANGE_FACTOR)
+            && self.revisits <= self.count.min(VERSIONS_MAX as u64) / CHANGE_FACTOR
+    }
+
+    /// Whether a transaction takes the few rows that directly follow a series of batches.
+    fn is_finished_by(&self, next: &Shape) -> bool {
+        let (block, line) = self.last.places[1];
+        self.count > 1
+            && self.last.rows >= FEW_ROWS
+            && next.rows < FEW_ROWS
+            && (next.operation, &next.table) == (self.last.operation, &self.last.table)
+            && [(block, line.saturating_add(1)), (block.saturating_add(1), 1)].contains(&next.places[0])
+    }
+
+    fn exceeds_table(&self, more: u64, tables: &Tables) -> bool {
+        let size = self.size(tables);
+        self.last.operation == Operation::Update
+            && size > 0
+            && self.rows + more > size.saturating_add(size / 2)
+    }
+
+    fn size(&self, tables: &Tables) -> u64 {
+        tables.get(&self.last.table).map_or(0, |table| table.size)
+    }
+
+    pub(super) fn add(&mut self, next: &Shape, pause: u64) {
+        if next.kind == self.last.kind {
+            self.duration += self
+                .pace()
+                .filter(|pace| pause > next.tolerance(*pace))
+                .unwrap_or(pause);
+            self.reversals += u64::from(next.places[0] <= self.last.places[1]);
+            self.revisits += u64::from(self.versions.remove(&next.places[1]));
+            self.versions
+                .extend(next.version.filter(|_| self.versions.len() < VERSIONS_MAX));
+            self.has_batch |= next.all_rows >= FEW_ROWS;
+            (self.count, self.rows, self.all_rows) = (
+                self.count + 1,
+                self.rows + next.rows,
+                self.all_rows + next.all_rows,
+            );
+            self.last.places = next.places;
+        }
+    }
+
+    /// Notes any transaction of the database.
+    pub(super) fn count_insertions(&mut self, commit: &Commit) {
+        self.inserted += commit
+            .tables
+            .get(&self.last.table)
+            .map_or(0, |table| table.rows.added());
+    }
+
+    /// Changes that insertions balance are the normal life of a queue.
+    pub(super) fn is_balanced(&self) -> bool {
+        self.inserted >= FEW_ROWS && self.inserted >= self.rows / 2
+    }
+
+    /// Whether the burst is unlike an application's work, which changes single rows all the time and in no order.
+    pub(super) fn is_unusual(&self, tables: &Tables) -> bool {
+        let is_sweep = self.is_in_order() && !self.exceeds_table(0, tables);
+        let is_purge = self.last.operation == Operation::Delete
+            && (self.has_batch || is_large_part(self.rows, self.size(tables)));
+        let is_most = self.last.rows >= FEW_ROWS && is_large_part(self.rows, self.size(tables));
+        (self.count >= TRANSACTIONS_MIN || is_most) && (is_sweep || is_purge)
+    }
+}

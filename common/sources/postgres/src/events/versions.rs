@@ -1,0 +1,128 @@
+//! Remembers which row versions transactions added and removed, in bounded memory.
+
+use super::{
+    blocks::Blocks,
+    heap,
+    record::{Body, Reader},
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Maximum number of changes that are kept of one transaction in one file.
+const CHANGES_MAX: usize = 100_000;
+/// Maximum number of entries in [`Versions`].
+const VERSIONS_MAX: usize = 500_000;
+
+/// The block and the line pointer of a row version.
+pub(super) type Place = (u32, u16);
+
+/// What a transaction wrote to one file.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Written {
+    pub(super) blocks: Blocks,
+    /// 1 for each added version, and -1 for each removed one.
+    changes: Vec<(Place, i8)>,
+    is_incomplete: bool,
+}
+
+impl Written {
+    /// `None` stands for unknown changes.
+    pub(super) fn add(&mut self, changes: Option<&[(Place, i8)]>) {
+        match changes.filter(|new| !self.is_incomplete && self.changes.len() + new.len() <= CHANGES_MAX) {
+            Some(new) => self.changes.extend(new),
+            None => (self.changes, self.is_incomplete) = (Vec::new(), true),
+        }
+    }
+
+    pub(super) fn merge(&mut self, other: &Self) {
+        self.blocks.merge(&other.blocks);
+        self.add((!other.is_incomplete).then_some(&other.changes));
+    }
+}
+
+/// The version that a deletion or an update removes.
+pub(super) fn old_place(operation: u8, body: &Body<'_>) -> Option<Place> {
+    let block = body
+        .block(1)
+        .filter(|_| operation != heap::DELETE)
+        .or(body.block(0))?;
+    Some((block.number, Reader::at(body.main, 4).u16()?))
+}
+
+/// The version that an update writes.
+pub(super) fn new_place(body: &Body<'_>) -> Option<Place> {
+    Some((body.block(0)?.number, Reader::at(body.main, 12).u16()?))
+}
+
+/// The changes of a heap record. Without an operation, it is a `MULTI_INSERT`.
+pub(super) fn changes_in(operation: Option<u8>, body: &Body<'_>) -> Option<Vec<(Place, i8)>> {
+    let (block, number_at) = (body.block(0)?, |offset| Reader::at(body.main, offset).u16());
+    let added = |line| ((block.number, line), 1);
+    match operation {
+        Some(heap::INSERT) => Some(vec![added(number_at(0)?)]),
+        Some(heap::DELETE) => Some(vec![(old_place(heap::DELETE, body)?, -1)]),
+        Some(update) => Some(vec![(old_place(update, body)?, -1), (new_place(body)?, 1)]),
+        None if block.is_new => Some((1..=number_at(2)?).map(added).collect()),
+        None => (0..number_at(2)?)
+            .map(|index| number_at(4 + 2 * usize::from(index)).map(added))
+            .collect(),
+    }
+}
+
+/// The net effect of some transactions. A row version is given by its file number, block and line pointer.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Versions {
+    /// The versions that existed before the transactions, and that they deleted or replaced.
+    pub removed: BTreeSet<(u32, u32, u16)>,
+    /// The versions that they wrote, and did not remove again.
+    pub added: BTreeSet<(u32, u32, u16)>,
+}
+
+impl Versions {
+    /// The effect of one transaction on these files; `None` if it is not known.
+    pub(super) fn of<'w>(files: impl Iterator<Item = (u32, Option<&'w Written>)>) -> Option<Self> {
+        let mut sums = BTreeMap::<_, i32>::new();
+        for (file, written) in files {
+            for ((block, line), change) in &written
+                .filter(|written| !written.is_incomplete && sums.len() < VERSIONS_MAX)?
+                .changes
+            {
+                *sums.entry((file, *block, *line)).or_default() += i32::from(*change);
+            }
+        }
+        let with_sign = |sign| {
+            sums.iter()
+                .filter(|(_, sum)| sum.signum() == sign)
+                .map(|(place, _)| *place)
+                .collect()
+        };
+        Some(Self {
+            removed: with_sign(-1),
+            added: with_sign(1),
+        })
+    }
+
+    /// Adds later transactions. They may reuse the place of a removed version.
+    pub(super) fn append(&mut self, later: Self) {
+        self.removed.extend(
+            later
+                .removed
+                .into_iter()
+                .filter(|place| !self.added.remove(place)),
+        );
+        self.added.extend(later.added);
+    }
+
+    /// Whether these transactions changed a row that `earlier` wrote.
+    pub(super) fn builds_on(&self, earlier: &Self) -> bool {
+        !self.removed.is_disjoint(&earlier.added)
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.removed.len() + self.added.len()
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.len() > VERSIONS_MAX
+    }
+}

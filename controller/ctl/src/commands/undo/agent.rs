@@ -1,0 +1,103 @@
+//! Has the agent of a database undo an accident.
+
+use super::CANCEL_POLL_INTERVAL;
+use crate::{
+    cli::UndoArgs,
+    cluster::{Cluster, Control, job_id, request_id},
+    commands::backup::job,
+    error::{Result, fault, internal, invalid, lift_display, unsupported},
+};
+use holdfast_client::cluster::wire_source;
+use holdfast_core::ErrorKind;
+use holdfast_proto::{undo::REPORT_FINDING, v1};
+use holdfast_restore::undo::order::{Order, Report};
+use parking_lot::Mutex;
+use serde_json::json;
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering::Relaxed},
+};
+
+/// Part of the error with which an agent that predates this kind of undo rejects the job.
+pub(super) const OLD_AGENT_ERROR: &str = "does not apply to the snapshot";
+
+pub(super) struct Prepared {
+    request: v1::RunUndoRequest,
+    /// A preview fixes its end.
+    order: Mutex<Order>,
+    cancel: Arc<AtomicBool>,
+}
+
+pub(super) fn prepare(args: &UndoArgs, order: Order) -> Result<Prepared> {
+    if args.conflicts.is_some() {
+        return Err(invalid("an agent lists the conflicts on its own host")
+            .with_hint("omit --conflicts, or use --into"));
+    }
+    let agent = args.agent.as_ref().map(ToString::to_string).unwrap_or_default();
+    let request = v1::RunUndoRequest {
+        source: Some(wire_source(&args.source)),
+        agent,
+        ..v1::RunUndoRequest::default()
+    };
+    Ok(Prepared {
+        request,
+        order: Mutex::new(order),
+        cancel: Arc::clone(&args.cancel),
+    })
+}
+
+impl Prepared {
+    pub(super) async fn run(&self, cluster: &Cluster, commit: bool) -> Result<Report> {
+        // An approver reads the options, so the defaults are omitted.
+        let (mut options, defaults) = (json!(*self.order.lock()), json!(Order::default()));
+        if let Some(fields) = options.as_object_mut() {
+            fields.retain(|name, value| *value != defaults[name]);
+        }
+        let request = v1::RunUndoRequest {
+            request_id: request_id(),
+            mode: if commit { "commit" } else { "preview" }.into(),
+            options: options.to_string(),
+            ..self.request.clone()
+        };
+        let id = job_id(&cluster.call(Control::run_undo, &request).await?.job)?;
+        let signalled = async {
+            while !self.cancel.load(Relaxed) {
+                tokio::time::sleep(CANCEL_POLL_INTERVAL).await;
+            }
+        };
+        let finished = tokio::select! {
+            finished = job::follow(cluster, id) => finished,
+            () = signalled => Err(fault(ErrorKind::Interrupted, "cancelled")),
+        };
+        if finished
+            .as_ref()
+            .is_err_and(|error| error.kind == ErrorKind::Interrupted)
+        {
+            cluster.cancel_job(id).await?;
+            return Err(fault(ErrorKind::Interrupted, format!("cancelled job {id}"))
+                .with_hint("repeat the command with --dry-run to see what remains to be undone"));
+        }
+        let job = finished?;
+        job::outcome(&job).map_err(|error| match job.error.as_deref() {
+            Some(reason) if reason.contains(OLD_AGENT_ERROR) => {
+                unsupported(format!("agent {} is too old for this", job.agent))
+                    .with_hint("upgrade it, or use --into")
+            }
+            _ if error.kind == ErrorKind::Interrupted => {
+                fault(error.kind, format!("job {id} was interrupted"))
+                    .with_hint("repeat the command with --dry-run to see what remains to be undone")
+            }
+            Some(reason) => fault(error.kind, format!("agent {}: {reason}", job.agent)),
+            None => error,
+        })?;
+        let finding = job.findings.iter().find(|finding| finding.what == REPORT_FINDING);
+        let report: Report = serde_json::from_str(
+            &finding
+                .ok_or_else(|| internal(format!("job {id} reported no result")))?
+                .why,
+        )
+        .map_err(lift_display)?;
+        self.order.lock().end = report.end;
+        Ok(report)
+    }
+}
