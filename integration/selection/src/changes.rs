@@ -39,7 +39,7 @@ controller/src/data: faults stores mounts/full_disk mounts/power_cut
 controller/src/fleet controller/src/jobs: faults jobs
 controller/src/metrics controller/src/problems: monitoring
 controller/src/stream_tail: controllers/stream_tail postgres/wal streams
-controller/ctl/src/commands/plan/host agent/src/restore/host integration/lost-host integration/readme: mounts/units
+controller/ctl/src/commands/plan/host agent/src/restore/host integration/lost-host integration/readme.sh: mounts/units
 deploy/ docs/first-day.md: controllers/quickstart controllers/shop interfaces/third_party_clients mounts/units";
 
 /// How a changed file affects a scenario.
