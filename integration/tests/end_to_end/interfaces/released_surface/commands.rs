@@ -45,7 +45,15 @@ pub(super) fn is_accepted(entry: &str) -> bool {
             let output = parse(&format!("{argument}=x"));
             output.code == 0 || output.stderr.contains("value 'x'")
         }
-        None => false,
+        // A required argument may become optional or repeatable.
+        None => {
+            let name = argument.trim_matches(['<', '>']);
+            let help = run(&format!("{command} -h")).text();
+            argument.starts_with('<')
+                && [format!("[{name}]"), format!("<{name}>...")]
+                    .iter()
+                    .any(|form| help.contains(form))
+        }
     }
 }
 
