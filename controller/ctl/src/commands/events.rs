@@ -314,29 +314,29 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, args: &EventsArgs) -> Resul
             );
         }
         let restore = format!("holdfastctl restore {source} --before {}", row.id);
-        let undo = format!("holdfastctl undo {source} {}", row.id);
+        let undo = |row: &EventRow| format!("holdfastctl undo {source} {}", row.id);
         let remedy = match row.id {
             // Volumes and buckets have no undo.
-            EventId::Files(_) => cluster.has_files(source).await.unwrap_or(false).then_some(undo),
-            _ if row.is_undoable() => {
-                message!("next: {undo}");
-                Some(format!("{undo} --into URL"))
-            }
+            EventId::Files(_) => cluster
+                .has_files(source)
+                .await
+                .unwrap_or(false)
+                .then(|| undo(row)),
+            _ if row.is_undoable() => Some(undo(row)),
             _ => dropped_database(&row.first)
                 .map(|name| format!("{restore} --database {} --into URL", shell::word(&name))),
         };
         if let Some(remedy) = &remedy {
-            message!(
-                "{}: {remedy}",
-                if row.is_undoable() && !matches!(row.id, EventId::Files(_)) {
-                    "or, from this machine"
-                } else {
-                    "next"
-                }
-            );
+            message!("next: {remedy}");
         }
         for later in repeats.iter().skip(1) {
-            message!("then: holdfastctl undo {source} {} --into URL", later.id);
+            message!("then: {}", undo(later));
+        }
+        if row.is_undoable() && !matches!(row.id, EventId::Files(_)) {
+            message!("or, from this machine: {} --into URL", undo(row));
+            for later in repeats.iter().skip(1) {
+                message!("then: {} --into URL", undo(later));
+            }
         }
         message!(
             "{}: {restore} --to DIR",

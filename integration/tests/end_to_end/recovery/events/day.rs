@@ -323,7 +323,7 @@ fn check_day(major: u32) {
     world.archive_all();
     let drops = incidents(cluster, &["--table", "members"]);
     let both = format!(
-        "{}\nthen: holdfastctl undo {SOURCE} {} ",
+        "{}then: holdfastctl undo {SOURCE} {}\n",
         advice(drops.id(0)),
         drops.id(1)
     );
