@@ -14,6 +14,7 @@ mod collection;
 mod condemned;
 mod damaged;
 mod database;
+mod repair;
 pub mod rows;
 pub mod sync;
 

@@ -14,6 +14,7 @@
 
 mod bucket;
 mod condemn;
+mod directory;
 mod execute;
 mod forced;
 mod import;

@@ -150,7 +150,8 @@ impl Gc {
         live: &LiveSet,
     ) -> Result<Vec<(PackEntry, Bytes)>> {
         let pack = original.id;
-        let mut wanted = sync::read_directory(&*self.store, pack, vault, original.len)
+        let mut wanted = self
+            .read_directory(pack, vault, original.len, live)
             .await?
             .entries;
         wanted.retain(|entry| {

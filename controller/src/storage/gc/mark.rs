@@ -344,7 +344,10 @@ impl Gc {
                 .index
                 .blocking(move |index| index.locate(vault, &ids))
                 .await?;
-            for (link, locations) in part.iter().zip(locations) {
+            for (link, mut locations) in part.iter().zip(locations) {
+                if locations.is_empty() {
+                    locations = self.locate_misindexed(vault, link.id).await?;
+                }
                 live.record_locations(&locations);
                 match locations.len() {
                     0 => {

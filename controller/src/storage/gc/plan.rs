@@ -13,13 +13,11 @@ use crate::{
         paged,
     },
     error::{Error, Result},
-    index::sync,
     storage::objects::{Object, Presence, reads_at_once},
 };
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use holdfast_core::{PackId, SessionId, UnixMillis, VaultId, limits};
 use holdfast_repo::PackDirectory;
-use holdfast_store::ObjectName;
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
     fmt,
@@ -168,7 +166,7 @@ impl Gc {
                 .filter(|(_, method)| matches!(method, Method::Directory));
             let to_read: Vec<_> = to_read.map(|(pack, _)| (pack.id, pack.len)).collect();
             let mut directories = stream::iter(to_read)
-                .map(|(id, len)| self.read_directory(id, vault, len))
+                .map(|(id, len)| self.read_directory(id, vault, len, live))
                 .buffered(reads_at_once(&*self.store));
             for (pack, method) in measured {
                 let number =
@@ -216,17 +214,6 @@ impl Gc {
         }
         plan.duplicates = Arc::new(duplicates);
         Ok(plan)
-    }
-
-    /// Reads a pack's directory. A damaged pack is repaired from another store, or else queued for verification, so
-    /// that it does not also stop the next collection.
-    async fn read_directory(&self, id: PackId, vault: VaultId, len: u64) -> Result<PackDirectory> {
-        let read = || sync::read_directory(&*self.store, id, vault, len);
-        match read().await {
-            Err(Error::Store(error)) if error.is_outage() => Err(error.into()),
-            Err(_) if self.store.heal(&ObjectName::pack(&id)).await => read().await,
-            result => result.inspect_err(|_| self.index.suspect(id)),
-        }
     }
 
     /// Whether a damaged pack can be deleted: all its live blobs are in other packs that verify as intact now. Those

@@ -1,6 +1,7 @@
 //! Tests of garbage collection: what is deleted, what is retained, and the state after a failure or crash at any step.
 
 mod concurrent;
+mod directory;
 mod small_packs;
 mod unknown;
 mod unreadable;

@@ -18,7 +18,6 @@ use super::{Gc, mark::LiveSet};
 use crate::{
     catalog::{CatalogView, Queries as _, model::Pack, paged},
     error::{Error, Result},
-    index::sync,
 };
 use holdfast_core::{VaultId, limits};
 
@@ -83,7 +82,7 @@ impl Gc {
         if pack.registered_index <= protected_until || pack.session.is_none() || live.is_damaged(pack.id) {
             return Ok(true);
         }
-        let directory = sync::read_directory(&*self.store, pack.id, pack.vault, pack.len).await?;
+        let directory = self.read_directory(pack.id, pack.vault, pack.len, live).await?;
         let unmarked: Vec<_> = directory
             .entries
             .iter()

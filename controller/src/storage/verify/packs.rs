@@ -197,8 +197,12 @@ impl Verify {
                 .await
                 .map_err(|_| Error::Internal("a verification task failed".into()))?
         };
-        let Err(error) = checked else {
-            return self.check_pack_metadata(pack).await;
+        let error = match checked {
+            Ok(directory) => {
+                self.repair_index(pack, &directory).await?;
+                return self.check_pack_metadata(pack).await;
+            }
+            Err(error) => error,
         };
         let lost = sync::read_directory(&*self.store, id, vault, pack.len)
             .await
@@ -209,6 +213,19 @@ impl Verify {
             None => error.to_string(),
         };
         Ok(damaged(text, lost))
+    }
+
+    /// Adds the blobs of an intact pack that the index lacks, because the pack was damaged when it was indexed.
+    async fn repair_index(&self, pack: &Pack, directory: &PackDirectory) -> Result<()> {
+        let indexed = sync::indexed(pack.id, pack.vault, directory);
+        let blobs = self
+            .index
+            .blocking(move |index| index.add_missing_blobs(&indexed))
+            .await?;
+        if blobs > 0 {
+            tracing::warn!(pack = %pack.id, blobs, "added missing blobs of an intact pack to the chunk index");
+        }
+        Ok(())
     }
 }
 
