@@ -391,14 +391,17 @@ impl History<'_> {
     }
 }
 
-/// `HOLDFAST_SIMULATION_SEEDS` runs that many histories of three years.
+/// `HOLDFAST_SIMULATION_SEEDS` runs that many histories of three years, with up to `HOLDFAST_SIMULATION_HOSTS` hosts.
 #[test]
 fn maintenance_keeps_working_as_the_installation_ages() {
     let seeds = setting("HOLDFAST_SIMULATION_SEEDS").or(setting("HOLDFAST_LONG").map(|_| 3));
     let first = setting("HOLDFAST_SEED").unwrap_or(1);
     for seed in first..first + seeds.unwrap_or(1) {
         let (days, hosts_max) = if seeds.is_some() {
-            (3 * 365, HOSTS_MAX)
+            (
+                3 * 365,
+                setting("HOLDFAST_SIMULATION_HOSTS").map_or(HOSTS_MAX, |hosts| hosts as usize),
+            )
         } else {
             (300, 1)
         };
