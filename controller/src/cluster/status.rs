@@ -6,7 +6,10 @@ use super::{
     network::protocol::{Report, Request, ScanOutcome},
     tolerance::ToleranceSample,
 };
-use crate::{catalog::model::Member, error::Result};
+use crate::{
+    catalog::{Queries as _, model::Member},
+    error::Result,
+};
 use futures::future::join_all;
 use holdfast_core::Name;
 use holdfast_net::metrics::Metrics;
@@ -82,7 +85,9 @@ impl LocalMember {
     #[must_use]
     pub fn statuses(&self) -> Vec<MemberStatus> {
         let own_report = self.report();
-        if let Some(roster) = self.roster() {
+        // The cached roster may still show a member as in sync that has just missed data.
+        let current = self.catalog.view().roster().ok().flatten();
+        if let Some(roster) = current.map(Arc::new).or_else(|| self.roster()) {
             return roster
                 .members
                 .iter()
