@@ -17,7 +17,9 @@ fn changes_on_a_rebuilt_host_start_no_backup_until_it_is_protected_again() {
         fs::create_dir_all(host.path(dir)).unwrap();
         fs::write(host.path(dir).join("data"), "original").unwrap();
     }
-    let _ = host.protect("files app --exclude *.tmp --on-change").ok();
+    // A scheduled backup would end the pause.
+    host.cluster.apply("kind: Policy\nname: unscheduled\n");
+    let _ = (host.protect("files app --exclude *.tmp --on-change --policy unscheduled")).ok();
     let _ = host.protect("files --name files").ok();
     host.agent.kill();
     fs::write(host.path("app/data"), "packaged").unwrap();
