@@ -102,12 +102,12 @@ BEGIN
 END $$;
 
 -- The changes among `ids` that remain after joining `undo_work w` as specified. An array gives the planner the exact
--- number of rows, which prevents plans that take quadratic time.
+-- number of rows, which prevents plans that take quadratic time. OFFSET keeps the clauses from casting the values of other tables.
 CREATE FUNCTION pg_temp.undo_filter(ids int8[], clauses text) RETURNS int8[] LANGUAGE plpgsql AS $$
 BEGIN
     IF ids <> '{}' THEN
-        EXECUTE format('SELECT ARRAY(SELECT w.id FROM unnest($1) u (id) JOIN undo_work w USING (id) %s ORDER BY 1)', clauses)
-            INTO ids USING ids;
+        EXECUTE format('SELECT ARRAY(SELECT w.id FROM (SELECT * FROM unnest($1) u (id) JOIN undo_work USING (id) OFFSET 0) w %s ORDER BY 1)',
+            clauses) INTO ids USING ids;
     END IF;
     RETURN ids;
 END $$;
