@@ -245,7 +245,7 @@ pub(crate) async fn assemble(member: &Arc<LocalMember>, catalog: &Catalog) -> Re
             store: Arc::clone(&store),
         }),
         Box::new(Schedules::new(hub.clone())),
-        Box::new(BaseBackups::new(health.clone())),
+        Box::new(BaseBackups::new(health.clone()).with_hub(hub.clone())),
         Box::new(ExtraBackups::new(hub.clone())),
         Box::new(Retention::default()),
         Box::new(StreamRetention::default()),

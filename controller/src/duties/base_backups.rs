@@ -8,9 +8,10 @@ use crate::{
     duty::{Duty, LeaderTerm, Next},
     error::{Error, Result},
     health::Health,
+    jobs::Hub,
 };
 use holdfast_core::{ErrorKind, JobId, SourceRef, UnixMillis};
-use std::{collections::HashMap, time::Duration};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 /// How often the duty checks the followed sources.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -21,6 +22,7 @@ const PAUSE_MAX_MS: u64 = 3600 * 1000;
 /// Starts the backups that streams need.
 pub struct BaseBackups {
     health: Health,
+    hub: Option<Arc<Hub>>,
     /// The last backup of each source that this duty has started.
     started: HashMap<SourceRef, Started>,
 }
@@ -40,7 +42,16 @@ impl BaseBackups {
     pub fn new(health: Health) -> Self {
         Self {
             health,
+            hub: None,
             started: HashMap::new(),
+        }
+    }
+
+    /// Lets the dispatcher recognise this duty's backups, which must not delay the application.
+    pub(crate) fn with_hub(self, hub: Arc<Hub>) -> Self {
+        Self {
+            hub: Some(hub),
+            ..self
         }
     }
 }
@@ -74,6 +85,9 @@ impl Duty for BaseBackups {
                 continue;
             }
             let job = JobId::generate();
+            if let Some(hub) = &self.hub {
+                hub.note_unplanned_base(name, job);
+            }
             let command = match view.source_plan(name)? {
                 // The source has a policy. Start the backup as a run of that policy, so that its snapshot expires.
                 // Repeating the last planned time leaves the schedule unchanged.

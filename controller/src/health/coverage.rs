@@ -3,6 +3,7 @@
 
 use crate::catalog::query::ranges::Span;
 use holdfast_core::{StreamPosition, UnixMillis};
+use std::collections::BTreeMap;
 
 /// Maximum number of periods, and of gaps, in the result. The newest are kept.
 const LISTED_MAX: usize = 1000;
@@ -10,6 +11,8 @@ const LISTED_MAX: usize = 1000;
 const NO_BASE: &str = "the stream was interrupted, and no later backup had finished";
 /// The reason for a gap in a stream that is read without a snapshot.
 const NOT_STORED: &str = "the stream was interrupted, or a page is damaged";
+/// The reason for the time after the last period.
+const NOT_CURRENT: &str = "the stream has stopped or is behind";
 
 /// A snapshot on which a stream can be replayed.
 #[derive(Debug, Clone, Copy)]
@@ -135,6 +138,30 @@ impl Coverage {
             lacks_base: span_without_base.is_some(),
             is_unconfirmed: false,
         }
+    }
+
+    /// The recoverable share of the time from `since`, or from the first period, until `until`; `None` without any
+    /// period. Also returns the reason of the gaps that take the most time.
+    pub fn share(&self, since: UnixMillis, until: UnixMillis) -> Option<(f64, Option<&str>)> {
+        let since = since.max(self.periods.first()?.from);
+        let length = |from: UnixMillis, to: UnixMillis| to.min(until).saturating_sub(from.max(since));
+        let covered: u64 = self
+            .periods
+            .iter()
+            .map(|period| length(period.from, period.to))
+            .sum();
+        let mut causes = BTreeMap::<&str, u64>::new();
+        for gap in &self.gaps {
+            *causes.entry(&gap.reason).or_default() += length(gap.from, gap.to);
+        }
+        let missing = length(since, until).saturating_sub(covered);
+        causes.insert(NOT_CURRENT, missing.saturating_sub(causes.values().sum()));
+        let cause = causes
+            .into_iter()
+            .filter(|(_, ms)| *ms > 0)
+            .max_by_key(|(_, ms)| *ms);
+        let share = 1.0 - missing as f64 / length(since, until).max(1) as f64;
+        Some((share, cause.map(|(reason, _)| reason)))
     }
 
     /// Cuts periods with uncertain times out of the recoverable ones, and returns the parts that were cut.

@@ -102,6 +102,18 @@ impl Followers {
             {
                 starting
             }
+            // The follower has stored everything, and knows why it cannot confirm it.
+            "streaming"
+                if self.is_delayed && report.lag_bytes <= LAG_MAX_BYTES && !report.problems.is_empty() =>
+            {
+                (
+                    "lagging",
+                    RecordingState::Failing(
+                        format!("the last recoverable time is {} ago", format_duration(lag_ms)),
+                        "see the other problem of this stream",
+                    ),
+                )
+            }
             "streaming" => {
                 let text = format!(
                     "its stream is behind: the last durable record is {} old, and {} wait at the source",

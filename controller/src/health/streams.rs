@@ -26,6 +26,8 @@ use holdfast_proto::v1;
 const BASE_WAIT_MS: u64 = 10 * 60_000;
 /// If a backup has failed to become the base of a delayed stream, the next one waits for this multiple of its duration.
 const BASE_PAUSE_FACTOR: u64 = 3;
+/// A delayed stream has a gap at every change of its schema. A shorter one than this only lowers its recoverable share.
+const REPORTED_GAP_MIN_MS: u64 = 5 * 60_000;
 /// Maximum length of a follower's detail text in `status`, in bytes.
 const DETAIL_MAX: usize = 200;
 
@@ -134,8 +136,16 @@ impl Health {
             .concerns
             .extend(follower_concerns(name, &streams.followers, has_stopped));
         // Report a gap that ended within the last day. A gap that has not ended yet is already reported above, as a
-        // missing base backup.
-        let newest_gap = streams.coverage.gaps.last();
+        // missing base backup or a stream that has stopped.
+        let is_reported = |gap: &&Gap| {
+            let has_ended = streams
+                .coverage
+                .periods
+                .last()
+                .is_some_and(|period| gap.to <= period.to);
+            !streams.followers.is_delayed || (has_ended && gap.to - gap.from >= REPORTED_GAP_MIN_MS)
+        };
+        let newest_gap = streams.coverage.gaps.iter().rfind(is_reported);
         if let Some(gap) = newest_gap.filter(|gap| now.saturating_sub(gap.to) < DAY_MS)
             && !streams.coverage.lacks_base
             && !streams.coverage.is_unconfirmed
@@ -431,7 +441,17 @@ fn summary(
     let followers = &streams.followers;
     let (agent, report) = followers.best().unzip();
     let detail = report.map_or("", |report| report.detail.as_str());
+    let (state, recording) = followers.evaluate(now);
+    // The delay of a current stream is not a gap.
+    let is_current = recording == RecordingState::Current && !streams.coverage.lacks_base;
+    let share = streams.coverage.share(
+        now.saturating_sub(DAY_MS),
+        until.filter(|_| is_current).unwrap_or(now),
+    );
+    let (share, cause) = share.filter(|_| followers.is_delayed).unzip();
     v1::SourceStream {
+        recoverable_share: share,
+        gap_cause: holdfast_core::escape(cause.flatten().unwrap_or_default()),
         source: source.source.to_string(),
         kind: source
             .spec
@@ -439,7 +459,7 @@ fn summary(
             .map_or("postgres", |spec| spec.kind.as_str())
             .into(),
         agent: agent.map(ToString::to_string).unwrap_or_default(),
-        state: followers.evaluate(now).0.into(),
+        state: state.into(),
         lag_ms: followers.lag_ms(now),
         lag_bytes: report.map_or(0, |report| report.lag_bytes),
         retained_bytes: report.map_or(0, |report| report.retained_bytes),

@@ -117,9 +117,16 @@ pub(crate) async fn offer(catalog: &Catalog, hub: &Hub, job: &Job) -> Result<()>
     if waits_for_window(&catalog.view(), job, catalog.now())? {
         return Ok(());
     }
-    let Some(body) = build_offer(&catalog.view(), job, catalog.now())? else {
+    let Some(mut body) = build_offer(&catalog.view(), job, catalog.now())? else {
         return Ok(());
     };
+    if let Some(job_offer::Work::Backup(BackupWork { spec: Some(spec), .. })) = &mut body.work
+        && hub.is_unplanned_base(&job.source, job.id)
+        && let Ok(mut settings) = serde_json::from_str(&spec.settings)
+    {
+        (holdfast_specs::snapshots(&spec.kind).for_unplanned_base)(&mut settings);
+        spec.settings = settings.to_string();
+    }
     if job.state == JobState::Queued {
         let command = Command::OfferJob {
             job: job.id,

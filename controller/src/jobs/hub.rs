@@ -86,6 +86,8 @@ struct State {
     /// The number of progress reports so far.
     progress_count: u64,
     last_request_id: u64,
+    /// The last backup of each source that was started because its stream needs a base.
+    unplanned_bases: BTreeMap<SourceRef, JobId>,
     /// Outstanding requests for queue reports, by number: the agent that was asked, and the channel for its reply.
     pending_requests: BTreeMap<u64, (Name, oneshot::Sender<QueueReport>)>,
 }
@@ -183,6 +185,14 @@ impl Hub {
             .streams
             .get(agent)
             .is_some_and(|stream| stream.messages.try_send(message).is_ok())
+    }
+
+    pub(crate) fn note_unplanned_base(&self, source: &SourceRef, job: JobId) {
+        self.state.lock().unplanned_bases.insert(source.clone(), job);
+    }
+
+    pub(super) fn is_unplanned_base(&self, source: &SourceRef, job: JobId) -> bool {
+        self.state.lock().unplanned_bases.get(source) == Some(&job)
     }
 
     /// Records the hook sections of a connected agent.

@@ -4,7 +4,9 @@
 
 use holdfast_dump::changes::{
     Base, Decoder, Encoder, Entry,
+    apply::{Survey, Target},
     decode::{self, Change, Message, Value},
+    incident::IncidentSearch,
 };
 use libfuzzer_sys::fuzz_target;
 
@@ -17,7 +19,22 @@ fuzz_target!(|bytes: &[u8]| {
     }
     check_quoting(bytes);
     check_entries(bytes);
+    check_items(bytes);
 });
+
+/// No order of entries, notes and copies may make a search fail other than with an error.
+fn check_items(bytes: &[u8]) {
+    let base = br#"{"position": {"stream": 1, "offset": 0}, "lsn": 1, "time_us": 1, "fingerprint": "", "from_dump": []}"#;
+    let base = Base::parse(base).unwrap().unwrap();
+    for target in [Target::Newest, Target::Time(100), Target::Before(20)] {
+        let (mut survey, mut search) = (Survey::new(&base, target), IncidentSearch::new(20, String::new()));
+        let _ = Decoder::new().feed_items(0, bytes, |offset, item| {
+            search.push(offset, item.clone())?;
+            survey.push_item(offset, item)
+        });
+        let _ = (survey.findings(), search.finish());
+    }
+}
 
 /// Any name and value must be parsed exactly, whatever syntax they contain.
 fn check_quoting(bytes: &[u8]) {

@@ -21,7 +21,9 @@ impl BackupFiles for UniformFiles<'_> {
     type Error = Infallible;
 
     fn read(&mut self, _: Option<&[u8]>, name: &str, out: &mut dyn Write) -> Result<(), Infallible> {
-        let map = [0_u32, 3, 1259, 0, 1262, 0, 1249, 1].map(u32::to_le_bytes).concat();
+        let map = [0_u32, 3, 1259, 0, 1262, 0, 1249, 1]
+            .map(u32::to_le_bytes)
+            .concat();
         let content = if name == "pg_filenode.map" { &map } else { self.0 };
         out.write_all(content).unwrap();
         Ok(())

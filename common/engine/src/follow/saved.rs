@@ -11,8 +11,10 @@ use std::path::{Path, PathBuf};
 const FILE: &str = "report.json";
 /// Maximum size of the file that is read.
 const FILE_MAX: usize = 1 << 20;
-/// How many of the most recent gaps, and of the uncertain periods, are kept.
-const GAPS_MAX: usize = 32;
+/// How many gaps are kept. Beyond that, the two oldest are merged, so that no gap is ever taken for recoverable.
+const GAPS_MAX: usize = 500;
+/// How many of the most recent uncertain periods are kept.
+const UNCERTAIN_MAX: usize = 32;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -35,13 +37,17 @@ impl SavedReport {
         self.gaps
             .retain(|known| known.from != gap.from || known.reason != reason);
         self.gaps.push(Gap { reason, ..gap });
-        self.gaps.drain(..self.gaps.len().saturating_sub(GAPS_MAX));
+        while self.gaps.len() > GAPS_MAX {
+            let oldest = self.gaps.remove(0);
+            let next = &mut self.gaps[0];
+            (next.from, next.to) = (next.from.min(oldest.from), next.to.max(oldest.to));
+        }
     }
 
     pub(super) fn add_uncertain(&mut self, period: Gap) {
         self.uncertain.push(period);
         self.uncertain
-            .drain(..self.uncertain.len().saturating_sub(GAPS_MAX));
+            .drain(..self.uncertain.len().saturating_sub(UNCERTAIN_MAX));
     }
 }
 
@@ -113,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_gaps_survive_a_restart_but_not_a_reset() {
+    fn the_gaps_survive_a_restart_but_not_a_reset() {
         let dir = tempfile::tempdir().unwrap();
         let file = SavedFile::load(dir.path());
         let gap = |from, to| Gap {
@@ -121,14 +127,14 @@ mod tests {
             to,
             reason: "resynchronised".into(),
         };
-        file.update(|saved| (0..40).for_each(|from| saved.add_gap(gap(from, 50))));
-        file.update(|saved| saved.add_gap(gap(39, 60)));
+        file.update(|saved| (0..=500).for_each(|from| saved.add_gap(gap(from, from + 1))));
+        file.update(|saved| saved.add_gap(gap(500, 600)));
         let file = SavedFile::load(dir.path());
         assert!(!file.use_generation(0));
         let gaps = file.get().gaps;
         assert_eq!(
-            (gaps.len(), &gaps[0], &gaps[31]),
-            (GAPS_MAX, &gap(8, 50), &gap(39, 60))
+            (gaps.len(), &gaps[0], &gaps[499]),
+            (GAPS_MAX, &gap(0, 2), &gap(500, 600))
         );
         assert!(file.use_generation(1));
         assert!(SavedFile::load(dir.path()).get().gaps.is_empty());

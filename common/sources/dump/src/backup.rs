@@ -1,6 +1,7 @@
 //! Plans and runs the dump of a server.
 
 mod archive;
+mod copy;
 mod omissions;
 mod parallel;
 mod rehearsal;
@@ -19,7 +20,7 @@ use holdfast_core::{ErrorKind, HasKind as _, count_of};
 use omissions::Omissions;
 use parallel::Parallel;
 use serde::Deserialize;
-use std::{collections::BTreeSet, io::Read};
+use std::{collections::BTreeSet, ffi::OsString, io::Read};
 
 /// Maximum number of databases in one source. Each is one stream, and a snapshot holds at most 1024 streams.
 const DATABASES_MAX: usize = 1000;
@@ -80,6 +81,8 @@ pub struct Plan {
     yield_to_locks: bool,
     snapshot: Option<String>,
     jobs: Option<usize>,
+    /// Further arguments of `pg_dump`, which restrict the dump to a copy.
+    restriction: Vec<OsString>,
 }
 
 /// Stores one part of a file, given its number, a name for its content, and the content. Returns its size. Several
@@ -154,6 +157,7 @@ impl Plan {
             yield_to_locks: settings.yield_to_locks,
             snapshot: None,
             jobs: settings.jobs,
+            restriction: Vec::new(),
         };
 
         // Select the databases.
@@ -229,6 +233,12 @@ impl Plan {
     pub fn at_snapshot(mut self, name: &str) -> Self {
         self.snapshot = Some(name.into());
         self
+    }
+
+    /// Whether this is the error of a dump that was aborted for another session.
+    #[must_use]
+    pub fn has_yielded(message: &str) -> bool {
+        message.contains(watch::YIELDED)
     }
 
     /// The databases that will be dumped.
@@ -403,15 +413,7 @@ impl Plan {
     /// # Errors
     /// As [`Self::run`].
     pub fn run_into(mut self, store: &mut dyn Store) -> Result<Vec<String>> {
-        if let Some(Problem {
-            subject,
-            description,
-            remedy,
-            ..
-        }) = self.problems.iter().find(|problem| problem.is_fatal)
-        {
-            return Err(DumpError::conflict(format!("{subject}: {description}; {remedy}")));
-        }
+        self.refuse_fatal_problems()?;
         let mut warnings = Vec::new();
         for database in &self.manifest.databases {
             let name = &database.name;
@@ -438,6 +440,18 @@ impl Plan {
         Ok([self.manifest.notes, warnings].concat())
     }
 
+    fn refuse_fatal_problems(&self) -> Result<()> {
+        match self.problems.iter().find(|problem| problem.is_fatal) {
+            Some(Problem {
+                subject,
+                description,
+                remedy,
+                ..
+            }) => Err(DumpError::conflict(format!("{subject}: {description}; {remedy}"))),
+            None => Ok(()),
+        }
+    }
+
     /// Stores the archive of one database. Returns whether another session had to wait for it.
     fn dump_database(
         &self,
@@ -445,8 +459,7 @@ impl Plan {
         store: &mut dyn Store,
         warnings: &mut Vec<String>,
     ) -> Result<bool> {
-        let client = self.client.in_database(&database.name);
-        let client = client.with_setting("lc_monetary", MONETARY_LOCALE);
+        let client = self.dump_client(database);
         // An archive without definitions is ordered by foreign keys, so large tables cannot be moved to its end.
         if self.manifest.content == Content::All && self.jobs != Some(1) {
             let mut parallel = Parallel::new(&client);
@@ -464,6 +477,12 @@ impl Plan {
         watch::stream(&client, process, self.yield_to_locks, |output| {
             store.file(&database.path(), output)
         })
+    }
+
+    fn dump_client(&self, database: &Database) -> Client {
+        self.client
+            .in_database(&database.name)
+            .with_setting("lc_monetary", MONETARY_LOCALE)
     }
 
     fn pg_dump<'c>(
@@ -485,7 +504,8 @@ impl Plan {
                 Content::Schema => Some("--schema-only"),
                 Content::Data => Some("--data-only"),
             })
-            .args(omitted.map(|table| format!("--exclude-table-data={table}")));
+            .args(omitted.map(|table| format!("--exclude-table-data={table}")))
+            .args(&self.restriction);
         Ok(process)
     }
 }

@@ -10,7 +10,7 @@ mod recovered;
 mod rewrite;
 mod stream;
 
-pub use load::Replica;
+pub use load::{Replica, Rows};
 pub use recovered::Recovered;
 pub use stream::check_stream;
 
@@ -102,14 +102,15 @@ impl Archive<'_> {
                     .execute(&format!("BEGIN; {limit} {} COMMIT;", rename(&current_name, name)))?;
                 name.clone_into(&mut current_name);
             }
-            self.load_tables(&self.writable_client(&current_name), &entries)
+            let client = self.loading_client(&current_name)?;
+            Ok((self.load_tables(&client, &entries)?, client))
         });
-        let mut failures =
+        let (mut failures, client) =
             loaded.map_err(|error| self.discard(&current_name, self.advise_no_owner(error)))?;
 
         // Phase 2: load the remaining objects and give the database its final name. A failure keeps the database.
         let finished = self
-            .load_post_data(&self.writable_client(&current_name), &entries, &mut failures)
+            .load_post_data(&client, &entries, &mut failures)
             .and_then(|()| {
                 // Queries on a materialized view without data fail, so a failed refresh must not replace a working
                 // database.
@@ -320,8 +321,11 @@ impl Archive<'_> {
                 .iter()
                 .any(|keyword| position(statement, keyword).is_some())
         };
+        let unavailable = roles::unavailable_owners(self.client)?;
+        let has_unavailable_owner = |statement: &Statement<'_>| matches!(statement[..], [.., b"OWNER", b"TO", owner] if unavailable.contains(&sql::unquote(owner)));
         Ok(sql::split(&script)
             .into_iter()
+            .filter(|statement| !has_unavailable_owner(statement))
             .filter_map(|statement| self.retarget(statement, &name))
             .filter(|statement| runs_before_load(statement) == before_load)
             .map(|statement| sql::verbatim(&statement.join(&b' '), &self.source.encoding))
@@ -372,7 +376,7 @@ impl Archive<'_> {
     /// If a table or its rows cannot be loaded.
     pub fn extract_tables(&self, name: &str, tables: &[&str]) -> Result<Vec<String>> {
         self.create(name)?;
-        self.load_some_tables(&self.writable_client(name), tables)
+        self.load_some_tables(&self.loading_client(name)?, tables)
     }
 
     /// Reads the whole archive and counts its rows. `pg_restore --list` would accept a truncated archive.

@@ -12,10 +12,20 @@ pub enum Provider {
     Azure,
     /// Google Cloud SQL for PostgreSQL.
     CloudSql,
+    /// Supabase.
+    Supabase,
+    /// Neon.
+    Neon,
 }
 
-const PROVIDERS: [Provider; 3] = [Provider::Rds, Provider::Azure, Provider::CloudSql];
-const INTERNAL_ROLES: [&str; 8] = [
+const PROVIDERS: [Provider; 5] = [
+    Provider::Rds,
+    Provider::Azure,
+    Provider::CloudSql,
+    Provider::Supabase,
+    Provider::Neon,
+];
+const INTERNAL_ROLES: [&str; 17] = [
     "rdsadmin",
     "rdsrepladmin",
     "rdstopmgr",
@@ -24,18 +34,39 @@ const INTERNAL_ROLES: [&str; 8] = [
     "cloudsqlagent",
     "cloudsqlimportexport",
     "cloudsqlreplica",
+    "supabase_admin",
+    "supabase_auth_admin",
+    "supabase_etl_admin",
+    "supabase_functions_admin",
+    "supabase_read_only_user",
+    "supabase_realtime_admin",
+    "supabase_replication_admin",
+    "supabase_storage_admin",
+    "cloud_admin",
 ];
-const EXTENSIONS: [&str; 2] = ["azure", "pgaadauth"];
-const EXTENSION_PREFIXES: [&str; 6] = ["apg_", "aurora_", "aws_", "rds_", "azure_", "google_"];
+const EXTENSIONS: [&str; 3] = ["azure", "pgaadauth", "neon"];
+const EXTENSION_PREFIXES: [&str; 8] = [
+    "apg_",
+    "aurora_",
+    "aws_",
+    "rds_",
+    "azure_",
+    "google_",
+    "supabase_",
+    "neon_",
+];
 
 impl Provider {
     /// Recognises a service by its administrators' role and one of its databases. The role alone would not suffice,
     /// because a restore copies it to other servers.
     #[must_use]
     pub fn recognise(roles: &[String], databases: &[String]) -> Option<Self> {
-        PROVIDERS.into_iter().find(|provider| {
-            roles.iter().any(|role| role == provider.admin_role())
-                && databases.iter().any(|name| provider.owns_database(name))
+        let has_role = |name: &str| roles.iter().any(|role| role == name);
+        PROVIDERS.into_iter().find(|provider| match provider {
+            // These have no database of their own, so their roles only select advice.
+            Self::Supabase => has_role("supabase_admin") && has_role("supabase_auth_admin"),
+            Self::Neon => has_role("cloud_admin") && has_role(provider.admin_role()),
+            _ => has_role(provider.admin_role()) && databases.iter().any(|name| provider.owns_database(name)),
         })
     }
 
@@ -46,6 +77,8 @@ impl Provider {
             Self::Rds => "Amazon RDS",
             Self::Azure => "Azure Database for PostgreSQL",
             Self::CloudSql => "Cloud SQL",
+            Self::Supabase => "Supabase",
+            Self::Neon => "Neon",
         }
     }
 
@@ -56,6 +89,8 @@ impl Provider {
             Self::Rds => "rds_superuser",
             Self::Azure => "azure_pg_admin",
             Self::CloudSql => "cloudsqlsuperuser",
+            Self::Supabase => "postgres",
+            Self::Neon => "neon_superuser",
         }
     }
 
@@ -66,6 +101,7 @@ impl Provider {
             Self::Rds => name == "rdsadmin",
             Self::Azure => matches!(name, "azure_maintenance" | "azure_sys"),
             Self::CloudSql => name == "cloudsqladmin",
+            Self::Supabase | Self::Neon => false,
         }
     }
 
@@ -79,6 +115,8 @@ impl Provider {
             }
             Self::Azure => "set the server parameter wal_level to logical, and restart the server",
             Self::CloudSql => "set the flag cloudsql.logical_decoding to on, and restart the instance",
+            Self::Supabase => "set wal_level to logical, which is the default, and restart the server",
+            Self::Neon => "enable logical replication in the project's settings, which restarts its computes",
         }
     }
 
@@ -87,7 +125,7 @@ impl Provider {
     pub fn grant_replication(self, role: &str) -> String {
         match self {
             Self::Rds => format!("GRANT rds_replication TO {}", identifier(role)),
-            Self::Azure | Self::CloudSql => format!("ALTER ROLE {} REPLICATION", identifier(role)),
+            _ => format!("ALTER ROLE {} REPLICATION", identifier(role)),
         }
     }
 }

@@ -72,11 +72,21 @@ impl Creation<'_> {
     /// `Denied`, without a change, if the client's role cannot create the roles or act as one of the owners.
     pub fn run(&self, client: &Client, is_dry_run: bool) -> Result<Vec<String>> {
         let is_superuser: bool = client.query("SELECT to_json(current_setting('is_superuser')::bool)")?;
-        let owners = self
+        let unavailable = unavailable_owners(client)?;
+        let is_replaced = |owner: &&String| is_internal_role(owner) || unavailable.contains(*owner);
+        let (replaced, owners): (Vec<_>, Vec<_>) = self
             .owners
             .iter()
-            .filter(|owner| !is_superuser && !is_internal_role(owner));
-        let owners: Vec<_> = owners.collect();
+            .filter(|_| !is_superuser)
+            .partition(is_replaced);
+        let replaced = Vec::from_iter(replaced.into_iter().filter(|owner| unavailable.contains(*owner)));
+        let replacement = (!replaced.is_empty()).then(|| {
+            format!(
+                "the restoring role cannot act as {}, so it owns their objects, including SECURITY DEFINER functions; the \
+                 privileges are restored",
+                sql::list(replaced.iter().map(|owner| format!("{owner:?}")))
+            )
+        });
         let foreign: BTreeSet<String> = client.query(&format!(
             "SELECT to_json(ARRAY(SELECT rolname FROM pg_roles WHERE NOT {}))",
             acts_as_role(client.major)
@@ -94,7 +104,7 @@ impl Creation<'_> {
             )
         }));
         if steps.is_empty() && owners.is_empty() {
-            return Ok(Vec::new());
+            return Ok(Vec::from_iter(replacement));
         }
         let end = if is_dry_run { "ROLLBACK" } else { "COMMIT" };
         let output = client
@@ -119,6 +129,7 @@ impl Creation<'_> {
             ))
         });
         let mut notes = failure::notes(&failures.collect::<Vec<_>>());
+        notes.extend(replacement);
         if !joined.is_empty() {
             notes.push(format!(
                 "the restoring role becomes a member of the roles that own objects: {}",
@@ -163,6 +174,18 @@ impl Creation<'_> {
         }
         steps
     }
+}
+
+/// The roles of the server to which the current role can never give an object: superusers, and the roles of a service.
+pub(crate) fn unavailable_owners(client: &Client) -> Result<BTreeSet<String>> {
+    let foreign: Vec<(String, bool)> = client.query(&format!(
+        "SELECT to_json(ARRAY(SELECT json_build_array(rolname, rolsuper) FROM pg_roles WHERE NOT {}))",
+        acts_as_role(client.major)
+    ))?;
+    let unavailable = foreign
+        .into_iter()
+        .filter(|(name, is_superuser)| *is_superuser || is_internal_role(name));
+    Ok(unavailable.map(|(name, _)| name).collect())
 }
 
 /// The condition that the current role can give objects to a role in `pg_roles`, and then manage them.

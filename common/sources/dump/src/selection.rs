@@ -26,7 +26,7 @@ pub(crate) const RELATIONS: &str = "SELECT coalesce(json_agg(t ORDER BY schema, 
             OR (c.relkind = 'r' AND c.oid IN (SELECT unnest(extconfig) FROM pg_extension)))) t";
 
 /// A row of [`RELATIONS`].
-#[derive(Debug, Deserialize)]
+#[derive(Clone, Debug, Deserialize)]
 pub(crate) struct Relation {
     oid: u32,
     schema: String,
@@ -113,7 +113,7 @@ pub(crate) fn select(relations: &[Relation], settings: &Settings) -> Selection {
     let unreadable = locked.chain(dumped()).find(|relation| !relation.is_readable);
     report(
         unreadable.map(|table| format!("the role cannot read {}", table.quoted())),
-        "GRANT pg_read_all_data TO the role",
+        "GRANT pg_read_all_data TO the role or, before version 14, SELECT on all tables and sequences",
     );
     let filtered = dumped().find(|table| table.is_filtered);
     report(

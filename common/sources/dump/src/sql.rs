@@ -8,6 +8,12 @@ pub(crate) fn identifier(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\"").replace('\0', "\u{fffd}"))
 }
 
+/// Quotes an identifier that is in the database's encoding.
+pub(crate) fn identifier_bytes(name: &[u8]) -> Vec<u8> {
+    let doubled = Vec::from_iter(name.split(|byte| *byte == b'"')).join(&b"\"\""[..]);
+    [&b"\""[..], &doubled, b"\""].concat()
+}
+
 /// A quoted name with its schema.
 pub(crate) fn quoted(schema: &str, name: &str) -> String {
     format!("{}.{}", identifier(schema), identifier(name))

@@ -1,6 +1,8 @@
 //! Streams the output of `pg_dump`, and limits how long its locks can affect other sessions.
 
-use crate::{Client, DumpError, Result, process::Process, sql::literal};
+mod waiters;
+
+use crate::{Client, DumpError, Result, process::Process};
 use holdfast_core::{ErrorKind, JobId};
 use std::{
     io::{self, Cursor, Read},
@@ -12,6 +14,7 @@ use std::{
     thread,
     time::{Duration, Instant},
 };
+use waiters::Waiters;
 
 /// `pg_dump` continues while the backup engine processes up to `BLOCKS_AHEAD` blocks of `BLOCK_LEN` bytes.
 const BLOCKS_AHEAD: usize = 32;
@@ -20,14 +23,17 @@ const BLOCK_LEN: usize = 256 << 10;
 const UPLOAD_STALL_MAX: Duration = Duration::from_secs(600);
 /// How long `pg_dump` may produce no output. It is silent while it reads a large schema.
 const SILENCE_MAX: Duration = Duration::from_secs(3600);
-/// The interval between checks for sessions that wait for the dump.
-const LOCK_POLL_INTERVAL: Duration = Duration::from_secs(3);
+/// The error of a dump that has yielded.
+pub(crate) const YIELDED: &str =
+    "the dump was aborted because another session waited for one of its locks (yield_to_locks)";
 
 /// Watches all connections of one database's dump, and stops them together.
 pub(crate) struct Watch {
     pub client: Client,
     application: String,
-    locks: Mutex<Locks>,
+    conflict: Mutex<Conflict>,
+    /// It starts with the first supervisor.
+    waiters: OnceLock<Waiters>,
     /// The first failure of any connection.
     failure: OnceLock<DumpError>,
 }
@@ -39,12 +45,6 @@ pub(crate) enum Conflict {
     Abort,
     /// Also abort if the waiting sessions cannot be listed, because the dump may itself wait for one of them.
     AbortUnlessRuledOut,
-}
-
-struct Locks {
-    conflict: Conflict,
-    checked_at: Instant,
-    has_blocked_session: bool,
 }
 
 /// The progress of one program. The thread that reads its output updates it.
@@ -70,11 +70,8 @@ impl Watch {
         Self {
             client: client.clone(),
             application: format!("holdfast-{}", JobId::generate()),
-            locks: Mutex::new(Locks {
-                conflict,
-                checked_at: Instant::now(),
-                has_blocked_session: false,
-            }),
+            conflict: Mutex::new(conflict),
+            waiters: OnceLock::new(),
             failure: OnceLock::new(),
         }
     }
@@ -85,12 +82,12 @@ impl Watch {
     }
 
     pub fn set_conflict(&self, conflict: Conflict) {
-        self.locks().conflict = conflict;
+        *self.conflict() = conflict;
     }
 
     /// Whether another session had to wait for the dump.
     pub fn has_blocked_session(&self) -> bool {
-        self.locks().has_blocked_session
+        self.waiters.get().is_some_and(Waiters::has_found)
     }
 
     /// Stops all programs. Returns the first failure, which is the cause of any later ones.
@@ -124,48 +121,30 @@ impl Watch {
                 );
                 self.fail(DumpError::new(ErrorKind::Timeout, message));
             }
-            // One supervisor checks for all.
-            if let Ok(mut locks) = self.locks.try_lock() {
-                self.check_locks(&mut locks);
-            }
+            self.check_locks();
             self.result()
         }
     }
 
-    fn check_locks(&self, locks: &mut Locks) {
-        if !locks.has_blocked_session && locks.checked_at.elapsed() > LOCK_POLL_INTERVAL {
-            let waiting = self.client.query::<u64>(&format!(
-                "SELECT count(*) FROM pg_locks l JOIN pg_stat_activity a ON a.application_name = {} \
-                 WHERE NOT l.granted AND a.pid = ANY (pg_blocking_pids(l.pid))",
-                literal(&self.application)
-            ));
-            locks.checked_at = Instant::now();
-            match waiting {
-                Ok(0) => {}
-                Ok(_) => {
-                    tracing::warn!("another session is waiting for a lock that the dump holds");
-                    locks.has_blocked_session = true;
-                }
-                Err(error) if locks.conflict == Conflict::AbortUnlessRuledOut => {
-                    self.fail(error);
-                }
-                Err(error) => tracing::debug!(%error, "cannot check for waiting sessions"),
-            }
-        }
-        let message = match locks.conflict {
-            Conflict::Continue => return,
-            Conflict::Abort => {
-                "the dump was aborted because another session waited for one of its locks (yield_to_locks)"
-            }
-            Conflict::AbortUnlessRuledOut => "another session waited for one of its locks",
+    fn check_locks(&self) {
+        let waiters = self
+            .waiters
+            .get_or_init(|| Waiters::start(&self.client, &self.application));
+        let error = match *self.conflict() {
+            Conflict::Continue => None,
+            Conflict::Abort => waiters.has_found().then(|| DumpError::unavailable(YIELDED)),
+            Conflict::AbortUnlessRuledOut if waiters.has_found() => Some(DumpError::unavailable(
+                "another session waited for one of its locks",
+            )),
+            Conflict::AbortUnlessRuledOut => waiters.error(),
         };
-        if locks.has_blocked_session {
-            self.fail(DumpError::unavailable(message));
+        if let Some(error) = error {
+            self.fail(error);
         }
     }
 
-    fn locks(&self) -> MutexGuard<'_, Locks> {
-        self.locks.lock().unwrap_or_else(PoisonError::into_inner)
+    fn conflict(&self) -> MutexGuard<'_, Conflict> {
+        self.conflict.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -118,8 +118,12 @@ impl EventRow {
     pub(crate) fn is_undoable(&self) -> bool {
         let is_refused =
             |damage: &Damage| matches!(damage.kind, EventKind::DropDatabase | EventKind::ChangeType);
-        let has_undo = !matches!(self.id, EventId::Transaction(_));
-        has_undo && self.is_open_accident() && !is_refused(&self.first) && !self.others.iter().any(is_refused)
+        self.is_open_accident() && !is_refused(&self.first) && !self.others.iter().any(is_refused)
+    }
+
+    /// Whether no agent can undo it.
+    pub(crate) fn needs_url(&self) -> bool {
+        matches!(self.id, EventId::Transaction(_))
     }
 
     fn is_open_accident(&self) -> bool {
@@ -291,7 +295,18 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, args: &EventsArgs) -> Resul
             );
         }
         if row.not_recoverable.is_some() {
-            message!("next: holdfastctl describe journal {source}");
+            if row.needs_url() {
+                message!(
+                    "next, unless its own tables were altered: holdfastctl undo {source} {} --into URL",
+                    row.id
+                );
+                message!(
+                    "or, without verification: holdfastctl restore {source} --before {} --accept-loss --to DIR",
+                    row.id
+                );
+            } else {
+                message!("next: holdfastctl describe journal {source}");
+            }
             return Ok(());
         }
         let repeats = repeated_losses(&rows, row);
@@ -314,7 +329,8 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, args: &EventsArgs) -> Resul
             );
         }
         let restore = format!("holdfastctl restore {source} --before {}", row.id);
-        let undo = |row: &EventRow| format!("holdfastctl undo {source} {}", row.id);
+        let into = if row.needs_url() { " --into URL" } else { "" };
+        let undo = |row: &EventRow| format!("holdfastctl undo {source} {}{into}", row.id);
         let remedy = match row.id {
             // Volumes and buckets have no undo.
             EventId::Files(_) => cluster
@@ -332,7 +348,7 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, args: &EventsArgs) -> Resul
         for later in repeats.iter().skip(1) {
             message!("then: {}", undo(later));
         }
-        if row.is_undoable() && !matches!(row.id, EventId::Files(_)) {
+        if row.is_undoable() && !row.needs_url() && !matches!(row.id, EventId::Files(_)) {
             message!("or, from this machine: {} --into URL", undo(row));
             for later in repeats.iter().skip(1) {
                 message!("then: {} --into URL", undo(later));

@@ -111,10 +111,14 @@ async fn prepare_with(
         .map(|_| format!("undo of {} in {}", order.selection(), args.source));
     on_start(args)?;
     let kind = match args.events.first() {
-        Some(event @ EventId::Transaction(_)) => {
-            let restore = format!("holdfastctl restore {} --before {event} --to DIR", args.source);
+        Some(EventId::Transaction(_)) if args.into.is_none() => {
             return Err(
-                unsupported("the events of a dump source cannot be undone in place").with_hint(restore),
+                unsupported("the agent of a dump source has no role that may change its rows").with_hint(
+                    format!(
+                        "as the owner of the tables: {}",
+                        order.command(&args.source, " --into URL")
+                    ),
+                ),
             );
         }
         Some(EventId::Files(_)) => files::prepare_all(cluster, args).await.map(Kind::Files),

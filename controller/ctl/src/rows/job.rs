@@ -17,7 +17,7 @@ row! {
         pub(crate) source: SourceRef,
         pub(crate) agent: String,
         pub(crate) state: String,
-        attempt: u32,
+        pub(crate) attempt: u32,
         pub(crate) snapshot: Option<SnapshotId>,
         pub(crate) error: Option<String>,
         pub(crate) error_kind: Option<String>,

@@ -8,7 +8,7 @@ use serde::Serialize;
 
 row! {
     /// The state of a source's stream.
-    #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+    #[derive(Debug, Clone, PartialEq, Serialize)]
     pub(crate) struct StreamRow {
         pub(crate) source: String,
         pub(crate) kind: String,
@@ -22,10 +22,15 @@ row! {
         /// WAL that the replication slot retains on the server.
         retained_bytes: u64,
         detail: Option<String>,
+        /// For a logical stream, the share of the last day that is recoverable, and the main reason for the rest.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        recoverable_share: Option<f64> = recoverable_share,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        gap_cause: Option<String>,
         #[serde(skip)]
         recoverable_millis: u64 = recoverable_until,
     }
-    from v1::SourceStream { is_synchronous }
+    from v1::SourceStream { is_synchronous, recoverable_share }
 }
 
 impl StreamRow {
@@ -40,8 +45,15 @@ impl StreamRow {
             0 => "its stream covers no time yet".into(),
             until => format!("recoverable until {}", short_time(until)),
         };
+        let share = self.recoverable_share.map(|share| {
+            // Rounded down, so that 100% means that there is no gap.
+            let percent = (share * 1000.0).floor() / 10.0;
+            let cause = self.gap_cause.as_ref().map(|cause| format!(" (gaps: {cause})"));
+            format!("; {percent}% of the last day{}", cause.unwrap_or_default())
+        });
+        let share = share.unwrap_or_default();
         format!(
-            "stream     {}: {}{mode}{backlog}; {reach}\n",
+            "stream     {}: {}{mode}{backlog}; {reach}{share}\n",
             self.source, self.state
         )
     }

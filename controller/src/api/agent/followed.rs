@@ -10,7 +10,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// Maximum number of warnings, and of problems, kept from one report.
 const TEXTS_MAX: usize = 8;
 /// Maximum number of gaps kept from one report. The last ones are kept.
-const GAPS_MAX: usize = 32;
+const GAPS_MAX: usize = 500;
 /// Maximum number of standbys kept from one report.
 const STANDBYS_MAX: usize = 16;
 

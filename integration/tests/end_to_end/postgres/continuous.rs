@@ -2,6 +2,8 @@
 //! with 10 (not found) if its target time is not recoverable.
 
 mod control;
+mod day;
+mod deploys;
 mod events;
 mod migrations;
 mod property;
@@ -12,7 +14,7 @@ mod wal_bound;
 use holdfast_integration::{
     harness::{
         Cluster, Options, Output, Server,
-        managed::{BACKUP, DATABASE, Flavor, Managed},
+        managed::{ADMIN, BACKUP, DATABASE, Flavor, Managed},
     },
     wait,
 };
@@ -23,6 +25,9 @@ pub(crate) const AGENT: &str = "db1";
 pub(crate) const SOURCE: &str = "db1/main";
 /// The exit code of a restore whose target is not recoverable.
 pub(crate) const NOT_RECOVERABLE: i32 = 10;
+
+/// Providers let their administrators set this parameter.
+pub(crate) const ALLOW_UNDO: &str = "GRANT SET ON PARAMETER session_replication_role TO master";
 
 /// Prints a line for each table of the current database: its name, its number of rows, and a digest of its column names
 /// and rows. It writes nothing, and sees a single snapshot in a `REPEATABLE READ` transaction.
@@ -148,6 +153,29 @@ impl Protected {
         let _ = self.restore_as("restored", &["--at", time]).ok();
         assert_eq!(contents(&self.db, "restored"), expected, "at {time}");
         self.db.execute("DROP DATABASE restored WITH (FORCE)");
+    }
+
+    /// Runs `undo` as the administrator, who is no superuser.
+    pub(crate) fn undo(&self, event: &str, options: &[&str]) -> Output {
+        let (url, password, ca) = (
+            self.db.url(ADMIN, DATABASE),
+            self.db.password_file(),
+            self.db.ca_file(),
+        );
+        let files = [
+            "--password-file",
+            password.to_str().unwrap(),
+            "--tls-ca-file",
+            ca.to_str().unwrap(),
+        ];
+        (self.cluster).ctl([&["undo", SOURCE, event, "--into", &url], &files[..], options].concat())
+    }
+
+    /// Waits for the stream, and returns the listed events, oldest first.
+    pub(crate) fn events(&self, options: &[&str]) -> Vec<Value> {
+        self.wait_protected();
+        let command = [&["events", SOURCE, "-o", "json"], options].concat();
+        self.cluster.ctl(command).ok().rows()
     }
 
     /// The output of `describe journal`, which includes the reasons for gaps.

@@ -213,6 +213,9 @@ impl Findings {
             .events()
             .filter(|event| !matches!(event.id, EventId::Postgres(..)));
         let mut entries: Vec<_> = others.cloned().map(Entry::of).collect();
+        for entry in &mut entries {
+            entry.undone_at = self.listing.undone_at(entry.event.id, 1);
+        }
         entries.extend(self.listing.entries(&self.query));
         entries
     }

@@ -71,7 +71,7 @@ impl AgentDriver for Driver {
             base => Ok(base
                 .map_err(error_with_hint)?
                 .flatten()
-                .and_then(|base| base.previous)),
+                .and_then(|stored| stored.base.previous)),
         }
     }
 

@@ -37,7 +37,7 @@ impl ClientDriver for Driver {
 impl Replay for Driver {
     async fn position(&self, snapshot: &Snapshot) -> Result<Option<Position>, RestoreError> {
         Ok(read_base(snapshot).await?.map(|base| Position {
-            in_journal: base.map(|base| base.position),
+            in_journal: base.map(|stored| stored.base.position),
         }))
     }
 }

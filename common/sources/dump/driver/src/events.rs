@@ -1,14 +1,14 @@
-//! Finds truncations and mass changes in the logical stream. The position of an event is that of its commit.
+//! Finds drops, truncations and mass changes in the logical stream. The position of an event is that of its commit.
 
 mod tally;
 
 use crate::{
     Driver,
-    restore::{base_of, read_base},
+    restore::{base_of, millis, read_base},
 };
 use async_trait::async_trait;
 use holdfast_core::{StreamPosition, StreamRange, UnixMillis};
-use holdfast_dump::changes::{Base, COMMIT_FRAME_LEN, Decoder, Entry};
+use holdfast_dump::changes::{Base, COMMIT_FRAME_LEN, Decoder, Entry, Item, note::Note};
 use holdfast_postgres::Lsn;
 use holdfast_restore_core::{
     BlobOpener, Result, Snapshot, StreamReader,
@@ -21,10 +21,12 @@ use holdfast_restore_core::{
 };
 use tally::Tally;
 
-const SCOPE: &str =
-    "only TRUNCATE, DELETE and UPDATE are searched; a DROP or another schema change is a gap in the stream";
-const GAP: &str =
-    "the stream has a gap, for example after a schema change; see `holdfastctl describe journal`";
+const SCOPE: &str = "only TRUNCATE, DELETE, UPDATE, and dropped tables and columns are searched; the time of a drop is an estimate";
+/// Maximum number of events that one transaction marks as undone.
+const UNDONE_MAX: usize = 1000;
+const GAP: &str = "the stream has a gap; see `holdfastctl describe journal`";
+const UNVERIFIED: &str =
+    "the schema changed around that time; --accept-loss restores it without verification";
 
 #[async_trait]
 impl StreamEvents for Driver {
@@ -55,7 +57,9 @@ impl StreamEvents for Driver {
     ) -> Result<bool> {
         let commit = commit_at(streams, position).await?;
         let base = read_base(snapshot).await?.flatten();
-        Ok(commit.zip(base).is_some_and(|((lsn, _), base)| lsn <= base.lsn))
+        Ok(commit
+            .zip(base)
+            .is_some_and(|((lsn, _), stored)| lsn <= stored.base.lsn))
     }
 }
 
@@ -83,10 +87,6 @@ async fn commit_at(streams: &StreamReader, position: StreamPosition) -> Result<O
     Ok(outcome.ok().and(commit))
 }
 
-fn millis(time_us: i64) -> UnixMillis {
-    UnixMillis::try_from(time_us / 1000).unwrap_or(0)
-}
-
 /// Scans each span that overlaps the period. `snapshots` are sorted oldest first.
 fn scan_spans(
     opener: &mut BlobOpener,
@@ -100,7 +100,7 @@ fn scan_spans(
     let mut bases: Vec<Option<Base>> = vec![None; streams.spans().len()];
     for snapshot in snapshots {
         let base = match base_of(snapshot, opener).map(Option::flatten) {
-            Ok(Some(base)) => base,
+            Ok(Some(stored)) => stored.base,
             Ok(None) => continue,
             Err(error) => {
                 findings.omit(format!(
@@ -152,9 +152,11 @@ fn scan_spans(
             ),
             base,
             xid: 0,
+            undone: Vec::new(),
             time: from,
             after_base: None,
             vouched: None,
+            change: None,
         };
         let failure = scan.run(opener, streams, offset, findings)?;
         findings.cover(from, scan.time);
@@ -178,12 +180,16 @@ struct Scan {
     base: Option<Base>,
     tally: Tally,
     xid: u32,
+    /// The events that the current transaction undoes.
+    undone: Vec<String>,
     /// The latest time that has been read.
     time: UnixMillis,
     /// The offset of the first commit that the base lacks.
     after_base: Option<u64>,
     /// The offset and the time of the last `Vouch` for the base.
     vouched: Option<(u64, UnixMillis)>,
+    /// The offset of a note on a schema change that follows it.
+    change: Option<u64>,
 }
 
 impl Scan {
@@ -207,8 +213,15 @@ impl Scan {
                 Err(error) => return as_omission(error).map(Some),
             };
             for record in batch.records() {
-                let on_entry = |offset, entry: Entry<'_>| self.add(offset, entry, findings);
-                if let Err(error) = decoder.feed_at(record.offset, record.bytes, on_entry) {
+                let on_item = |offset, item: Item<'_>| match item {
+                    Item::Entry(entry) => self.add(offset, entry, findings),
+                    Item::Note(note) => {
+                        self.add_note(offset, note);
+                        Ok(())
+                    }
+                    _ => Ok(()),
+                };
+                if let Err(error) = decoder.feed_items(record.offset, record.bytes, on_item) {
                     return as_omission(error.into()).map(Some);
                 }
             }
@@ -216,10 +229,20 @@ impl Scan {
         Ok(None)
     }
 
+    fn add_note(&mut self, offset: u64, note: Note) {
+        match note {
+            Note::Changed { .. } => self.change = Some(offset),
+            Note::Undone(id) => self.undone.extend((self.undone.len() < UNDONE_MAX).then_some(id)),
+            Note::Dropped(objects) => self.tally.note_drops(objects),
+            _ => {}
+        }
+    }
+
     fn add(&mut self, offset: u64, entry: Entry<'_>, findings: &mut Findings) -> holdfast_dump::Result<()> {
         match entry {
             Entry::Begin { xid } => {
                 self.xid = xid;
+                self.undone.clear();
                 self.tally.begin();
             }
             Entry::Change(text) => self.tally.count(text)?,
@@ -229,7 +252,11 @@ impl Scan {
                 if self.after_base.is_none() && self.base.as_ref().is_some_and(|base| base.lsn < lsn) {
                     self.after_base = Some(offset);
                 }
-                if !damage.is_empty() {
+                if !self.undone.is_empty() {
+                    findings
+                        .listing
+                        .add_undos(self.undone.drain(..).map(|id| (id, time)).collect());
+                } else if !damage.is_empty() {
                     let detail = format!("transaction {}, commit ends at {}", self.xid, Lsn(lsn));
                     findings.add(Event::new(
                         EventId::Transaction(self.position(offset)),
@@ -239,21 +266,30 @@ impl Scan {
                     ));
                 }
             }
-            Entry::Vouch {
-                time_us, fingerprint, ..
-            } => {
+            Entry::Vouch { time_us, .. } => {
                 self.time = self.time.max(millis(time_us));
-                if self
-                    .base
-                    .as_ref()
-                    .is_some_and(|base| base.fingerprint == fingerprint && base.time_us <= time_us)
-                {
+                self.mark_window(findings);
+                if self.base.as_ref().is_some_and(|base| base.time_us <= time_us) {
                     self.vouched = Some((offset, millis(time_us)));
                 }
             }
             Entry::Sequences(_) => {}
         }
         Ok(())
+    }
+
+    /// Marks the events between the last `Vouch` and a schema change. The drops follow the note on that change.
+    fn mark_window(&mut self, findings: &mut Findings) {
+        let id = |offset| EventId::Transaction(self.position(offset));
+        if let Some((start, end)) = self
+            .vouched
+            .map(|(offset, _)| offset)
+            .or(self.after_base)
+            .zip(self.change)
+        {
+            findings.mark_unrecoverable(id(start.min(end))..id(end), UNVERIFIED.into());
+        }
+        self.change = None;
     }
 
     /// Marks the events that no base precedes, and those that no `Vouch` follows.

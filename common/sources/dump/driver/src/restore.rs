@@ -3,21 +3,25 @@
 
 mod archives;
 mod compare;
+mod copies;
 mod databases;
 mod directory;
 mod logical;
 mod replay;
 mod serve;
+mod stream;
 mod table;
+mod target;
 
+pub(crate) use archives::Dump;
 pub use logical::{JobOptions, JobRecovery, LogicalRestorer, Physical};
 pub use replay::Continuous;
-pub(crate) use replay::{base_of, read_base};
 pub(crate) use serve::loader;
 pub use serve::{SCRATCH_SUPERUSER, serve};
+pub(crate) use stream::{base_of, read as read_stream, read_base};
 pub use table::PhysicalTableRestorer;
+pub(crate) use target::millis;
 
-use archives::Dump;
 use holdfast_core::{ErrorKind, count_of};
 use holdfast_driver_postgres::restore::{Network, ScratchServer, package_bin_dirs};
 use holdfast_dump::{Client, Content, DumpError, Server, database, manifest::Database};

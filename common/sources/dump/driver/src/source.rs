@@ -3,10 +3,13 @@
 //! The programs run as the agent's user and write no files, as the sandbox of its service requires.
 
 mod bases;
+mod copier;
+mod export;
 mod follower;
 mod host;
 mod prober;
 mod receiver;
+mod saved;
 mod slot;
 mod store;
 
@@ -24,7 +27,7 @@ use holdfast_driver_postgres::source::hosts::Hosts;
 use holdfast_dump::{
     Client, Server, ServerConfig, Settings,
     backup::Plan,
-    changes::{BASE_PATH, Base, readiness},
+    changes::{BASE_PATH, StoredBase, readiness},
 };
 use holdfast_engine::{
     blocking::blocking,
@@ -165,14 +168,14 @@ impl Backup {
         &self,
         streams: &mut StreamWriter<'_>,
         previous: Option<SnapshotId>,
-    ) -> Result<(Written, Option<Base>)> {
+    ) -> Result<(Written, Option<StoredBase>)> {
         let mut plan = self.plan()?;
         let Some(exporter) = &self.exporter else {
             return Ok((Self::dump(plan, streams, || {})?, None));
         };
-        let mut export = exporter.export();
+        let mut export = exporter.export(previous);
         if let Ok(export) = &export {
-            plan = plan.at_snapshot(&export.snapshot);
+            plan = plan.at_snapshot(&export.snapshot.name);
         }
         let mut written = Self::dump(plan, streams, || {
             export.iter_mut().for_each(|export| exporter.release(export))
@@ -186,7 +189,7 @@ impl Backup {
                 "the dump is not a base for point-in-time recovery: {reason}"
             ));
         }
-        let base = base.ok().map(|base| Base { previous, ..base });
+        let base = base.ok();
         streams.stream(
             BASE_PATH,
             &serde_json::to_vec(&base).map_err(AgentError::internal)?[..],
@@ -205,12 +208,16 @@ impl Backup {
 #[async_trait]
 impl Capture for Backup {
     async fn read(&mut self, writer: &SnapshotWriter<'_>) -> Result<Outcome> {
-        let backup = self.clone();
         let previous = writer.parent.map(|root| root.clear.snapshot);
-        let (mut outcome, ((notes, closed_databases, archives), base)) = writer
-            .streams(move |streams| backup.write(streams, previous))
-            .await?;
-        self.position = base.map(|base| StreamPosition {
+        let backup = self.clone();
+        let written = writer.streams(move |streams| backup.write(streams, previous));
+        // The controllers repeat an interrupted backup, with growing pauses.
+        let retry = |error: AgentError| match error.to_string() {
+            message if Plan::has_yielded(&message) => AgentError::Interrupted(message),
+            _ => error,
+        };
+        let (mut outcome, ((notes, closed_databases, archives), base)) = written.await.map_err(retry)?;
+        self.position = base.map(|StoredBase { base, .. }| StreamPosition {
             stream: base.position.stream.0,
             offset: base.position.offset,
         });

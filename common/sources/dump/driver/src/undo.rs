@@ -4,14 +4,17 @@
 //! files, and can then be applied to the target any number of times.
 
 mod advice;
+mod logical;
 mod operation;
 mod search;
+mod setting;
 mod states;
 mod target;
 mod workspace;
 
-pub use operation::{Prepared, Setting};
+pub use operation::Prepared;
 pub use search::Backups;
+pub use setting::Setting;
 pub use target::{Target, connect};
 
 use holdfast_driver_postgres::restore::{Backup, RecoverTo, RecoveryTarget, Stop};
@@ -46,9 +49,15 @@ pub struct Request {
 /// The changes of an incident. No server runs and no lock is held. The spooled changes are removed on drop.
 pub struct Undo {
     changes: Changes,
-    target: Target,
+    target: Live,
     notes: Vec<String>,
     _dir: Workspace,
+}
+
+/// The live database of an incident.
+enum Live {
+    Physical(Box<Target>),
+    Logical(Box<logical::Target>),
 }
 
 impl Undo {
@@ -79,8 +88,11 @@ impl Undo {
     fn apply_with(&self, run: &Run<'_>, choices: &Choices) -> Result<Outcome> {
         let started = Instant::now();
         // The address may lead to another server by now.
-        self.target.verify()?;
-        let mut outcome = self.changes.apply_with(&self.target.client, run, choices)?;
+        let client = match &self.target {
+            Live::Physical(target) => target.verify().map(|()| &target.client),
+            Live::Logical(target) => target.verify().map(|()| &target.client),
+        };
+        let mut outcome = self.changes.apply_with(client?, run, choices)?;
         outcome.notes.extend(self.notes.iter().cloned());
         log_phase("undo-apply", started);
         Ok(outcome)
@@ -132,7 +144,7 @@ fn capture(opener: &mut BlobOpener, request: Request) -> Result<Undo> {
     log_phase("undo-compare", started);
     Ok(Undo {
         changes,
-        target,
+        target: Live::Physical(Box::new(target)),
         notes,
         _dir: dir,
     })

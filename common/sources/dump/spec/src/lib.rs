@@ -26,6 +26,11 @@ pub static DESCRIPTOR: Descriptor = Descriptor {
         data_kind: DataKind::Dump,
         has_delayed_stream: true,
         role: |_| Role::Database,
+        for_unplanned_base: |settings| {
+            if let Some(settings) = settings.as_object_mut() {
+                settings.insert("yield_to_locks".into(), true.into());
+            }
+        },
         ..Snapshots::DEFAULT
     },
     protect: Protect {
@@ -70,7 +75,7 @@ pub static DESCRIPTOR: Descriptor = Descriptor {
             contents: "PostgreSQL dump",
             address: Some("`postgresql://USER@HOST:PORT/DATABASE`"),
             replaced: "databases or rows",
-            events: Some("truncations and mass changes"),
+            events: Some("drops, truncations and mass changes"),
             ..Console::DEFAULT
         },
         ..Restore::DEFAULT
@@ -90,6 +95,7 @@ fn register(request: &Registration<'_>) -> Option<String> {
         databases: request.roots.to_vec(),
         exclude_databases: request.exclude.to_vec(),
         continuous: request.is_continuous,
+        yield_to_locks: true,
         ..Settings::default()
     };
     settings.validate().ok()?;

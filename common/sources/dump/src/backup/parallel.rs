@@ -39,6 +39,13 @@ const BEGIN: &str = "SET search_path = ''; SET DateStyle = ISO; SET synchronize_
 /// How long a worker waits for its locks. That is enough for autovacuum to release a table.
 const LOCK_TIMEOUT: &str = "2s";
 
+/// The number of connections that the server can still accept from ordinary roles.
+const FREE_CONNECTIONS: &str = "SELECT greatest(0, current_setting('max_connections')::int
+    - current_setting('superuser_reserved_connections')::int - coalesce(current_setting('reserved_connections', true)::int, 0)
+    - (SELECT sum(numbackends) FROM pg_stat_database))";
+/// The workers use at most one in this many of those.
+const FREE_SHARE: usize = 2;
+
 /// Lists tables as [`Table`], with sizes that need no lock. It leaves the special cases to `pg_dump`: tables of
 /// extensions, row security, and hash partitions by an enum, whose rows are loaded through the parent.
 const TABLES: &str = "SELECT c.oid::int8 AS oid, n.nspname AS schema, c.relname AS name, bytes, columns,
@@ -113,8 +120,8 @@ impl Parallel {
         let begin_at = |name: &str| format!("{BEGIN}; SET TRANSACTION SNAPSHOT {}", literal(name));
         let begin = plan.snapshot.as_deref().map_or_else(|| BEGIN.into(), begin_at);
         self.workers.push(Session::start(client.psql()?, &watch)?);
-        let (snapshot, tables): (String, Vec<Table>) = self.workers[0].query(&format!(
-            "{begin}; SELECT jsonb_build_array(pg_export_snapshot(), coalesce(jsonb_agg(t), '[]')) \
+        let (snapshot, tables, free): (String, Vec<Table>, usize) = self.workers[0].query(&format!(
+            "{begin}; SELECT jsonb_build_array(pg_export_snapshot(), coalesce(jsonb_agg(t), '[]'), ({FREE_CONNECTIONS})) \
              FROM ({TABLES} AND bytes >= {TABLE_BYTES_MIN} ORDER BY bytes DESC LIMIT {TABLES_MAX}) t"
         ))?;
         self.encoding.clone_from(&database.encoding);
@@ -124,7 +131,7 @@ impl Parallel {
             let name = table.quoted();
             (database.encoding == "UTF8" || name.is_ascii()) && !database.omitted_tables.contains(&name)
         });
-        let jobs = assign(&mut self.tables, plan.jobs);
+        let jobs = assign(&mut self.tables, plan.jobs, free / FREE_SHARE);
         if jobs < 2 {
             return Ok(None);
         }
@@ -236,14 +243,14 @@ impl Parallel {
 
 /// Gives each table, from the largest, to the worker with the least work, and sorts the tables by name. Returns the
 /// number of workers.
-fn assign(tables: &mut [Table], jobs: Option<usize>) -> usize {
+fn assign(tables: &mut [Table], jobs: Option<usize>, jobs_max: usize) -> usize {
     let total: u64 = tables.iter().map(|table| table.bytes).sum();
     let default = if total >= DEFAULT_BYTES_MIN {
         DEFAULT_JOBS
     } else {
         1
     };
-    let mut loads = vec![0_u64; jobs.unwrap_or(default).min(tables.len())];
+    let mut loads = vec![0_u64; jobs.unwrap_or(default).min(jobs_max).min(tables.len())];
     tables.sort_by_key(|table| Reverse(table.bytes));
     for table in tables.iter_mut() {
         if let Some((worker, load)) = loads.iter_mut().enumerate().min_by_key(|(_, load)| **load) {

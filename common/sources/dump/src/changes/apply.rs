@@ -5,22 +5,30 @@
 
 mod connection;
 mod digests;
+mod rules;
 mod survey;
 mod table;
+mod timeline;
 
 pub use digests::{Digests, digests};
-pub use survey::{Selection, Stop, Survey, Target};
+pub use survey::{Findings, Selection, Stop, Survey, Target};
+pub use timeline::{Sources, StaleTable, StoredCopy};
 
 use crate::{
     Client, DumpError, Result,
-    changes::decode::{self, Change, Column, Operation, Value},
+    changes::{
+        Entry,
+        decode::{self, Change, Column, Operation, Value},
+        note::TableName,
+    },
     client::MONETARY_LOCALE,
     sql::literal,
 };
 use connection::Connection;
 use holdfast_core::ErrorKind;
+use rules::Rules;
 use std::{collections::BTreeSet, rc::Rc};
-use table::{Table, Tables};
+use table::{Form, Table, Tables};
 
 /// Maximum number of prepared statements. Each set of unchanged TOAST values in a table needs its own.
 const STATEMENTS_MAX: usize = 2000;
@@ -39,10 +47,52 @@ const SESSION_SETTINGS: [(&str, &str); 5] = [
 pub struct Applier {
     client: Client,
     connection: Connection,
+    keys: Client,
     tables: Tables,
     statements: usize,
+    filter: Filter,
+}
+
+/// Decides which tables a change is applied to.
+struct Filter {
+    rules: Rules,
     /// The changed tables that the database lacks; `None` if it must have all.
     missing: Option<BTreeSet<String>>,
+}
+
+/// How the result of a replay differs from the source.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct Applied {
+    /// The changed tables that the database lacks.
+    pub missing: Vec<String>,
+    /// The tables to which an unverified change was not applied, because their definitions had changed.
+    pub halted: Vec<TableName>,
+    /// The unlogged tables that were emptied, because their rows refer to tables that have changed since the dump.
+    pub emptied: Vec<String>,
+    /// The foreign keys that involve a halted or stale table, and may therefore be violated.
+    pub(crate) doubtful_keys: Vec<ForeignKey>,
+}
+
+impl Applied {
+    /// The foreign keys whose rows are not checked when the result is restored, each after the name of its table.
+    #[must_use]
+    pub fn unvalidated_keys(&self) -> Vec<String> {
+        let names = self
+            .doubtful_keys
+            .iter()
+            .map(|key| String::from_utf8_lossy(&key.name).into_owned());
+        BTreeSet::from_iter(names).into_iter().collect()
+    }
+}
+
+/// A foreign key, with names in the database's encoding.
+#[derive(Debug)]
+pub(crate) struct ForeignKey {
+    pub schema: Vec<u8>,
+    /// The table, a space and the constraint, as in an archive.
+    pub name: Vec<u8>,
+    pub is_partitioned: bool,
 }
 
 impl Applier {
@@ -61,11 +111,58 @@ impl Applier {
         connection.query(table::SETUP_SQL.as_bytes())?;
         Ok(Self {
             client: client.clone(),
+            keys: keys.clone(),
             connection,
             tables,
             statements: 0,
-            missing: lacks_extension.then(BTreeSet::new),
+            filter: Filter {
+                rules: Rules::default(),
+                missing: lacks_extension.then(BTreeSet::new),
+            },
         })
+    }
+
+    /// Follows the selection's rules for single tables. [`Self::read`] must then receive every entry.
+    pub fn select(&mut self, selection: &Selection) {
+        self.filter.rules = Rules::new(selection);
+    }
+
+    /// Skips the changes to all other tables. Call this after [`Self::select`].
+    pub fn restrict(&mut self, tables: &BTreeSet<TableName>) {
+        self.filter.rules.restrict(tables);
+    }
+
+    /// Applies a transaction that follows the selection. Call this for each of its entries, after [`Self::complete`].
+    ///
+    /// # Errors
+    /// Those of [`Self::apply`].
+    pub fn read_further(&mut self, offset: u64, entry: Entry<'_>) -> Result<()> {
+        match entry {
+            Entry::Begin { xid } => self.filter.rules.begin(offset, xid),
+            Entry::Change(text) => self.apply(text)?,
+            _ => self.connection.commit(0)?,
+        }
+        Ok(())
+    }
+
+    /// The tables to which an unverified change was not applied.
+    #[must_use]
+    pub fn halted(&self) -> Vec<TableName> {
+        self.filter.rules.halted()
+    }
+
+    /// Applies the entry at this offset, if it is a change of the selection.
+    ///
+    /// # Errors
+    /// Those of [`Self::apply`].
+    pub fn read(&mut self, selection: &Selection, offset: u64, entry: Entry<'_>) -> Result<()> {
+        match entry {
+            Entry::Change(text) if selection.contains(offset) => return self.apply(text),
+            Entry::Begin { xid } => self.filter.rules.begin(offset, xid),
+            Entry::Commit { lsn, .. } => self.filter.rules.commit(lsn),
+            _ => {}
+        }
+        Ok(())
     }
 
     /// Queues a change. A later call may return its error.
@@ -85,7 +182,9 @@ impl Applier {
             // A table that is not restored needs no key.
             Err(error) => {
                 for name in &decode::head(text)?.tables {
-                    if let Some(table) = find(&mut self.tables, &mut self.missing, name)? {
+                    if let Some(table) = self.filter.find(&mut self.tables, name)?
+                        && !self.filter.rules.halt_if_unverified(&key_of(name))
+                    {
                         return Err(error.context(table.label()));
                     }
                 }
@@ -101,9 +200,18 @@ impl Applier {
             Change::Delete { table, key } => (table, Operation::Delete, Some(key), &[][..]),
             Change::Truncate { tables, .. } => return self.truncate(tables),
         };
-        let Some(table) = find(&mut self.tables, &mut self.missing, name)? else {
+        let Some(table) = self.filter.find(&mut self.tables, name)? else {
             return Ok(());
         };
+        if self.filter.rules.is_unverified() && !fits(table, key.map(Vec::as_slice), new, operation) {
+            self.filter.rules.halt_if_unverified(&key_of(name));
+            return Ok(());
+        }
+        // The stream shows a rewrite as insertions of the existing rows.
+        let is_doubted = self.filter.rules.is_unverified() && self.filter.rules.has_limit(&key_of(name));
+        let key = key
+            .map(Vec::as_slice)
+            .or((is_doubted && table.is_unique).then_some(new));
         let (mut written, mut values) = (Vec::new(), Vec::new());
         if operation != Operation::Delete {
             for (index, value) in arrange(table, new)?.into_iter().enumerate() {
@@ -132,14 +240,20 @@ impl Applier {
                 self.connection.query(&table.index_sql())?;
             }
         }
-        let mut known = table.statements.iter();
-        let statement = match known.find(|(other, columns, _)| *other == operation && *columns == written) {
-            Some((_, _, statement)) => Rc::clone(statement),
+        let form = Form {
+            operation,
+            written,
+            is_doubted,
+        };
+        let statement = match table.statements.iter().find(|(other, _)| *other == form) {
+            Some((_, statement)) => Rc::clone(statement),
             None => {
-                let (sql, types) = table.change_sql(operation, &written);
+                let (sql, types) = table.change_sql(&form);
                 let label = format!("a change to {}", table.label());
-                let statement = self.connection.prepare(&sql, &types, label, table.is_filtered);
-                table.statements.push((operation, written, Rc::clone(&statement)));
+                let statement = self
+                    .connection
+                    .prepare(&sql, &types, label, table.is_filtered || is_doubted);
+                table.statements.push((form, Rc::clone(&statement)));
                 self.statements += 1;
                 statement
             }
@@ -152,22 +266,70 @@ impl Applier {
     /// # Errors
     /// Those of [`Self::apply`].
     pub fn finish(mut self, selection: &Selection) -> Result<Vec<String>> {
-        self.connection.commit(0)?;
-        let json = |sequences| serde_json::to_string(sequences).map_err(std::io::Error::from);
-        self.client.execute(&format!(
-            "SET holdfast.sequences = {};\nSET holdfast.later_sequences = {};\n{}",
-            literal(&json(&selection.sequences)?),
-            literal(&json(&selection.later_sequences)?),
-            include_str!("apply/sequences.sql")
-        ))?;
-        Ok(self.missing.into_iter().flatten().collect())
+        Ok(self.complete(selection)?.missing)
     }
 
-    /// The change lists every affected table, so neither children nor referencing tables are implied.
+    /// As [`Self::finish`], with all differences from the source.
+    ///
+    /// # Errors
+    /// Those of [`Self::apply`].
+    pub fn complete(&mut self, selection: &Selection) -> Result<Applied> {
+        self.connection.commit(0)?;
+        let halted = self.filter.rules.halted();
+        let mut applied = Applied {
+            missing: self.filter.missing.iter().flatten().cloned().collect(),
+            ..Applied::default()
+        };
+        let inexact = BTreeSet::from_iter(
+            halted
+                .iter()
+                .chain(selection.sources.stale.keys())
+                .map(TableName::key),
+        );
+        let mut keys = Connection::open(&self.keys.with_setting("search_path", "pg_catalog"))?;
+        for row in keys.query(include_str!("apply/foreign_keys.sql").as_bytes())? {
+            let [schema, name, is_partitioned, table] = &row[..] else {
+                return Err(connection::unexpected());
+            };
+            if hex::decode(table).is_ok_and(|table| inexact.contains(&table)) {
+                applied.doubtful_keys.push(ForeignKey {
+                    schema: schema.clone(),
+                    name: name.clone(),
+                    is_partitioned: is_partitioned == b"t",
+                });
+            }
+        }
+        for table in keys
+            .query(include_str!("apply/unlogged.sql").as_bytes())?
+            .concat()
+        {
+            self.connection.query(&[b"TRUNCATE ONLY ", &table[..]].concat())?;
+            applied.emptied.push(String::from_utf8_lossy(&table).into_owned());
+        }
+        applied.halted = halted;
+        let is_known = selection.unverified.is_none();
+        let sequences = serde_json::json!({
+            "values": selection.sequences,
+            "later": selection.later_sequences,
+            "unknown": is_known.then_some(&selection.unknown_sequences),
+        });
+        self.client.execute(&format!(
+            "SET holdfast.sequences = {};\n{}",
+            literal(&sequences.to_string()),
+            include_str!("apply/sequences.sql")
+        ))?;
+        Ok(applied)
+    }
+
+    /// The change lists every affected table, so neither children nor referencing tables are implied. It also lists
+    /// partitioned and short-lived tables, which the definitions may lack.
     fn truncate(&mut self, names: &[decode::Table<'_>]) -> Result<()> {
         let mut targets = Vec::new();
         for name in names {
-            let table = find(&mut self.tables, &mut self.missing, name)?;
+            if !self.tables.contains_key(&key_of(name)) {
+                continue;
+            }
+            let table = self.filter.find(&mut self.tables, name)?;
             targets.extend(table.map(|table| [b"ONLY ", &table.quoted[..]].concat()));
         }
         if !targets.is_empty() {
@@ -178,26 +340,49 @@ impl Applier {
     }
 }
 
-/// Returns the table, or `None` if its changes are skipped.
-fn find<'t>(
-    tables: &'t mut Tables,
-    missing: &mut Option<BTreeSet<String>>,
-    name: &decode::Table<'_>,
-) -> Result<Option<&'t mut Table>> {
-    let key = [&name.schema.unquoted()[..], b"\0", &name.name.unquoted()].concat();
-    if let Some(table) = tables.get_mut(&key) {
-        return Ok(Some(table).filter(|table| !table.is_skipped));
-    }
-    let name = format!("{:?}", String::from_utf8_lossy(name.quoted));
-    match missing {
-        Some(missing) if missing.len() < MISSING_MAX => _ = missing.insert(name),
-        Some(_) => {}
-        None => {
-            let message = format!("the stream changes table {name}, which the dump does not contain");
-            return Err(DumpError::new(ErrorKind::Corrupt, message));
+impl Filter {
+    /// Returns the table, or `None` if the change to it is skipped.
+    fn find<'t>(
+        &mut self,
+        tables: &'t mut Tables,
+        name: &decode::Table<'_>,
+    ) -> Result<Option<&'t mut Table>> {
+        let key = key_of(name);
+        if !self.rules.applies(&key) {
+            return Ok(None);
+        } else if let Some(table) = tables.get_mut(&key) {
+            return Ok(Some(table).filter(|table| !table.is_skipped));
         }
+        let name = format!("{:?}", String::from_utf8_lossy(name.quoted));
+        match &mut self.missing {
+            Some(missing) if missing.len() < MISSING_MAX => _ = missing.insert(name),
+            Some(_) => {}
+            None => {
+                let message = format!("the stream changes table {name}, which the dump does not contain");
+                return Err(DumpError::new(ErrorKind::Corrupt, message));
+            }
+        }
+        Ok(None)
     }
-    Ok(None)
+}
+
+fn key_of(name: &decode::Table<'_>) -> Vec<u8> {
+    [&name.schema.unquoted()[..], b"\0", &name.name.unquoted()].concat()
+}
+
+/// Whether a change has the table's columns and their types, and identifies its row.
+fn fits(table: &Table, key: Option<&[Column<'_>]>, new: &[Column<'_>], operation: Operation) -> bool {
+    let has_columns = arrange(table, new).is_ok_and(|values| values.iter().all(Option::is_some));
+    let has_type = |column: &Column<'_>| {
+        let known = table
+            .positions
+            .get(&column.name.unquoted()[..])
+            .map(|index| &table.columns[*index].type_name);
+        known.is_none_or(|name| name.is_empty() || name == column.type_name)
+    };
+    (has_columns || operation == Operation::Delete)
+        && new.iter().chain(key.unwrap_or_default()).all(has_type)
+        && key.is_none_or(|key| table.has_key && arrange(table, key).is_ok())
 }
 
 /// The row's value for each column of the table. A restored table may have its columns in another order.

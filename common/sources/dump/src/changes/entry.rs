@@ -2,6 +2,7 @@
 //!
 //! A record consists of whole *frames*: a tag, a 32-bit length and a payload. A long entry continues in further frames.
 
+use super::note::{Note, Part};
 use crate::{DumpError, Result};
 use holdfast_core::ErrorKind;
 use std::collections::VecDeque;
@@ -18,6 +19,8 @@ const CHANGE: u8 = 2;
 const COMMIT: u8 = 3;
 const SEQUENCES: u8 = 4;
 const VOUCH: u8 = 5;
+const NOTE: u8 = 6;
+const COPY: u8 = 7;
 /// The bit of a tag that is set if the entry continues in the next frame.
 const UNFINISHED: u8 = 0x80;
 
@@ -41,8 +44,8 @@ pub enum Entry<'a> {
     /// The JSON `[[quoted name, last_value, is_called], …]`, read after all earlier transactions had committed.
     /// Unchanged sequences may be omitted. It occurs only between transactions.
     Sequences(&'a [u8]),
-    /// States that the stream is complete, and the schema unchanged, up to an earlier commit. It occurs only between
-    /// transactions.
+    /// States that the stream is complete up to an earlier commit, and that its notes cover all changes of the schema up
+    /// to then. It occurs only between transactions.
     Vouch {
         /// The end of that commit's record.
         lsn: u64,
@@ -51,6 +54,40 @@ pub enum Entry<'a> {
         /// The fingerprint of the schema.
         fingerprint: &'a str,
     },
+}
+
+/// Anything that the stream stores. Notes and the data of copies can also occur within a transaction.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Item<'a> {
+    /// A part of a transaction, or a `Vouch` and its sequences.
+    Entry(Entry<'a>),
+    /// A note.
+    Note(Note),
+    /// The next bytes of a copy's file.
+    Copy {
+        /// The ID of the copy.
+        id: u64,
+        /// The file.
+        part: Part,
+        /// The bytes.
+        bytes: &'a [u8],
+    },
+}
+
+impl<'a> Item<'a> {
+    fn parse(tag: u8, payload: &'a [u8]) -> Option<Self> {
+        Some(match tag {
+            NOTE => Self::Note(serde_json::from_slice(payload).ok()?),
+            COPY => {
+                let (id, rest) = payload.split_first_chunk()?;
+                let (part, bytes) = rest.split_first()?;
+                let (id, part) = (u64::from_le_bytes(*id), Part::parse(*part)?);
+                Self::Copy { id, part, bytes }
+            }
+            _ => Self::Entry(Entry::parse(tag, payload)?),
+        })
+    }
 }
 
 impl<'a> Entry<'a> {
@@ -87,10 +124,13 @@ impl<'a> Entry<'a> {
 #[derive(Debug)]
 pub struct Encoder {
     record_len_max: usize,
-    /// Each record with the LSN of its last commit.
-    records: VecDeque<(Vec<u8>, Option<u64>)>,
-    taken_commit: Option<u64>,
+    /// Each record with its latest commit.
+    records: VecDeque<(Vec<u8>, Option<CommitPoint>)>,
+    taken_commit: Option<CommitPoint>,
 }
+
+/// The LSN and the time of a commit.
+type CommitPoint = (u64, i64);
 
 impl Encoder {
     /// An encoder of records of at most this length.
@@ -110,7 +150,9 @@ impl Encoder {
         match *entry {
             Entry::Begin { xid } => self.push_frames(BEGIN, &xid.to_le_bytes(), None),
             Entry::Change(text) => self.push_frames(CHANGE, text, None),
-            Entry::Commit { lsn, time_us } => self.push_frames(COMMIT, &point(lsn, time_us, &[]), Some(lsn)),
+            Entry::Commit { lsn, time_us } => {
+                self.push_frames(COMMIT, &point(lsn, time_us, &[]), Some((lsn, time_us)))
+            }
             Entry::Sequences(json) => self.push_frames(SEQUENCES, json, None),
             Entry::Vouch {
                 lsn,
@@ -120,17 +162,40 @@ impl Encoder {
         }
     }
 
+    /// Adds a note, unless it is longer than [`CHANGE_LEN_MAX`]. Returns whether it was added.
+    pub(super) fn push_note(&mut self, note: &Note) -> bool {
+        let json = serde_json::to_vec(note)
+            .ok()
+            .filter(|json| json.len() <= CHANGE_LEN_MAX);
+        json.map(|json| self.push_frames(NOTE, &json, None)).is_some()
+    }
+
+    /// Adds the next bytes of a copy's file. They must be shorter than [`CHANGE_LEN_MAX`].
+    pub fn push_copy(&mut self, id: u64, part: Part, bytes: &[u8]) {
+        self.push_frames(
+            COPY,
+            &[&id.to_le_bytes()[..], &[part as u8], bytes].concat(),
+            None,
+        );
+    }
+
     /// Removes the oldest record, even if it is not full. Returns `None` when all entries have been taken.
     pub fn take_record(&mut self) -> Option<Vec<u8>> {
         let (record, commit) = self.records.pop_front()?;
-        self.taken_commit = commit.or(self.taken_commit);
+        self.taken_commit = commit.max(self.taken_commit);
         Some(record)
     }
 
     /// The LSN of the last commit in the records taken so far. The cursor of the last taken record must have this LSN.
     #[must_use]
     pub fn taken_commit(&self) -> Option<u64> {
-        self.taken_commit
+        self.taken_commit.map(|(lsn, _)| lsn)
+    }
+
+    /// The time of that commit.
+    #[must_use]
+    pub fn taken_commit_time_us(&self) -> Option<i64> {
+        self.taken_commit.map(|(_, time_us)| time_us)
     }
 
     /// The total length of the records that have not been taken.
@@ -139,7 +204,7 @@ impl Encoder {
         self.records.iter().map(|(record, _)| record.len()).sum()
     }
 
-    fn push_frames(&mut self, mut tag: u8, mut payload: &[u8], commit: Option<u64>) {
+    fn push_frames(&mut self, mut tag: u8, mut payload: &[u8], commit: Option<CommitPoint>) {
         loop {
             let (part, rest) = payload.split_at(payload.len().min(self.record_len_max - HEADER_LEN));
             let used_max = self.record_len_max - HEADER_LEN - part.len();
@@ -150,7 +215,7 @@ impl Encoder {
             record.push(if rest.is_empty() { tag } else { tag | UNFINISHED });
             record.extend_from_slice(&(part.len() as u32).to_le_bytes());
             record.extend_from_slice(part);
-            self.records.push_back((record, commit.or(earlier)));
+            self.records.push_back((record, commit.max(earlier)));
             if rest.is_empty() {
                 return;
             }
@@ -175,10 +240,10 @@ impl Decoder {
 
     /// Passes each entry that ends in `record` to `on_entry`.
     ///
-    /// An unfinished entry is dropped if `Begin`, `Sequences` or `Vouch` follows it: its writer was interrupted.
+    /// An unfinished entry is dropped if anything but `Change` or `Commit` follows it: its writer was interrupted.
     ///
     /// # Errors
-    /// `Corrupt` for invalid frames, `Unsupported` for an unknown kind of entry, or the first error of `on_entry`.
+    /// `Corrupt` for invalid frames, `Unsupported` for any other [`Item`], or the first error of `on_entry`.
     pub fn feed(&mut self, record: &[u8], mut on_entry: impl FnMut(Entry<'_>) -> Result<()>) -> Result<()> {
         self.feed_at(0, record, |_, entry| on_entry(entry))
     }
@@ -189,9 +254,25 @@ impl Decoder {
     /// As [`Self::feed`].
     pub fn feed_at(
         &mut self,
+        offset: u64,
+        record: &[u8],
+        mut on_entry: impl FnMut(u64, Entry<'_>) -> Result<()>,
+    ) -> Result<()> {
+        self.feed_items(offset, record, |offset, item| match item {
+            Item::Entry(entry) => on_entry(offset, entry),
+            _ => Err(too_new()),
+        })
+    }
+
+    /// As [`Self::feed_at`], for all items.
+    ///
+    /// # Errors
+    /// `Corrupt` for invalid frames, `Unsupported` for an unknown kind of item, or the first error of `on_item`.
+    pub fn feed_items(
+        &mut self,
         mut offset: u64,
         mut record: &[u8],
-        mut on_entry: impl FnMut(u64, Entry<'_>) -> Result<()>,
+        mut on_item: impl FnMut(u64, Item<'_>) -> Result<()>,
     ) -> Result<()> {
         let corrupt = || DumpError::new(ErrorKind::Corrupt, "the stored stream has an invalid entry");
         while let Some((&flagged, rest)) = record.split_first() {
@@ -201,12 +282,8 @@ impl Decoder {
             let (tag, start, mut joined) = match (flagged & !UNFINISHED, self.unfinished.take()) {
                 (CONTINUATION, Some(unfinished)) => unfinished,
                 (CONTINUATION, None) | (CHANGE | COMMIT, Some(_)) => return Err(corrupt()),
-                (tag @ BEGIN..=VOUCH, _) => (tag, offset, Vec::new()),
-                _ => {
-                    return Err(DumpError::unsupported(
-                        "a newer version of Holdfast wrote this stream; upgrade this program",
-                    ));
-                }
+                (tag @ BEGIN..=COPY, _) => (tag, offset, Vec::new()),
+                _ => return Err(too_new()),
             };
             if joined.len() + len > CHANGE_LEN_MAX {
                 return Err(corrupt());
@@ -221,7 +298,7 @@ impl Decoder {
                 } else {
                     joined.as_slice()
                 };
-                on_entry(start, Entry::parse(tag, payload).ok_or_else(corrupt)?)?;
+                on_item(start, Item::parse(tag, payload).ok_or_else(corrupt)?)?;
             } else {
                 self.unfinished = Some((tag, start, joined));
             }
@@ -229,6 +306,10 @@ impl Decoder {
         }
         Ok(())
     }
+}
+
+fn too_new() -> DumpError {
+    DumpError::unsupported("a newer version of Holdfast wrote this stream; upgrade this program")
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 //! `SET UNLOGGED` followed by `SET LOGGED` hides the changes in between from the stream. If the table has a TOAST table,
 //! that is replaced, which changes the fingerprint. Otherwise, the only trace is a new file, as after `VACUUM FULL`.
 
-use super::{range::End, schema::Table};
+use super::schema::Table;
 use serde::Deserialize;
 use std::collections::HashMap;
 
@@ -44,7 +44,6 @@ impl Truncation {
 }
 
 struct Watched {
-    quoted: String,
     /// The number of the last file that was explained.
     number: u32,
     truncation: Option<Truncation>,
@@ -61,7 +60,6 @@ impl Files {
     pub fn new(tables: &[Table]) -> Self {
         let watch = |table: &Table| {
             let watched = Watched {
-                quoted: table.quoted.clone(),
                 number: table.watched_file()?,
                 truncation: None,
             };
@@ -106,17 +104,29 @@ impl Files {
         });
     }
 
-    /// Fails if a probe before this marker saw a file that is still unexplained. Its transaction precedes the marker.
-    pub fn check(&self, marker: u64) -> Result<(), End> {
-        let overdue = self.pending.values().find(|(_, probe)| *probe < marker);
-        match overdue.and_then(|(file, _)| self.tables.get(&file.table)) {
-            Some(watched) => Err(End::Rewritten(watched.quoted.clone())),
-            None => Ok(()),
-        }
+    /// The new files that no `TRUNCATE` explains; `None` if the stream may still explain one after this marker. Files
+    /// of tables that have `changed` anyway need no explanation.
+    pub fn unexplained(&self, marker: u64, changed: impl Fn(u32) -> bool) -> Option<Vec<File>> {
+        let pending = self.pending.values().filter(|(file, _)| !changed(file.table));
+        pending
+            .map(|(file, probe)| (*probe < marker).then_some(*file))
+            .collect()
     }
 
-    pub fn is_settled(&self) -> bool {
-        self.pending.is_empty()
+    /// Watches the `tables` of a later schema. Those that have `changed` start with the last file that is known.
+    pub fn update(&mut self, tables: &[Table], changed: impl Fn(u32) -> bool) {
+        let earlier = std::mem::replace(self, Self::new(tables));
+        for (oid, mut watched) in earlier.tables {
+            let Some(current) = self.tables.get_mut(&oid) else {
+                continue;
+            };
+            match earlier.pending.get(&oid) {
+                Some((file, _)) => watched.number = file.number,
+                None if changed(oid) => continue,
+                None => {}
+            }
+            *current = watched;
+        }
     }
 
     /// The sum of the numbers of the explained files.

@@ -65,10 +65,9 @@ pub struct Advice {
 pub struct Readiness {
     /// What prevents a stream.
     pub obstacles: Vec<Advice>,
-    /// What would end a recoverable range.
+    /// What would keep a table from being recovered.
     pub warnings: Vec<Advice>,
-    /// The number of free slots, or of free WAL senders if that is smaller. Each stream needs one, and the start of a
-    /// dump needs another.
+    /// The number of free slots, or of free WAL senders if that is smaller. Each stream needs one.
     pub free_slots: u32,
     /// Whether the server limits the WAL that a slot retains. Otherwise, the slot is temporary.
     pub is_slot_bounded: bool,
@@ -177,10 +176,10 @@ pub fn inspect(client: &Client) -> Result<Readiness> {
 /// If a query fails.
 pub fn inspect_source(client: &Client, settings: &Settings, slot: &str) -> Result<Readiness> {
     let (mut readiness, has_slot) = inspect_with(client, settings, slot)?;
-    if readiness.free_slots + u32::from(has_slot) < 2 {
+    if readiness.free_slots == 0 && !has_slot {
         readiness.obstacles.push(advice(
             "max_replication_slots",
-            "the stream needs a replication slot and a WAL sender, and the start of a dump needs another of each",
+            "the stream needs a replication slot and a WAL sender",
             "raise max_replication_slots and max_wal_senders, or drop unused slots",
         ));
     }
@@ -210,7 +209,7 @@ fn inspect_with(client: &Client, settings: &Settings, slot: &str) -> Result<(Rea
     let schema = client.query::<Schema>(&Schema::query())?.select(settings);
     let mut keyless = schema.keyless_tables();
     let listed = keyless.by_ref().take(KEYLESS_LISTED_MAX).map(|table| {
-        let description = "it has no replica identity, so an UPDATE or DELETE ends the recoverable range";
+        let description = "it has no replica identity, so after an UPDATE or DELETE, its changes are not recoverable until it is dumped again";
         advice(
             format!("table {table}"),
             description,

@@ -1,35 +1,63 @@
 //! What the follower knows of a database's definitions: their fingerprint, the tables and the sequences.
 
+use super::note::TableName;
 use crate::{
     Settings,
     selection::{self, RELATIONS, Relation},
     sql::{list, literal, quoted},
 };
-use serde::Deserialize;
-use std::collections::HashSet;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 /// A query of one text value that changes with the definitions. It requires `search_path = pg_catalog`.
 pub const FINGERPRINT_QUERY: &str = include_str!("fingerprint.sql");
 /// The number of sequences that one statement reads. It locks each, and the server's lock table is small.
-const SEQUENCES_PER_QUERY: usize = 100;
+pub const SEQUENCES_PER_QUERY: usize = 100;
 
 /// Every relation that a change can name. A deferrable key is no replica identity.
 const TABLES: &str = "SELECT json_build_object('schema', nspname, 'name', relname, 'quoted', format('%I.%I', nspname, relname),
         'key', encode(convert_to(nspname, getdatabaseencoding()) || decode('00', 'hex') || convert_to(relname, getdatabaseencoding()), 'hex'),
         'is_ignored', relkind = 'm' OR c.oid < 16384 OR (c.oid NOT IN (SELECT unnest(extconfig) FROM pg_extension WHERE extconfig IS NOT NULL)
             AND c.oid IN (SELECT objid FROM pg_depend WHERE classid = 'pg_class'::regclass AND deptype = 'e')),
-        'oid', c.oid::int8, 'file', CASE WHEN relkind = 'r' AND relpersistence = 'p' AND reltoastrelid = 0 THEN relfilenode::int8 END,
+        'oid', c.oid::int8, 'schema_oid', n.oid::int8,
+        'file', CASE WHEN relkind = 'r' AND relpersistence = 'p' AND reltoastrelid = 0 THEN relfilenode::int8 END,
         'is_unlogged', relpersistence = 'u', 'logs_old_rows', relreplident = 'f' OR relkind = 'p',
-        'has_key', EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisvalid AND indimmediate
-            AND CASE relreplident WHEN 'd' THEN indisprimary WHEN 'i' THEN indisreplident END))
+        'has_key', indkey IS NOT NULL, 'has_rows', relkind = 'r',
+        'is_configuration', c.oid IN (SELECT unnest(extconfig) FROM pg_extension),
+        'bytes', greatest(0, relpages::int8 + coalesce((SELECT relpages FROM pg_class WHERE oid = c.reltoastrelid), 0))
+            * current_setting('block_size')::int8,
+        'storage', concat_ws(' ', relpersistence, reltoastrelid, relreplident, indkey, (SELECT p.indkey FROM pg_index p WHERE p.indrelid = c.oid AND p.indisprimary)),
+        'constraints', concat(ARRAY(SELECT indexrelid FROM pg_index u WHERE u.indrelid = c.oid AND u.indisvalid ORDER BY 1),
+            ARRAY(SELECT oid FROM pg_constraint WHERE conrelid = c.oid AND convalidated AND contype <> 'f' ORDER BY 1)),
+        'has_own_types', coalesce(has_own_types, false), 'has_object_names', coalesce(has_object_names, false),
+        'label_columns', coalesce(label_columns, '{}'),
+        'columns', coalesce(columns, '{}'), 'xids', xids || (SELECT xmin::text::int8 FROM pg_type WHERE oid = reltype))
     FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+    LEFT JOIN pg_index ON indrelid = c.oid AND indisvalid AND indimmediate
+        AND CASE relreplident WHEN 'd' THEN indisprimary WHEN 'i' THEN indisreplident END,
+    LATERAL (SELECT array_agg(DISTINCT xmin::text::int8) AS xids, bool_or(atttypid >= 16384) AS has_own_types,
+            bool_or(atttypid IN (SELECT oid FROM pg_type WHERE typnamespace = 11 AND typname ~ '^_?reg')) AS has_object_names,
+            array_agg(encode(convert_to(attname, getdatabaseencoding()), 'hex')) FILTER (WHERE atttypid IN (
+                SELECT unnest(ARRAY[oid, typarray]) FROM pg_type WHERE oid >= 16384 AND typtype <> 'b')) AS label_columns,
+            json_object_agg(attnum, quote_ident(attname)) FILTER (WHERE NOT attisdropped) AS columns
+        FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0) a
     WHERE relkind IN ('r', 'p', 'm') AND relpersistence <> 't' AND nspname <> 'pg_catalog' ORDER BY nspname, relname";
+/// The labels of enums, and the composite types that columns may have, with the transactions that defined them.
+const TYPES: &str = "SELECT coalesce(json_object_agg(oid::int8, xids), '{}') FROM (
+    SELECT oid, ARRAY[xmin::text::int8] FROM pg_enum
+    UNION ALL SELECT attrelid, array_agg(DISTINCT xmin::text::int8) FROM pg_attribute WHERE attnum > 0 AND attrelid IN (
+        SELECT typrelid FROM pg_type WHERE oid >= 16384 AND (typrelid IN (SELECT oid FROM pg_class WHERE relkind = 'c')
+            OR oid IN (SELECT refobjid FROM pg_depend WHERE refclassid = 'pg_type'::regclass AND deptype = 'n')
+            OR typarray IN (SELECT refobjid FROM pg_depend WHERE refclassid = 'pg_type'::regclass AND deptype = 'n')))
+        GROUP BY attrelid) types (oid, xids)";
+/// The labels of all enums, in hexadecimal, by their OIDs.
+const LABELS: &str = "SELECT coalesce(json_object_agg(oid::int8, encode(convert_to(enumlabel, getdatabaseencoding()), 'hex')), '{}') FROM pg_enum";
 /// The sequences that the role can read. A dump fails if it needs any other.
 const SEQUENCES: &str = "SELECT format('%I.%I', nspname, relname) FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
     WHERE relkind = 'S' AND relpersistence <> 't' AND has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT')";
 
 /// A table or materialized view.
-#[derive(Debug, Clone, Default, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Table {
     pub schema: String,
     pub name: String,
@@ -45,11 +73,44 @@ pub(super) struct Table {
     /// Whether an index is its replica identity.
     pub has_key: bool,
     pub oid: u32,
+    pub schema_oid: u32,
     /// The number of its file, if it is logged and has no TOAST table.
     pub file: Option<u32>,
+    /// False for a partitioned table and a materialized view.
+    pub has_rows: bool,
+    /// Whether it is an extension's table whose rows are dumped.
+    pub is_configuration: bool,
+    /// An estimate of its size.
+    pub bytes: u64,
+    /// Its persistence, TOAST table, replica identity and primary key.
+    pub storage: String,
+    /// Identifies its indexes and its constraints other than foreign keys.
+    pub constraints: String,
+    /// Whether a column has a type such as `regclass`, whose text depends on other definitions.
+    pub has_object_names: bool,
+    /// The columns that may contain labels of enums, in hexadecimal.
+    pub label_columns: BTreeSet<String>,
+    /// Whether a column has a type that is not built in.
+    pub has_own_types: bool,
+    /// The quoted name of each column, by its number.
+    pub columns: BTreeMap<u16, String>,
+    /// The transactions that last defined its name and its columns. They also reveal a change that was reverted.
+    pub xids: BTreeSet<u32>,
 }
 
 impl Table {
+    pub fn name(&self) -> TableName {
+        TableName {
+            key: self.key.clone(),
+            quoted: self.quoted.clone(),
+        }
+    }
+
+    /// Whether its rows are restored from a dump and the stream.
+    pub fn is_streamed(&self) -> bool {
+        self.has_rows && !self.is_ignored && !self.is_unlogged
+    }
+
     /// The number of its file, if only that would reveal that the table was unlogged for a while.
     pub fn watched_file(&self) -> Option<u32> {
         self.file.filter(|_| !self.is_ignored)
@@ -57,13 +118,19 @@ impl Table {
 }
 
 /// The result of [`Schema::query`].
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Schema {
     /// The result of [`FINGERPRINT_QUERY`].
     pub fingerprint: String,
     /// The quoted names of the sequences.
     pub sequences: Vec<String>,
     pub(super) tables: Vec<Table>,
+    /// The transactions that defined each label and composite type, by its OID.
+    pub(super) types: BTreeMap<u32, BTreeSet<u32>>,
+    /// The OIDs of the schemas.
+    pub(super) schemas: BTreeSet<u32>,
+    pub(super) labels: BTreeMap<u32, String>,
+    #[serde(default, skip_serializing)]
     pub(super) relations: Vec<Relation>,
     pub(super) has_large_objects: bool,
 }
@@ -74,7 +141,8 @@ impl Schema {
     pub fn query() -> String {
         format!(
             "SELECT json_build_object('fingerprint', ({FINGERPRINT_QUERY}), 'sequences', ARRAY({SEQUENCES}), \
-             'tables', ARRAY({TABLES}), 'relations', ({RELATIONS}), \
+             'tables', ARRAY({TABLES}), 'types', ({TYPES}), 'labels', ({LABELS}), 'relations', ({RELATIONS}), \
+             'schemas', ARRAY(SELECT oid::int8 FROM pg_namespace WHERE nspname !~ '^pg_'), \
              'has_large_objects', EXISTS (SELECT FROM pg_largeobject_metadata))"
         )
     }
@@ -98,6 +166,32 @@ impl Schema {
             .filter_map(Table::watched_file)
             .map(u64::from)
             .sum()
+    }
+
+    /// Takes the numbers of the tables' files from a later schema.
+    pub fn adopt_files(&mut self, later: &Self) {
+        let files = BTreeMap::from_iter(later.tables.iter().map(|table| (table.oid, table.file)));
+        for table in self.tables.iter_mut().filter(|table| table.file.is_some()) {
+            table.file = files.get(&table.oid).copied().flatten().or(table.file);
+        }
+    }
+
+    /// The tables whose rows a copy of the definitions omits. It has only the configuration of extensions.
+    #[must_use]
+    pub fn ordinary_tables(&self) -> Vec<TableName> {
+        let is_ordinary = |table: &&Table| table.has_rows && !table.is_configuration && !table.is_ignored;
+        self.tables.iter().filter(is_ordinary).map(Table::name).collect()
+    }
+
+    /// The OIDs of these tables.
+    #[must_use]
+    pub fn oids(&self, names: &[TableName]) -> Vec<u32> {
+        let keys = HashSet::<&str>::from_iter(names.iter().map(|name| name.key.as_str()));
+        let named = self
+            .tables
+            .iter()
+            .filter(|table| keys.contains(table.key.as_str()));
+        named.map(|table| table.oid).collect()
     }
 
     /// The quoted names of the tables whose updates and deletions do not identify their rows.
@@ -130,8 +224,28 @@ impl Schema {
     /// view, and reading that would run its owner's functions with the privileges of the follower.
     #[must_use]
     pub fn sequence_queries(&self) -> Vec<String> {
+        self.sequences
+            .chunks(SEQUENCES_PER_QUERY)
+            .map(Self::sequence_query)
+            .collect()
+    }
+
+    /// One such query, for the sequences with these names.
+    #[must_use]
+    pub fn sequence_query(names: &[String]) -> String {
         let value = |name: &String| format!("pg_sequence_last_value({}::regclass)", literal(name));
-        let query = |names: &[String]| format!("SELECT to_json(ARRAY[{}])", list(names.iter().map(value)));
-        self.sequences.chunks(SEQUENCES_PER_QUERY).map(query).collect()
+        format!("SELECT to_json(ARRAY[{}]::int8[])", list(names.iter().map(value)))
+    }
+
+    /// A query of a JSON array that states for each of these sequences whether it exists and is not locked.
+    #[must_use]
+    pub fn readable_query(names: &[String]) -> String {
+        format!(
+            "SELECT to_json(ARRAY(SELECT coalesce(to_regclass(name) IN (SELECT seqrelid FROM pg_sequence) AND to_regclass(name) NOT IN (
+                SELECT relation FROM pg_locks WHERE locktype = 'relation' AND mode ~ '^(Share(RowExclusive)?|(Access)?Exclusive)Lock$'
+                    AND database = (SELECT oid FROM pg_database WHERE datname = current_database())), false)
+            FROM unnest(ARRAY[{}]::text[]) WITH ORDINALITY names (name, position) ORDER BY position))",
+            list(names.iter().map(|name| literal(name)))
+        )
     }
 }

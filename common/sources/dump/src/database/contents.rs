@@ -14,6 +14,10 @@ impl Entry {
         lines.map(|line| Self { line: line.into() }).collect()
     }
 
+    pub fn id(&self) -> Option<i32> {
+        self.line.split(';').next()?.parse().ok()
+    }
+
     /// The text after the kind, if the entry is of that kind.
     pub fn text_after_kind(&self, kind: &str) -> Option<&str> {
         // `TABLE DATA` could also be the definition of a table in the schema "DATA". The CATALOG field tells them

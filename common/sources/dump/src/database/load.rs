@@ -6,7 +6,7 @@
 mod owners;
 mod replay;
 
-pub use replay::Replica;
+pub use replay::{Replica, Rows};
 
 use super::{
     Archive,
@@ -17,6 +17,7 @@ use crate::{
     client::QUERY_TIMEOUT,
     error::failure::{self, Failure},
     process::Process,
+    roles,
     sql::{self, literal},
     table::Table,
 };
@@ -63,7 +64,7 @@ impl Archive<'_> {
         failures.extend(self.with_owner_grants(client, PRE_DATA, || {
             self.load_tolerating_errors(client, &[PRE_DATA], &other)
         })?);
-        require_peripheral(&failures)?;
+        require_peripheral(client, &mut failures)?;
         self.load_entries(client, &[&self.jobs_option(), DATA], &other)?;
         failures.extend(self.load_extension_data(client, &extension_data, &failures)?);
         // `pg_restore` assigns a privilege entry to the section of the preceding entry. This list has only privileges,
@@ -104,19 +105,15 @@ impl Archive<'_> {
         )) {
             failures.push(Failure::new("ANALYZE".into(), error.unless_cancelled()?));
         }
-        require_peripheral(failures)
+        require_peripheral(client, failures)
     }
 
     /// Computes the materialized views, with the source's time zone and the target's monetary locale.
     fn refresh_views(&self, client: &Client, views: &[&Entry]) -> Result<Vec<Failure>> {
         let (mut client, mut failures) = (client.clone(), Vec::new());
-        if !views.is_empty()
-            && let Some(zone) = self.source.time_zone.as_deref()
-        {
-            let in_zone = client.with_setting("TimeZone", zone);
-            // Test that the target knows this time zone.
-            match in_zone.query::<u8>("SELECT 0") {
-                Ok(_) => client = in_zone,
+        if !views.is_empty() {
+            match self.in_source_zone(&client) {
+                Ok(in_zone) => client = in_zone,
                 Err(error) => failures.push(Failure::new("SET TimeZone".into(), error.unless_cancelled()?)),
             }
         }
@@ -131,6 +128,22 @@ impl Archive<'_> {
             failure.is_optional = true;
         }
         Ok(failures)
+    }
+
+    /// A client with the source's time zone. Fails if the target does not know that zone.
+    fn in_source_zone(&self, client: &Client) -> Result<Client> {
+        let Some(zone) = self.source.time_zone.as_deref() else {
+            return Ok(client.clone());
+        };
+        let in_zone = client.with_setting("TimeZone", zone);
+        in_zone.query::<u8>("SELECT 0").map(|_| in_zone)
+    }
+
+    /// A client that loads rows into `database`. Their checks may depend on the source's time zone.
+    pub(super) fn loading_client(&self, database: &str) -> Result<Client> {
+        let client = self.writable_client(database);
+        self.in_source_zone(&client)
+            .or_else(|error| error.unless_cancelled().map(|_| client))
     }
 
     /// Loads the jobs of `pg_cron`, which may start at once.
@@ -304,8 +317,16 @@ fn failed_statements(result: Result<()>) -> Result<Vec<Failure>> {
     result.map_or_else(DumpError::into_failures, |()| Ok(Vec::new()))
 }
 
-/// Fails unless every failure is peripheral.
-fn require_peripheral(failures: &[Failure]) -> Result<()> {
+/// Fails unless every failure is peripheral. That includes an owner that is unavailable to the client's role.
+fn require_peripheral(client: &Client, failures: &mut [Failure]) -> Result<()> {
+    if failures.iter().any(|failure| failure.refused_owner().is_some()) {
+        let unavailable = roles::unavailable_owners(client)?;
+        for failure in failures.iter_mut() {
+            failure.is_optional |= failure
+                .refused_owner()
+                .is_some_and(|owner| unavailable.contains(&owner));
+        }
+    }
     let mut essential = failures.iter().filter(|failure| !failure.is_peripheral());
     let Some(first) = essential.next() else {
         return Ok(());

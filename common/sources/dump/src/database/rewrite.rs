@@ -4,6 +4,7 @@
 
 use crate::{
     Client, DumpError, Result,
+    changes::apply::ForeignKey,
     client::MONETARY_LOCALE,
     toc::{INTEGER_LEN, Reader},
 };
@@ -11,6 +12,7 @@ use std::{
     collections::{BTreeSet, HashMap},
     fs::File,
     io::{self, BufRead, BufReader, BufWriter, Read, Write},
+    ops::Range,
     path::Path,
 };
 
@@ -41,6 +43,8 @@ struct Entry {
     id: i32,
     /// The encoded fields between the ID and the owner.
     description: Vec<u8>,
+    /// The position of the encoded statement in `description`.
+    create: Range<usize>,
     /// The kind, the schema and the name.
     object: [Vec<u8>; 3],
     section: u32,
@@ -56,6 +60,35 @@ impl Original {
         let mut blocks = BufReader::with_capacity(BUFFER_LEN, File::open(path)?);
         let contents = Contents::read(&mut blocks)?;
         Ok(Self { contents, blocks })
+    }
+
+    /// The ID of each entry with the rows of a table, and that table's schema and name, separated by a zero byte.
+    pub fn table_data(&self) -> impl Iterator<Item = (i32, Vec<u8>)> {
+        let data = self
+            .contents
+            .entries
+            .iter()
+            .filter(|entry| entry.object[0] == REPLACED[0].0);
+        data.map(|entry| (entry.id, entry.object[1..].join(&0)))
+    }
+
+    /// Makes foreign keys `NOT VALID`, so that the existing rows are not checked. A partitioned table cannot have such
+    /// a key, and loses it.
+    pub fn skip_validation(&mut self, keys: &[ForeignKey]) {
+        for entry in &mut self.contents.entries {
+            let [kind, schema, name] = &entry.object;
+            let key = keys.iter().find(|key| key.schema == *schema && key.name == *name);
+            let Some(key) = key.filter(|_| kind == b"FK CONSTRAINT") else {
+                continue;
+            };
+            let statement = entry.description[entry.create.clone()][INTEGER_LEN..].trim_ascii_end();
+            let statement = match statement.strip_suffix(b";") {
+                Some(start) if !key.is_partitioned => [start, b" NOT VALID;\n"].concat(),
+                _ => Vec::new(),
+            };
+            let encoded = [&integer(statement.len() as i32)[..], &statement].concat();
+            entry.description.splice(entry.create.clone(), encoded);
+        }
     }
 
     /// Writes the archive with the rows and sequence values of the client's database. A table or sequence that the
@@ -97,9 +130,11 @@ impl Contents {
         for _ in 0..start.entry_count {
             reader.bytes.clear();
             let entry = reader.entry().map_err(read_error)?;
+            let description_start = entry.start + INTEGER_LEN;
             entries.push(Entry {
+                create: entry.create.start - description_start..entry.create.end - description_start,
                 id: entry.id.cast_signed(),
-                description: reader.bytes[entry.start + INTEGER_LEN..entry.owner.start].to_vec(),
+                description: reader.bytes[description_start..entry.owner.start].to_vec(),
                 object: [&entry.kind, &entry.schema, &entry.name].map(|string| reader.text(string).to_vec()),
                 section: entry.section,
                 owner: reader.bytes[entry.owner.start..entry.encoded_needs.start].to_vec(),

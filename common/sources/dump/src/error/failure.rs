@@ -107,13 +107,23 @@ impl Failure {
             // The start of a grant on columns lacks the table.
             return statement.contains(" pg_catalog.") || message.contains(" of relation \"pg_");
         }
+        self.refused_owner()
+            .is_some_and(|owner| provider::is_internal_role(&owner))
+    }
+
+    /// The role to which the statement could not give an object, or whose default privileges it could not set.
+    pub fn refused_owner(&self) -> Option<String> {
+        let (statement, message) = (&self.statement, self.error.to_string());
         let owner = NOT_A_MEMBER
             .iter()
             .find_map(|phrase| message.split_once(phrase)?.1.split('"').nth(1));
         let default_owner = statement
             .strip_prefix("ALTER DEFAULT PRIVILEGES FOR ROLE ")
             .and_then(|rest| rest.split(' ').next());
-        statement.starts_with("ALTER ") && owner.or(default_owner).is_some_and(provider::is_internal_role)
+        let owner = owner
+            .or(default_owner)
+            .filter(|_| statement.starts_with("ALTER "))?;
+        Some(owner.trim_matches('"').into())
     }
 
     /// Whether the error reports that the statement's own object (the one after `ON`) or its schema is missing.

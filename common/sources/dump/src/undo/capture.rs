@@ -1,5 +1,7 @@
 //! Collects the net changes of an incident from the states around its steps.
 
+mod replayed;
+
 use super::{
     catalog::{Catalog, Kind, Table, refusal},
     live::{Changes, Subject},
@@ -54,6 +56,10 @@ pub struct Capture {
     schemas: (Option<State>, Option<State>),
     notes: BTreeSet<String>,
     ignored: Places,
+    /// The database with the rows, if that of the definitions has none.
+    replica: Option<Client>,
+    /// Whether the definitions are known to be the same in all states.
+    has_fixed_schema: bool,
 }
 
 /// A table that the incident changed.
@@ -103,6 +109,8 @@ impl Capture {
             schemas: (None, None),
             notes: BTreeSet::new(),
             ignored: Places::new(),
+            replica: None,
+            has_fixed_schema: false,
         })
     }
 
@@ -128,7 +136,7 @@ impl Capture {
             let reason = "the incident changed large objects, which cannot be undone";
             return Err(refusal("pg_catalog.pg_largeobject", reason));
         }
-        if self.options.changes_schema && self.schemas.0.is_none() {
+        if self.options.changes_schema && !self.has_fixed_schema && self.schemas.0.is_none() {
             self.schemas.0 = Some(State::read(scratch)?);
             self.first_keys = (catalog.tables.values())
                 .map(|table| (table.oid, table.key.clone()))
@@ -239,7 +247,7 @@ impl Capture {
             self.compare(scratch, &later, &new.name, no_rows, None)?;
         }
         self.step += 1;
-        if self.options.changes_schema && self.step == self.options.steps {
+        if self.schemas.0.is_some() && self.step == self.options.steps {
             self.schemas.1 = Some(State::read(scratch)?);
         }
         self.catalog.encoding = later.encoding;
@@ -306,12 +314,16 @@ impl Capture {
             subjects,
             lost,
             notes: Vec::from_iter(self.notes),
+            is_replayed: false,
         })
     }
 
     fn describe(&mut self, scratch: &Client, files: &BTreeSet<u32>) -> Result<Catalog> {
         let files = (!self.options.changes_schema).then_some(files);
-        let catalog = Catalog::read(scratch, files, &self.options.skip_tables)?;
+        let mut catalog = Catalog::read(scratch, files, &self.options.skip_tables)?;
+        if let Some(replica) = &self.replica {
+            replayed::adopt_files(&mut catalog, replica)?;
+        }
         self.unknown_skips.retain(|name| !catalog.skipped.contains(name));
         let skipped = catalog.tables.values().filter(|table| table.is_skipped);
         self.skipped.extend(skipped.map(|table| table.name.clone()));
@@ -371,7 +383,7 @@ impl Capture {
             ignored: &self.ignored,
         };
         let path = self.spool.next();
-        (selection.spool(scratch, &path))
+        (selection.spool(self.replica.as_ref().unwrap_or(scratch), &path))
             .map_err(|error| error.context(format!("cannot read {}", table.name)))?;
         Ok(path)
     }
@@ -423,7 +435,13 @@ impl Capture {
     /// Replaces a file of changes with one whose old rows are linked to their last versions.
     fn link(&mut self, scratch: &Client, table: &Table, path: &Path) -> Result<PathBuf> {
         let linked = self.spool.next();
-        read::link(scratch, table, self.step, path, &linked)?;
+        read::link(
+            self.replica.as_ref().unwrap_or(scratch),
+            table,
+            self.step,
+            path,
+            &linked,
+        )?;
         fs::remove_file(path)?;
         Ok(linked)
     }

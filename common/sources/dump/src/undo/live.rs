@@ -60,6 +60,8 @@ pub struct Changes {
     pub(super) subjects: Vec<Subject>,
     pub(super) lost: Option<Lost>,
     pub(super) notes: Vec<String>,
+    /// Whether they come from a logical stream, and not from WAL.
+    pub(super) is_replayed: bool,
 }
 
 /// How to apply [`Changes`].
@@ -154,7 +156,7 @@ impl Changes {
                     tracing::debug!(target: "holdfast::phase", phase = "undo-yield");
                     std::thread::park_timeout(LOCK_WAIT_MAX);
                 }
-                result => return result.map_err(|error| advise(error, is_commit_sent)),
+                result => return result.map_err(|error| advise(error, is_commit_sent, self.is_replayed)),
             }
         }
     }
@@ -201,7 +203,7 @@ impl Changes {
             },
         );
         let mut outcome = result?;
-        if is_marked {
+        if is_marked && !self.is_replayed {
             outcome.notes.extend(marker::archive(target));
         }
         Ok(outcome)
@@ -241,6 +243,7 @@ impl Changes {
                 literal(&description)
             )?;
         }
+        writeln!(script, "CALL pg_temp.undo_note_existing();")?;
         // As much as possible is copied before any row is locked.
         let mut in_bulk = Vec::new();
         for (number, subject) in self.subjects.iter().enumerate() {
@@ -408,9 +411,12 @@ fn has_yielded(error: &DumpError) -> bool {
 }
 
 /// States what happened to the transaction, and what to do.
-fn advise(error: DumpError, is_commit_sent: bool) -> DumpError {
+fn advise(error: DumpError, is_commit_sent: bool, is_replayed: bool) -> DumpError {
     let text = error.to_string();
     let advice = match error.kind() {
+        _ if is_commit_sent && is_replayed => {
+            "the undo is either complete or rolled back; to find out, repeat the command in a minute"
+        }
         _ if is_commit_sent => {
             "the undo is either complete or rolled back; to find out, run SELECT pg_switch_wal() and repeat the command"
         }

@@ -101,6 +101,12 @@ impl Lost {
         })
     }
 
+    /// Forgets the OIDs, because those of the target are unrelated.
+    pub fn forget_identities(&mut self) {
+        let objects = self.before.objects.iter_mut().chain(&mut self.after.objects);
+        objects.for_each(|object| object.identity = None);
+    }
+
     /// The ordinary tables that were dropped or lost a column, in SQL syntax. All their old rows are needed.
     pub fn tables(&self) -> Vec<String> {
         let lost = self

@@ -117,6 +117,15 @@ async fn watch_once(
             None => stream.message().await?,
             Some(row) => match tokio::time::timeout(QUEUED_NOTICE_DELAY, stream.message()).await {
                 Ok(message) => message?,
+                Err(_) if row.attempt > 1 => {
+                    message!(
+                        "note: the job was interrupted, for example because it yielded to a lock, and attempt {} starts \
+                         after a pause; the log of agent {} has the reason. To cancel: holdfastctl job cancel {job}",
+                        row.attempt,
+                        row.agent
+                    );
+                    stream.message().await?
+                }
                 Err(_) => {
                     message!(
                         "note: the job is {} and waiting for agent {}; check that the agent is running and \

@@ -91,7 +91,7 @@ pub(in crate::console) async fn search(
             id => format!("before={id}"),
         },
         at: row.millis,
-        is_undoable: row.is_undoable(),
+        is_undoable: row.is_undoable() && !row.needs_url(),
         is_recoverable: row.not_recoverable.is_none(),
         lines: row.lines(),
     });

@@ -59,8 +59,9 @@ fn status_and_the_journal_report_only_times_that_can_be_restored() {
         .db
         .sql(&format!("ALTER TABLE orders ADD note text; SELECT {NOW}"));
     let altered: Timestamp = altered.parse().unwrap();
-    protected.wait_protected();
-    let journal = protected.journal();
+    let journal = wait::until("a period after the gap", || {
+        Some(protected.journal()).filter(|journal| !journal["periods"][2].is_null())
+    });
     let periods = journal["periods"].as_array().unwrap();
     let states: Vec<_> = periods.iter().map(|period| &period["state"]).collect();
     assert_eq!(states, ["recoverable", "gap", "recoverable"], "{journal:#}");

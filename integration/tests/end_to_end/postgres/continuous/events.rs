@@ -1,10 +1,11 @@
-//! Tests `events` and `restore --before` with a logical stream.
+//! Tests `events`, `restore --before` and `undo` with a logical stream.
 
-use super::{NOT_RECOVERABLE, Protected, SOURCE, contents};
+use super::{AGENT, ALLOW_UNDO, NOT_RECOVERABLE, Protected, SOURCE, contents};
 use crate::sources::redis::assert_reports;
-use holdfast_integration::{
-    harness::{managed::DATABASE, stdout_of},
-    wait,
+use holdfast_core::ErrorKind;
+use holdfast_integration::harness::{
+    managed::{DATABASE, Flavor, Managed},
+    stdout_of,
 };
 use serde_json::Value;
 use std::process::Command;
@@ -98,31 +99,153 @@ fn accidents_are_listed_and_restored_to_the_preceding_commit() {
     }
 
     let restore = |id: &str| cluster.ctl(["restore", SOURCE, "--before", id, "--to", "unused", "--dry-run"]);
-    let advice = format!("next: holdfastctl restore {SOURCE} --before {} --to DIR", id(2));
+    let advice = format!("next: holdfastctl undo {SOURCE} {} --into URL", id(2));
     assert_reports(cluster.ctl(["events", SOURCE]), 0, &advice);
     let _ = restore(id(2)).ok();
-    let undo = cluster.ctl(["undo", SOURCE, id(2), "--into", &db.connection()]);
-    assert!(
-        undo.code != 0 && undo.stderr.contains("cannot be undone in place"),
-        "{}",
-        undo.stderr
-    );
     let (head, offset) = id(0).rsplit_once('-').unwrap();
     let mistyped = format!("{head}-{}", offset.parse::<u64>().unwrap() + 1);
     assert_reports(restore(&mistyped), NOT_RECOVERABLE, "do not contain event");
 
-    // The agent may notice the schema change before it stores the transaction, which is then only a gap.
-    let (listing, event) = wait::until("a truncation at the end of a range", || {
-        db.sql("BEGIN; TRUNCATE log; ALTER TABLE log ADD note text; ALTER TABLE log DROP note; COMMIT");
-        protected.wait_protected();
-        let listing = events(&protected, &[]);
-        let event = items(&listing).get(accidents.len())?.clone();
-        Some((listing, event))
-    });
-    assert!(event["not_recoverable"].is_string(), "{listing}");
-    assert!(listing["not_scanned"].to_string().contains("gap"), "{listing}");
-    assert_eq!(items(&listing)[..accidents.len()], *found);
-    let _ = restore(event["id"].as_str().unwrap()).expect_code(NOT_RECOVERABLE);
-    let table = cluster.ctl(["events", SOURCE]).ok();
-    assert!(table.text().contains("not recoverable") && !table.stderr.contains("--before"));
+    db.sql("BEGIN; TRUNCATE log; ALTER TABLE log ADD note text; ALTER TABLE log DROP note; COMMIT");
+    let listed = protected.events(&[]);
+    let (event, earlier) = listed.split_last().unwrap();
+    assert!(
+        event["not_recoverable"].is_string() && earlier == found,
+        "{listed:?}"
+    );
+    assert_reports(
+        restore(event["id"].as_str().unwrap()),
+        NOT_RECOVERABLE,
+        "--accept-loss",
+    );
+}
+
+/// The ID of the newest event, which must have this summary.
+#[track_caller]
+fn newest(protected: &Protected, expected: &str) -> String {
+    let event = protected.events(&[]).pop().unwrap();
+    assert_eq!(summary(&event), expected);
+    event["id"].as_str().unwrap().into()
+}
+
+#[test]
+fn drops_are_listed_restored_and_undone_although_the_agent_was_down() {
+    let mut protected = Protected::start(&format!(
+        "{SCHEMA}; CREATE SCHEMA books; CREATE TYPE books.kind AS ENUM ('a');
+         CREATE TABLE books.entries (id serial PRIMARY KEY, kind books.kind) PARTITION BY RANGE (id);
+         CREATE TABLE books.all_entries PARTITION OF books.entries DEFAULT; GRANT SELECT ON books.entries TO master;
+         CREATE SEQUENCE books.numbers"
+    ));
+    protected.db.execute(ALLOW_UNDO);
+    protected.cluster.kill_agent(AGENT);
+    protected.db.sql(
+        "INSERT INTO books.entries (kind) VALUES ('a'), ('a'); UPDATE orders SET state = 'paid' WHERE id < 9",
+    );
+    let expected = contents(&protected.db, DATABASE);
+    protected
+        .db
+        .sql("DROP SCHEMA books CASCADE; ALTER TABLE orders DROP state");
+    protected.cluster.start_agent(AGENT, None);
+    let id = newest(
+        &protected,
+        "drop-column public.orders.state 3000, drop-table books.all_entries null",
+    );
+    let db = &protected.db;
+    for name in ["first", "second"] {
+        assert_reports(protected.restore_as(name, &["--before", &id]), 0, "unverified");
+        assert_eq!(contents(db, name), expected);
+    }
+
+    // A later migration creates the schema and the column again, and the application uses the column.
+    db.sql("CREATE SCHEMA books; ALTER TABLE orders ADD state text; UPDATE orders SET state = 'later' WHERE id = 1");
+    assert_reports(
+        protected.undo(&id, &["--yes"]),
+        ErrorKind::Conflict.exit_code().into(),
+        "1 conflict",
+    );
+    db.sql("UPDATE orders SET state = NULL");
+    assert_reports(
+        protected.undo(&id, &["--dry-run"]),
+        0,
+        "would undo the changes to 10 rows",
+    );
+    assert_reports(protected.undo(&id, &["--yes"]), 0, "unverified");
+    assert_eq!(contents(db, DATABASE), expected);
+    let later = "INSERT INTO books.entries DEFAULT VALUES RETURNING id, nextval('books.numbers'), has_table_privilege('master', 'books.entries', 'SELECT')";
+    assert_eq!(db.sql(later), "3|1|t");
+    protected.assert_restores(&protected.wait_protected(), &contents(db, DATABASE));
+}
+
+#[test]
+fn an_undo_keeps_later_work_is_recorded_and_refuses_what_it_cannot_know() {
+    let protected = Protected::start(&format!("{SCHEMA}; CREATE TABLE notes AS SELECT 1 AS id"));
+    let (cluster, db) = (&protected.cluster, &protected.db);
+    db.sql("UPDATE orders SET state = 'lost'; UPDATE notes SET id = 2");
+    db.sql("UPDATE orders SET state = 'later' WHERE id = 1; INSERT INTO orders VALUES (5000, 'lost')");
+    let id = newest(&protected, "mass-update public.orders 3000");
+    let [denied, unsupported, conflict] =
+        [ErrorKind::Denied, ErrorKind::Unsupported, ErrorKind::Conflict].map(|kind| kind.exit_code().into());
+    assert_reports(cluster.ctl(["undo", SOURCE, &id]), unsupported, "--into URL");
+    assert_reports(
+        protected.undo(&id, &["--yes"]),
+        unsupported,
+        "--skip-table public.notes",
+    );
+    let options = ["--yes", "--skip-table", "public.notes"];
+    assert_reports(protected.undo(&id, &options), denied, "may set this parameter");
+    db.execute(ALLOW_UNDO);
+    assert_reports(protected.undo(&id, &options), conflict, "1 conflict");
+    let other = Managed::new(Flavor::Rds, 15, "");
+    let elsewhere = format!("{} dbname={DATABASE}", other.connection());
+    assert_reports(
+        cluster.ctl(["undo", SOURCE, &id, "--into", &elsewhere]),
+        conflict,
+        "not the cluster",
+    );
+
+    let file = cluster.dir().join("conflicts");
+    let _ = protected
+        .undo(
+            &id,
+            &[
+                &options[..],
+                &["--skip-conflicts", "--conflicts", file.to_str().unwrap()],
+            ]
+            .concat(),
+        )
+        .ok();
+    let states = "SELECT string_agg(id || state, ' ' ORDER BY id) FROM orders";
+    assert_eq!(db.sql(states), "1later 5000lost");
+    let listed = protected.events(&[]);
+    assert!(
+        listed.len() == 1 && listed[0]["undone_at"].is_string(),
+        "{listed:?}"
+    );
+    db.sql("UPDATE orders SET state = 'lost' WHERE id = 2");
+    assert_reports(protected.undo(&id, &options), 0, "was undone at");
+    assert_eq!(db.sql(states), "1later 2lost 5000lost");
+}
+
+#[test]
+fn a_rewrite_is_not_taken_for_insertions() {
+    let protected = Protected::start(&format!("{SCHEMA}; CREATE TABLE notes AS SELECT 1 AS id"));
+    let db = &protected.db;
+    db.execute(ALLOW_UNDO);
+    db.sql("DELETE FROM orders WHERE id > 1000; ALTER TABLE orders ALTER state TYPE text USING state || ''");
+    let id = newest(&protected, "mass-delete public.orders 2000");
+    assert_reports(
+        protected.undo(&id, &["--yes"]),
+        ErrorKind::Unsupported.exit_code().into(),
+        "its definition changed",
+    );
+    db.sql("ALTER TABLE orders ALTER state TYPE text USING state || ''; ALTER TABLE notes ALTER id TYPE bigint; DROP TABLE orders, notes");
+    let id = protected.events(&[]).pop().unwrap()["id"]
+        .as_str()
+        .unwrap()
+        .to_owned();
+    let _ = protected.undo(&id, &["--yes"]).ok();
+    assert_eq!(
+        db.sql("SELECT (SELECT count(*) FROM orders), (TABLE notes)"),
+        "1000|1"
+    );
 }

@@ -13,7 +13,7 @@ use std::{fs, process::Command};
 /// Debian installs Django for this interpreter, which need not be the first in `PATH`.
 const PYTHON: &str = "/usr/bin/python3";
 
-fn django(db: &Managed, action: &str) -> Command {
+pub(super) fn django(db: &Managed, action: &str) -> Command {
     let mut command = db.client_as(OWNER, PYTHON);
     command.args(["-c", include_str!("migrations/application.py"), action]);
     command
@@ -56,5 +56,5 @@ fn django_migrates_under_load_and_protection_resumes() {
     // The range before the migrations still has the old schema.
     let _ = world.restore_as("old", &["--at", &before]).ok();
     assert_eq!(db.query_in("old", "SELECT count(*) FROM django_migrations"), "3");
-    println!("{applied} migrations during {} requests", site.mark());
+    println!("{applied} migrations during {} requests", site.mark() - 1);
 }

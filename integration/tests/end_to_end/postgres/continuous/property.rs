@@ -17,6 +17,7 @@ use holdfast_integration::{
     seed::{self, Rng},
 };
 use jiff::Timestamp;
+use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of undisturbed points between two dumps. It limits the cost of a replay.
@@ -50,7 +51,10 @@ struct Trial {
     load: Process,
     members: Members,
     world: Protected,
+    flavor: Flavor,
     rng: Rng,
+    /// The dropped tables, each with its last value.
+    drops: Vec<(String, String)>,
     points: Vec<Point>,
     history: Vec<String>,
     /// Every period that `describe journal` has ever reported as recoverable.
@@ -82,7 +86,9 @@ impl Trial {
             load,
             members,
             world: Protected::on(cluster, db, ""),
+            flavor,
             rng,
+            drops: Vec::new(),
             points: Vec::new(),
             history: Vec::new(),
             reported: BTreeSet::new(),
@@ -210,14 +216,46 @@ impl Trial {
             );
             return false;
         }
-        let restored = state(db, "restored", "", "");
-        let differences: Vec<_> = (point.state.lines().zip(restored.lines()))
-            .filter(|(source, copy)| source != copy)
-            .collect();
-        assert!(restored == point.state, "{context} differs: {differences:#?}");
+        // The restore must name a table that is outdated.
+        let is_outdated = (restore.text() + &restore.stderr).contains("table public.audit has its rows of");
+        let lines = |state: &str| {
+            let exact = state
+                .lines()
+                .filter(|line| !(is_outdated && line.starts_with("public.audit ")));
+            Vec::from_iter(exact.map(String::from))
+        };
+        let (source, restored) = (lines(&point.state), lines(&state(db, "restored", "", "")));
+        let differences = Vec::from_iter(
+            source
+                .iter()
+                .zip(&restored)
+                .filter(|(source, copy)| source != copy),
+        );
+        assert!(restored == source, "{context} differs: {differences:#?}");
         assert_eq!(db.query_in("restored", SEQUENCES_BEHIND), "", "{context}");
         db.execute("DROP DATABASE restored WITH (FORCE)");
         true
+    }
+
+    /// Restores the last commit before each drop.
+    fn check_drops(&self, events: &[Value]) {
+        for (table, value) in &self.drops {
+            let event = events
+                .iter()
+                .find(|event| event.to_string().contains(&format!("\"public.{table}\"")));
+            let id = event.unwrap_or_else(|| panic!("the drop of {table} is not listed"))["id"]
+                .as_str()
+                .unwrap();
+            let _ = self.world.restore_as("restored", &["--before", id]).ok();
+            assert_eq!(
+                &self
+                    .world
+                    .db
+                    .query_in("restored", &format!("SELECT value::numeric FROM {table}")),
+                value
+            );
+            self.world.db.execute("DROP DATABASE restored WITH (FORCE)");
+        }
     }
 }
 
@@ -229,14 +267,17 @@ fn check_recovery_points(flavor: Flavor, major: u32) {
     trial.run_disturbed(CYCLE.into_iter().cycle().skip(skipped).take(disturbed));
     assert!(trial.load.exited().is_none(), "{}", trial.load.tail(10));
     trial.load.kill();
+    let events = trial.world.events(&["--threshold", "999999999"]);
     // The restores need no agent, and it would decode the WAL that they write.
     trial.world.cluster.kill_agent(AGENT);
+    trial.check_drops(&events);
     let equal = trial.points.iter().filter(|point| trial.check(point)).count();
     println!(
         "PostgreSQL {major}, {flavor:?}: {} points; {equal} equal the source, including all {undisturbed} undisturbed ones; \
-         {} were never reported as recoverable",
+         {} were never reported as recoverable; {} drops were restored",
         trial.points.len(),
-        trial.points.len() - equal
+        trial.points.len() - equal,
+        trial.drops.len()
     );
 }
 

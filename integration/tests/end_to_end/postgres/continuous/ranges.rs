@@ -5,9 +5,11 @@ use holdfast_integration::{
     harness::{
         Cluster,
         managed::{DATABASE, Flavor, Managed},
+        stdout_of,
     },
     wait,
 };
+use std::{fs, process::Command};
 
 const SCHEMA: &str = "CREATE TABLE orders (id serial PRIMARY KEY, note text); CREATE TABLE visits (page int); \
     CREATE TABLE counts (id int PRIMARY KEY); CREATE TABLE log (line text); INSERT INTO visits VALUES (1)";
@@ -51,8 +53,8 @@ fn write_unseen(db: &Managed) -> String {
 }
 
 #[test]
-fn a_change_that_cannot_be_replayed_ends_the_range_until_the_next_dump() {
-    let mut protected = start(Flavor::Rds, Some(("HOLDFAST_TEST_NEW_RANGE_MS", "3600000")));
+fn a_change_that_cannot_be_replayed_affects_only_its_table() {
+    let protected = start(Flavor::Rds, Some(("HOLDFAST_TEST_NEW_RANGE_MS", "3600000")));
     let check = protected.cluster.ctl(["check", SOURCE]);
     let report = format!("{}{}", String::from_utf8_lossy(&check.stdout), check.stderr);
     let remedy = "ALTER TABLE public.visits REPLICA IDENTITY FULL";
@@ -77,51 +79,83 @@ fn a_change_that_cannot_be_replayed_ends_the_range_until_the_next_dump() {
     let before = protected.db.now();
     protected.wait_recoverable(&before);
 
-    for (statement, reason) in [
-        ("UPDATE visits SET page = 2", remedy),
-        (
-            &format!("INSERT INTO orders (note) VALUES ({LARGE_TEXT})"),
-            "public.orders exceeds 32 MiB",
-        ),
-        (
-            "ALTER TABLE orders SET UNLOGGED; INSERT INTO orders DEFAULT VALUES; ALTER TABLE orders SET LOGGED",
-            "the schema changed",
-        ),
-    ] {
-        protected.db.sql(statement);
-        let after = protected.db.now();
-        wait_for_gap(&protected, reason);
-        wait_for_no_slot(&protected.db);
-        if reason == remedy {
-            // The rate limit survives the agent.
-            protected.cluster.kill_agent(AGENT);
-            protected.cluster.start_agent(AGENT, None);
-            wait::until("the rate limit to be reported", || {
-                let status = protected.cluster.ctl(["status", "-o", "json"]);
-                String::from_utf8_lossy(&status.stdout)
-                    .contains("protection resumes with a dump within")
-                    .then_some(())
-            });
-            protected.db.sql(remedy);
-        }
-        protected.db.sql("TRUNCATE orders");
-        // A backup lifts the rate limit.
-        let _ = protected.cluster.backup(SOURCE).ok();
-        protected.wait_protected();
-        assert_eq!(protected.dry_run(&after).code, NOT_RECOVERABLE, "{statement}");
+    // The first such change is followed by a copy of its table. The next one waits for the pause after that copy.
+    let (db, dumps) = (&protected.db, protected.cluster.snapshots(SOURCE).len());
+    db.sql("UPDATE visits SET page = 2");
+    wait::until("a copy of the table", || {
+        let plan = protected.dry_run(&protected.wait_protected());
+        (!(plan.text() + &plan.stderr).contains(remedy)).then_some(())
+    });
+    db.sql(&format!("UPDATE visits SET page = 3; INSERT INTO counts VALUES (2); INSERT INTO orders (note) VALUES ({LARGE_TEXT})"));
+    let time = db.now();
+    protected.wait_recoverable(&time);
+    let restore = protected.restore_as("partial", &["--at", &time]).ok();
+    let status = protected.cluster.ctl(["status", "-o", "json"]);
+    for report in [restore, status].map(|output| output.text() + &output.stderr) {
+        assert!(
+            report.contains(remedy) && report.contains("public.orders exceeds 32 MiB"),
+            "{report}"
+        );
     }
-    protected.db.sql("UPDATE visits SET page = 3");
-    protected.assert_restores(&protected.wait_protected(), &contents(&protected.db, DATABASE));
+    let state = "SELECT (TABLE visits), (SELECT sum(id) FROM counts), (SELECT count(*) FROM orders)";
+    assert_eq!(db.query_in("partial", state), "2|3|0");
+    let into = format!("{} dbname={DATABASE}", db.connection());
+    let table = [
+        "restore",
+        SOURCE,
+        "--at",
+        &time,
+        "--into",
+        &into,
+        "--table",
+        "public.visits",
+        "--as",
+        "old",
+    ];
+    let refusal = protected.cluster.ctl(table).expect_code(NOT_RECOVERABLE);
+    assert!(refusal.stderr.contains("--accept-loss"), "{}", refusal.stderr);
+
+    db.sql(&format!("{remedy}; TRUNCATE orders"));
+    db.sql(
+        "ALTER TABLE orders SET UNLOGGED; INSERT INTO orders DEFAULT VALUES; ALTER TABLE orders SET LOGGED",
+    );
+    protected.wait_protected();
+    db.sql("UPDATE visits SET page = 4");
+    protected.assert_restores(&protected.wait_protected(), &contents(db, DATABASE));
     assert_eq!(protected.dry_run(&before).code, 0);
+    assert_eq!(protected.cluster.snapshots(SOURCE).len(), dumps);
 }
 
 #[test]
-fn a_table_that_was_emptied_while_unlogged_ends_the_range() {
+fn a_server_that_was_reset_to_a_snapshot_of_its_disk_ends_the_range() {
     let mut protected = start(Flavor::Rds, None);
-    for (is_agent_running, reason) in [
-        (true, "public.counts was rewritten"),
-        (false, "a table without a TOAST table was rewritten"),
-    ] {
+    let (data, saved) = (protected.db.data().to_owned(), protected.db.dir().join("saved"));
+    protected.db.stop_with("fast");
+    stdout_of(Command::new("cp").arg("-a").args([&data, &saved]));
+    protected.db.start();
+    protected
+        .db
+        .sql("INSERT INTO counts SELECT generate_series(1, 100)");
+    protected.wait_protected();
+    protected.cluster.kill_agent(AGENT);
+    protected.db.stop_with("fast");
+    fs::remove_dir_all(&data).unwrap();
+    stdout_of(Command::new("mv").args([&saved, &data]));
+    protected.db.start();
+    protected.db.sql("INSERT INTO counts VALUES (500)");
+    protected
+        .db
+        .execute("SELECT pg_logical_emit_message(true, 'filler', repeat('x', 5000000))");
+    let unseen = write_unseen(&protected.db);
+    protected.cluster.start_agent(AGENT, None);
+    protected.assert_restores(&protected.wait_protected(), &contents(&protected.db, DATABASE));
+    assert_eq!(protected.dry_run(&unseen).code, NOT_RECOVERABLE);
+}
+
+#[test]
+fn a_table_that_was_emptied_while_unlogged_is_copied_again() {
+    let mut protected = start(Flavor::Rds, None);
+    for is_agent_running in [true, false] {
         protected.db.sql("INSERT INTO counts VALUES (1)");
         protected.wait_protected();
         if !is_agent_running {
@@ -134,7 +168,7 @@ fn a_table_that_was_emptied_while_unlogged_ends_the_range() {
         if !is_agent_running {
             protected.cluster.start_agent(AGENT, None);
         }
-        wait_for_gap(&protected, reason);
+        wait_for_gap(&protected, "public.counts was rewritten");
         protected.assert_restores(&protected.wait_protected(), &contents(&protected.db, DATABASE));
     }
 }

@@ -5,6 +5,7 @@ use holdfast_integration::harness::{
     Cluster, Output,
     managed::{ADMIN, BACKUP, DATABASE, Flavor, Managed, programs},
 };
+use holdfast_integration::wait;
 use std::process::Command;
 
 const ORDERS: &str =
@@ -194,28 +195,31 @@ fn a_streamed_database_is_replaced_and_protected_again() {
 }
 
 #[test]
-fn a_refusal_names_the_nearest_times_and_accept_loss_restores_the_earlier() {
-    let protected = Protected::start(ORDERS);
-    let db = &protected.db;
-    db.sql("INSERT INTO orders VALUES (3)");
-    protected.wait_recoverable(&db.now());
-    db.sql("INSERT INTO orders VALUES (4); ALTER TABLE orders ADD price int");
-    let time = db.now();
+fn a_refusal_names_the_nearest_time_and_accept_loss_replays_what_still_fits() {
+    let mut protected = Protected::start(ORDERS);
+    protected.cluster.kill_agent(AGENT);
+    protected.db.sql("INSERT INTO orders VALUES (3)");
+    protected
+        .db
+        .sql("ALTER TABLE orders ALTER id TYPE int USING id + 10; INSERT INTO orders VALUES (4)");
+    let time = protected.db.now();
+    protected.cluster.start_agent(AGENT, None);
     protected.wait_protected();
 
     let refusal = protected.dry_run(&time).expect_code(NOT_RECOVERABLE).stderr;
     let (_, nearest) = refusal
-        .split_once("nearest recoverable times are ")
+        .split_once("nearest recoverable time is ")
         .expect(&refusal);
-    for time in nearest.split(';').next().unwrap().split(" and ") {
-        let _ = protected.dry_run(time).ok();
-    }
+    let _ = protected.dry_run(nearest.split(';').next().unwrap()).ok();
     let output = protected
         .restore_as("copy", &["--at", &time, "--accept-loss"])
         .ok();
-    assert_reports(&output, "are not restored");
-    assert_eq!(db.query_in("copy", IDS), "1 2 3");
+    assert_reports(&output, "(unverified)");
+    assert_reports(&output, "follow a change of their definitions: public.orders");
+    assert_eq!(protected.db.query_in("copy", IDS), "1 2 3");
     assert_reports(&test_restore(&protected).ok(), "the stream was not tested");
+    let _ = protected.cluster.backup(SOURCE).ok();
+    assert_reports(&test_restore(&protected).ok(), "the same rows in 1 table");
 }
 
 #[test]
@@ -239,7 +243,11 @@ fn a_test_restore_catches_a_change_that_the_stream_lacks() {
     );
 
     // The first dump of a new range is not compared, so its test does not clear the failure.
-    db.sql("ALTER TABLE intact ADD price int");
+    db.set("synchronous_standby_names", "*");
+    wait::until("the range to end", || {
+        (db.number("SELECT count(*) FROM pg_replication_slots") == 0).then_some(())
+    });
+    db.set("synchronous_standby_names", "");
     protected.wait_protected();
     assert_reports(&test_restore(&protected).ok(), "stream was skipped");
     let status = protected.cluster.ctl(["status", "-o", "json"]);

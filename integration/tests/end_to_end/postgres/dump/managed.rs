@@ -178,11 +178,13 @@ fn check_target(cluster: &Cluster, target: &Managed) {
     let roles = || target.number("SELECT count(*) FROM pg_roles");
     let original_roles = roles();
 
-    // A refusal is the same in a dry run, and changes nothing. Only a superuser can grant a superuser's role.
-    target.execute("REVOKE app FROM master; ALTER ROLE app SUPERUSER");
-    for options in ["--dry-run", ""] {
-        assert_reports(restore(options), 12, "`GRANT app TO master`");
-    }
+    // A refusal is the same in a dry run, and changes nothing.
+    target.execute("REVOKE app FROM master; ALTER ROLE master NOCREATEROLE");
+    let refusals = ["--dry-run", ""].map(|options| restore(options).expect_code(12).stderr);
+    assert_eq!(refusals[0], refusals[1]);
+    // Only a superuser can grant a superuser's role, so the restoring role takes its place.
+    target.execute("ALTER ROLE master CREATEROLE; ALTER ROLE app SUPERUSER");
+    assert_reports(restore("--dry-run"), 0, "cannot act as \"app\"");
     let _ = restore("--database shop --as plain --no-owner").ok();
     target.execute("GRANT app TO master; ALTER ROLE app NOSUPERUSER");
     let dry_run = restore("--dry-run");

@@ -186,12 +186,8 @@ fn parallel_dumps_survive_migrations_and_fail_with_a_worker() {
         cluster,
         "databases: [shop], globals: false, jobs: 2, yield_to_locks: true",
     );
-    let mut migration = None;
-    let yielded = back_up_blocked(cluster, server, "shop", "a", |_| {
-        migration = Some(server.hold("shop", "LOCK a"));
-    });
-    assert_reports(yielded, 1, "yield_to_locks");
     assert!(cluster.snapshots(SOURCE).is_empty());
+    super::assert_yields_and_retries(cluster, server, "a", "a");
     apply(cluster, "databases: [shop], globals: false, jobs: 2");
 
     // Each migration continues once `pg_dump` waits for it. The first then waits for a worker, which is a deadlock that the

@@ -5,6 +5,7 @@
 
 mod bursts;
 mod case;
+mod logical;
 mod schema;
 
 use super::{DATABASE, Shop, code};
@@ -15,7 +16,11 @@ use holdfast_integration::{
     seed,
 };
 use serde_json::Value;
-use std::{collections::BTreeMap, env, fs, path::Path};
+use std::{
+    collections::BTreeMap,
+    env, fs,
+    path::{Path, PathBuf},
+};
 
 /// The cases that share a database, a base backup and a search for events.
 const BATCH: usize = 10;
@@ -43,16 +48,23 @@ fn undo_restores_the_twin_in_other_versions() {
 }
 
 fn check_version(major: u32, count: usize) {
+    check_cases(&Servers::start(major), major, count, Some);
+}
+
+/// `adapt` changes a case, or omits it.
+fn check_cases(servers: &impl Stage, major: u32, count: usize, adapt: fn(Case) -> Option<Case>) {
     let count = env::var("HOLDFAST_CASES").map_or(count, |count| count.parse().unwrap());
     let is_seeded = seed::long() || env::var_os("HOLDFAST_SEED").is_some();
     let first = if is_seeded { seed::of_run("twin") } else { 0 };
-    let cases: Vec<_> = (first..).take(count).map(|seed| Case::new(seed, major)).collect();
+    let cases: Vec<_> = (first..)
+        .filter_map(|seed| adapt(Case::new(seed, major)))
+        .take(count)
+        .collect();
     if let [case] = &cases[..] {
         let plant = case.conflict.as_ref().map_or("", |conflict| &conflict.plant);
         println!("{}{}-- conflict\n{plant}", case.setup, case.history);
     }
 
-    let servers = Servers::start(major);
     let (mut results, mut failures) = (BTreeMap::<String, u32>::new(), 0);
     for batch in cases.chunks(BATCH) {
         let (damaged, events) = servers.cause_accidents(batch);
@@ -99,33 +111,6 @@ impl Servers {
         Self { twin, shop, major }
     }
 
-    fn live(&self) -> &Server {
-        &self.shop.world.server
-    }
-
-    /// Runs a script in one psql process, and returns its output.
-    fn run(&self, server: &Server, database: &str, script: &str) -> String {
-        let file = self.shop.world.path("script.sql");
-        fs::write(&file, script).unwrap();
-        let mut psql = server.client("psql");
-        psql.env("PGCLIENTENCODING", "UTF8");
-        psql.args(["-XAtq", "-v", "ON_ERROR_STOP=1", "-d", database, "-f"])
-            .arg(file);
-        Output::of(psql).ok().text()
-    }
-
-    /// Runs a script, and returns the resulting state of a case.
-    fn state_after(&self, server: &Server, case: &Case, script: &str) -> String {
-        self.run(
-            server,
-            DATABASE,
-            &format!(
-                "\\o /dev/null\n{script}\\o\n\\set prefix {}\n{STATE}",
-                case.prefix
-            ),
-        )
-    }
-
     /// Creates the database anew on both servers, takes a backup, and returns the time.
     fn reset(&self, setup: &str) -> String {
         // The default strategy writes the whole template to the WAL.
@@ -143,8 +128,29 @@ impl Servers {
         self.shop.backup();
         self.live().query("SELECT to_json(now()) #>> '{}'")
     }
+}
 
-    /// Returns the damaged state of each case, and the listed incidents.
+impl Stage for Servers {
+    fn live(&self) -> &Server {
+        &self.shop.world.server
+    }
+
+    fn twin(&self) -> &Server {
+        &self.twin
+    }
+
+    fn script_file(&self) -> PathBuf {
+        self.shop.world.path("script.sql")
+    }
+
+    fn undo(&self, event: &str, options: &[&str]) -> Output {
+        self.shop.undo(event, options)
+    }
+
+    fn events_max(&self, kind: Kind) -> usize {
+        1 + usize::from(kind == Kind::TwoUpdates)
+    }
+
     fn cause_accidents(&self, batch: &[Case]) -> (Vec<String>, Vec<Value>) {
         let now = self.reset(&String::from_iter(batch.iter().map(|case| case.setup.as_str())));
         let damaged = batch.iter().map(|case| {
@@ -167,33 +173,61 @@ impl Servers {
         let listing = self.shop.world.cluster.ctl(command).ok().json();
         (damaged, listing["incidents"].as_array().unwrap().clone())
     }
+}
+
+/// A protected server with accidents, and its twin.
+trait Stage {
+    fn live(&self) -> &Server;
+
+    fn twin(&self) -> &Server;
+
+    fn script_file(&self) -> PathBuf;
+
+    fn undo(&self, event: &str, options: &[&str]) -> Output;
+
+    /// The number of incidents that an accident may be listed as.
+    fn events_max(&self, kind: Kind) -> usize;
+
+    /// Returns the damaged state of each case, and the listed incidents.
+    fn cause_accidents(&self, batch: &[Case]) -> (Vec<String>, Vec<Value>);
+
+    /// Runs a script in one psql process, and returns its output.
+    fn run(&self, server: &Server, database: &str, script: &str) -> String {
+        let file = self.script_file();
+        fs::write(&file, script).unwrap();
+        let mut psql = server.client("psql");
+        psql.env("PGCLIENTENCODING", "UTF8");
+        psql.args(["-XAtq", "-v", "ON_ERROR_STOP=1", "-d", database, "-f"])
+            .arg(file);
+        Output::of(psql).ok().text()
+    }
+
+    /// Runs a script, and returns the resulting state of a case.
+    fn state_after(&self, server: &Server, case: &Case, script: &str) -> String {
+        self.run(
+            server,
+            DATABASE,
+            &format!(
+                "\\o /dev/null\n{script}\\o\n\\set prefix {}\n{STATE}",
+                case.prefix
+            ),
+        )
+    }
 
     /// Returns how the case ended, or a description of the failure.
     fn check(&self, case: &Case, damaged: &str, events: &[Value]) -> Result<String, String> {
         let is_own = |event: &&Value| event["name"].as_str().unwrap().contains(&case.prefix);
         let listed: Vec<_> = events.iter().filter(is_own).collect();
-        if listed.is_empty() || listed.len() > if case.kind == Kind::TwoUpdates { 2 } else { 1 } {
+        if listed.is_empty() || listed.len() > self.events_max(case.kind) {
             return Err(format!(
                 "{} incidents are listed: {}",
                 listed.len(),
                 serde_json::json!(listed)
             ));
         }
-        let url = self.shop.url();
         let undo_event = |event: &Value, options: &[&str]| {
-            let id = event["id"].as_str().unwrap();
-            let command = [
-                "undo",
-                SOURCE,
-                id,
-                "--into",
-                &url,
-                "--yes",
-                "--remove-from=*",
-                "-o",
-                "json",
-            ];
-            self.shop.world.cluster.ctl([&command[..], options].concat())
+            let options = [&["--yes", "--remove-from=*", "-o", "json"], options].concat();
+            self.undo(event["id"].as_str().unwrap(), &options)
         };
         let undo = |options: &[&str]| undo_event(listed[0], options);
         if let Some(newer) = listed.get(1) {
@@ -245,7 +279,7 @@ impl Servers {
         if undone.text().contains("may not be archived") {
             return Err(describe(&undone));
         }
-        let twin = self.state_after(&self.twin, case, &case.twin_history);
+        let twin = self.state_after(self.twin(), case, &case.twin_history);
         if twin == damaged {
             return Err("the accident changed nothing".into());
         }

@@ -2,7 +2,10 @@
 
 use holdfast_dump::{
     Result,
-    changes::decode::{self, Operation},
+    changes::{
+        decode::{self, Operation},
+        note::DroppedObject,
+    },
 };
 use holdfast_postgres::is_mass_change;
 use holdfast_restore_core::{
@@ -20,6 +23,7 @@ pub(super) struct Tally {
     sizes: BTreeMap<String, u64>,
     /// By the table's name in SQL syntax.
     counts: BTreeMap<Vec<u8>, Counts>,
+    drops: Vec<Damage>,
 }
 
 /// What a transaction did to one table.
@@ -38,12 +42,35 @@ impl Tally {
         Self {
             sizes,
             counts: BTreeMap::new(),
+            drops: Vec::new(),
         }
     }
 
     /// Starts a transaction, and discards one that was not committed.
     pub(super) fn begin(&mut self) {
         self.counts.clear();
+        self.drops.clear();
+    }
+
+    pub(super) fn note_drops(&mut self, objects: Vec<DroppedObject>) {
+        for DroppedObject { table, column, .. } in objects {
+            let (key, table) = (table.unquoted(), table.quoted());
+            let (kind, name, count) = match column {
+                Some(column) => (
+                    EventKind::DropColumn,
+                    format!("{table}.{column}"),
+                    self.sizes.get(&key).copied(),
+                ),
+                None => (EventKind::DropTable, table.into(), self.sizes.remove(&key)),
+            };
+            let name = shown(name.as_bytes());
+            self.drops.push(Damage {
+                kind,
+                name,
+                count,
+                bytes: None,
+            });
+        }
     }
 
     /// Counts a change.
@@ -110,7 +137,7 @@ impl Tally {
             damage.sort_by_key(|found| Reverse(found.count));
             damage
         };
-        [truncations, deletions, updates]
+        [std::mem::take(&mut self.drops), truncations, deletions, updates]
             .into_iter()
             .flat_map(sorted)
             .collect()

@@ -1,6 +1,9 @@
 //! Reads the manifest, the globals and the archives of a dump snapshot, or takes them from a scratch server.
 
-use super::{DumpRestorer, Options, replay::Replay};
+use super::{
+    DumpRestorer, Options,
+    replay::{ARCHIVE_NAME, Replay},
+};
 use holdfast_core::ErrorKind;
 use holdfast_driver_postgres::restore::ScratchServer;
 use holdfast_dump::{
@@ -25,15 +28,15 @@ use std::{
     path::{Path, PathBuf},
 };
 
-const ARCHIVE_NAME: &str = "archive.dump";
-
-pub(super) struct Dump {
+pub(crate) struct Dump {
     pub manifest: Manifest,
     /// Set if the only database is on a scratch server, and is dumped when its archive is needed.
     recovered: Option<Recovered>,
     /// Set if changes are applied to the only database when its archive is needed.
     pub replay: Option<Replay>,
     replay_notes: Vec<String>,
+    /// The roles, if they are not those of the snapshot.
+    globals: Option<Vec<u8>>,
 }
 
 impl Dump {
@@ -46,6 +49,7 @@ impl Dump {
             recovered: None,
             replay: None,
             replay_notes: Vec::new(),
+            globals: None,
         })
     }
 
@@ -59,10 +63,18 @@ impl Dump {
         if let Some(replay) = replay {
             dump.replay = Replay::plan(restorer, job, replay, &mut dump.replay_notes)?;
         }
-        if dump.replay.is_some() {
+        if let Some(replay) = &dump.replay {
+            dump.adopt(replay.description.clone());
             ScratchServer::check_programs(dump.manifest.major)?;
         }
         Ok(dump)
+    }
+
+    /// Replaces the manifest and the roles with those of a later copy of the definitions, if there is one.
+    pub fn adopt(&mut self, description: Option<(Manifest, Vec<u8>)>) {
+        if let Some((manifest, globals)) = description {
+            (self.manifest, self.globals) = (manifest, Some(globals));
+        }
     }
 
     /// Adds the outcome of the replay, or the reason why there was none, to a report.
@@ -76,6 +88,7 @@ impl Dump {
     pub fn of_recovered(recovered: Recovered) -> Self {
         Self {
             manifest: recovered.manifest.clone(),
+            globals: Some(recovered.globals.clone()),
             recovered: Some(recovered),
             replay: None,
             replay_notes: Vec::new(),
@@ -98,8 +111,8 @@ impl Dump {
 
     /// The script that defines the roles. It is empty if they were not dumped.
     pub fn globals(&self, job: &mut RestoreJob<'_>) -> Result<Vec<u8>> {
-        if let Some(recovered) = &self.recovered {
-            return Ok(recovered.globals.clone());
+        if let Some(globals) = &self.globals {
+            return Ok(globals.clone());
         }
         let path = manifest::GLOBALS_PATH.as_bytes();
         let globals = job.snapshot.read_small(job.opener, path, manifest::LEN_MAX)?;

@@ -2,14 +2,15 @@
 
 use super::{
     Continuous, Dump, DumpRestorer,
-    replay::{LISTED_MAX, Replay, base_of, in_subdirectory, survey},
+    replay::{LISTED_MAX, Replay, in_subdirectory},
+    stream::{base_of, survey},
 };
 use holdfast_core::{ErrorKind, HasKind as _, count_of};
 use holdfast_dump::{
     DumpError,
     changes::{
-        Base,
-        apply::{Digests, Target, digests},
+        StoredBase,
+        apply::{Digests, Survey, digests},
     },
 };
 use holdfast_engine::driver::STREAM_NOT_TESTED;
@@ -53,7 +54,16 @@ pub(super) fn test(
         Err(error) => return Err(error),
     };
     let mut tables: BTreeSet<&String> = dumped.keys().chain(replayed.keys()).collect();
-    tables.retain(|table| !omitted.contains(table));
+    let stale = &replay.selection().sources().stale;
+    tables
+        .retain(|table| !omitted.contains(table) && !stale.keys().any(|name| name.is_fully_quoted_as(table)));
+    if !stale.is_empty() {
+        let names = Vec::from_iter(stale.keys().map(|table| table.quoted().to_owned()));
+        let names = list_first(&names, LISTED_MAX);
+        (report.notes).push(format!(
+            "the stream lacks changes to these tables, so they were not compared: {names}"
+        ));
+    }
     let rows = |digests: &Digests, table: &str| digests.get(table).map_or(0, |(rows, _)| *rows);
     let differing: Vec<String> = (tables.iter())
         .filter(|table| dumped.get(**table) != replayed.get(**table))
@@ -88,9 +98,7 @@ fn plan(
     let Some(previous) = &continuous.predecessor else {
         return refuse("there is no previous dump");
     };
-    let is_same_range = |base: &Base| {
-        base.position.stream == tested.position.stream && base.fingerprint == tested.fingerprint
-    };
+    let is_same_range = |stored: &StoredBase| stored.base.position.stream == tested.base.position.stream;
     let base = match base_of(previous, job.opener) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Corrupt) => {
             return refuse(&format!("the previous dump cannot be read: {error}"));
@@ -101,10 +109,11 @@ fn plan(
         return refuse("the previous dump is not in the same recoverable range");
     };
     let streams = &continuous.replay.streams;
-    match survey(job, streams, &base, Target::Lsn(tested.lsn))? {
+    let (found, damage) = survey(job, streams, base.base.position, Survey::between(&base, &tested))?;
+    match (found.exact, damage) {
         (Some(selection), _) if selection.is_target => Ok(Ok((
             previous.clone(),
-            Replay::new(restorer, streams, &base, selection),
+            Replay::new(restorer, job, streams, &base.base, selection)?,
         ))),
         (_, Some(error)) if is_damage(&error) => {
             let message = format!("the stream between the previous dump and this one is damaged: {error}");
@@ -122,7 +131,8 @@ fn is_damage(error: &RestoreError) -> bool {
 
 /// Replays the changes after the job's snapshot. Returns the digests, and the tables whose rows are excluded.
 fn replay_previous(job: &mut RestoreJob<'_>, replay: &Replay) -> Result<(Digests, Vec<String>)> {
-    let dump = Dump::read(job)?;
+    let mut dump = Dump::read(job)?;
+    dump.adopt(replay.description.clone());
     let [source] = &dump.manifest.databases[..] else {
         return Err(RestoreError::BadTree("a base must contain exactly one database"));
     };

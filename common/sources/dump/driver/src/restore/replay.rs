@@ -1,28 +1,35 @@
 //! Point-in-time recovery: applies the stream to its base in a scratch server, and writes the result as an archive.
 //!
-//! The stream is read twice. The first pass decides whether the target is recoverable, before any server starts.
+//! The definitions, and the rows of each table, come from the base or from a later copy in the stream.
 
-use super::{Dump, DumpRestorer};
-use holdfast_core::{ErrorKind, HasKind as _, StreamPosition, UnixMillis, count_of};
+use super::{
+    Dump, DumpRestorer,
+    copies::Copies,
+    stream::read,
+    target::{self, millis},
+};
+use holdfast_core::{StreamPosition, count_of};
 use holdfast_dump::{
     DumpError,
     changes::{
-        BASE_LEN_MAX, BASE_PATH, Base, Decoder, Entry,
-        apply::{Applier, Selection, Survey, Target},
+        Base, Item,
+        apply::{Applied, Applier, Selection},
+        note::TableName,
     },
-    database::Replica,
-    manifest::Database,
+    database::{Archive, Replica},
+    manifest::{Database, Manifest},
 };
 use holdfast_restore_core::{
-    BlobOpener, RestoreError, Result, Snapshot, StreamReader,
-    error::{check_cancelled, io_error},
+    Result, Snapshot, StreamReader,
+    error::io_error,
     exact_time, list_first,
-    replay::{RECOVERED_UNTIL, ReplayOptions, StreamReplay},
+    replay::{RECOVERED_UNTIL, StreamReplay},
     restorer::{Report, RestoreJob},
     undo::log_phase,
 };
 use std::{
     cell::RefCell,
+    collections::BTreeSet,
     fs::{self, Permissions},
     io::Write,
     os::unix::fs::PermissionsExt as _,
@@ -31,6 +38,8 @@ use std::{
 };
 use tempfile::TempDir;
 
+/// The name of the downloaded or replayed archive in a job's directory.
+pub(super) const ARCHIVE_NAME: &str = "archive.dump";
 /// The name of the database on the scratch server.
 const SCRATCH_DATABASE: &str = "replayed";
 /// Maximum number of items that a message lists.
@@ -47,27 +56,18 @@ pub struct Continuous {
 }
 
 /// The changes that lead from a base to a recoverable target.
-pub(super) struct Replay {
+pub(crate) struct Replay {
     /// Provides the programs and the options for the scratch server.
     restorer: DumpRestorer,
     streams: StreamReader,
     start: StreamPosition,
     selection: Selection,
-    /// The changed tables that the scratch server lacked; `None` until the changes have been applied.
-    missing: RefCell<Option<Vec<String>>>,
-}
-
-/// Reads a snapshot's base. The outer `None` means that its source was not continuous.
-pub(crate) fn base_of(snapshot: &Snapshot, opener: &mut BlobOpener) -> Result<Option<Option<Base>>> {
-    let json = snapshot.read_small(opener, BASE_PATH.as_bytes(), BASE_LEN_MAX)?;
-    Ok(json.map(|json| Base::parse(&json)).transpose()?)
-}
-
-/// As [`base_of`], from asynchronous code.
-pub(crate) async fn read_base(snapshot: &Snapshot) -> Result<Option<Option<Base>>> {
-    let owned = snapshot.clone();
-    let reader = snapshot.reader();
-    reader.blocking(move |opener| base_of(&owned, opener)).await
+    /// The manifest and the roles at the target, if they are not those of the base.
+    pub description: Option<(Manifest, Vec<u8>)>,
+    /// For an undo: the only tables whose rows are needed, and whether it needs all definitions.
+    scope: Option<(BTreeSet<TableName>, bool)>,
+    /// `None` until the changes have been applied.
+    applied: RefCell<Option<Applied>>,
 }
 
 impl Replay {
@@ -75,73 +75,29 @@ impl Replay {
     pub fn plan(
         restorer: &DumpRestorer,
         job: &mut RestoreJob<'_>,
-        StreamReplay { options, streams }: &StreamReplay,
+        replay: &StreamReplay,
         notes: &mut Vec<String>,
     ) -> Result<Option<Self>> {
-        let has_target = options.until.is_some() || options.before.is_some();
-        let is_optional = options.before.is_none() && (options.accept_loss || !has_target);
-        let base = match base_of(&job.snapshot, job.opener)? {
-            None if options.if_possible => return Ok(None),
-            None => Err("the dump was taken without `continuous: true`".to_owned()),
-            Some(None) => Err("the dump has no position in the stream".to_owned()),
-            Some(Some(base)) => check_base(base, streams, options),
+        let Some((base, selection)) = target::select(job, replay, notes)? else {
+            return Ok(None);
         };
-        let base = match base {
-            Ok(base) => base,
-            Err(reason) if is_optional => {
-                notes.push(format!("only the dump is restored, because {reason}"));
-                return Ok(None);
-            }
-            Err(reason) => return Err(refusal(&reason, None, options)),
-        };
-        let target = match (options.before, options.until) {
-            (Some(event), _) => Target::Before(event.offset),
-            (None, Some(time)) => Target::Time(micros(time)),
-            (None, None) => Target::Newest,
-        };
-        let (selection, damage) = survey(job, streams, &base, target)?;
-        let until = selection.as_ref().map(|found| millis(found.stop.time_us));
-        let has_successor = streams.ids().last() > Some(&base.position.stream);
-        let is_reached = selection.as_ref().is_some_and(|found| found.is_target);
-        let reason = match damage {
-            Some(error) if !options.accept_loss && !has_target => return Err(error),
-            Some(error) if !options.accept_loss => {
-                let refusal = refusal(&error.to_string(), until, options);
-                return Err(DumpError::new(error.kind(), refusal.to_string()).into());
-            }
-            Some(error) => Some(error.to_string()),
-            None if has_target && is_reached => None,
-            None if has_successor => Some("a gap follows the recoverable range of this dump".into()),
-            None if has_target => Some("the target is after the last recoverable time".into()),
-            None if is_reached => None,
-            None => Some("no later time is recoverable".to_owned()),
-        };
-        if let Some(reason) = reason {
-            if has_target && !options.accept_loss {
-                return Err(refusal(&reason, until, options));
-            }
-            notes.push(match until {
-                Some(until) => format!(
-                    "changes after {} are not restored, because {reason}",
-                    exact_time(until)
-                ),
-                None => format!("only the dump is restored, because {reason}"),
-            });
-        }
-        if !has_target {
-            notes.extend(streams.tail_warning());
-        }
-        if selection.is_some() && !base.from_dump.is_empty() {
+        if !base.from_dump.is_empty() {
             notes.push(format!(
                 "the stream has no changes to the following, which are restored from the dump of {}: {}",
                 exact_time(millis(base.time_us)),
                 list_first(&base.from_dump, LISTED_MAX)
             ));
         }
-        Ok(selection.map(|selection| Self::new(restorer, streams, &base, selection)))
+        Self::new(restorer, job, &replay.streams, &base, selection).map(Some)
     }
 
-    pub fn new(restorer: &DumpRestorer, streams: &StreamReader, base: &Base, selection: Selection) -> Self {
+    pub fn new(
+        restorer: &DumpRestorer,
+        job: &mut RestoreJob<'_>,
+        streams: &StreamReader,
+        base: &Base,
+        mut selection: Selection,
+    ) -> Result<Self> {
         let mut restorer = restorer.clone();
         // The result takes its owners from the dump. As for `--table`, the search path is safe on a scratch server.
         restorer.options.no_owner = true;
@@ -149,13 +105,34 @@ impl Replay {
             .options
             .search_path
             .get_or_insert_with(|| "public".into());
-        Self {
+        let stream = base.position.stream;
+        if let Some(offset) = selection.limits_offset() {
+            let mut place = selection.place_limits();
+            read(job, streams, StreamPosition { stream, offset }, |offset, item| {
+                Ok(matches!(item, Item::Entry(entry) if place(offset, entry)))
+            })?;
+        }
+        let definitions = selection.sources().definitions.as_ref();
+        let description = definitions.map(|copy| Copies { streams, stream }.description(job, copy));
+        Ok(Self {
             restorer,
             streams: streams.clone(),
             start: base.position,
+            description: description.transpose()?,
             selection,
-            missing: RefCell::default(),
-        }
+            scope: None,
+            applied: RefCell::default(),
+        })
+    }
+
+    /// Replays only these tables. With `needs_definitions`, [`Replica::keys`] has all definitions and their owners.
+    pub fn restrict(&mut self, tables: BTreeSet<TableName>, needs_definitions: bool) {
+        self.restorer.options.no_owner = !needs_definitions;
+        self.scope = Some((tables, needs_definitions));
+    }
+
+    pub fn selection(&self) -> &Selection {
+        &self.selection
     }
 
     /// Writes the archive of `source` as of the target. The job's directory must be a temporary one.
@@ -180,34 +157,70 @@ impl Replay {
         source: &Database,
         work: impl FnOnce(Replica) -> holdfast_dump::Result<T>,
     ) -> Result<T> {
+        self.run_with_applier(job, source, |_, replica, applier| {
+            drop(applier);
+            Ok(work(replica)?)
+        })
+    }
+
+    /// As [`Self::run`], for `work` that applies further changes.
+    pub fn run_with_applier<T>(
+        &self,
+        job: &mut RestoreJob<'_>,
+        source: &Database,
+        work: impl FnOnce(&mut RestoreJob<'_>, Replica, Applier) -> Result<T>,
+    ) -> Result<T> {
         in_subdirectory(job, |job| {
-            let (started, restorer, dump) = (Instant::now(), &self.restorer, Dump::read(job)?);
+            let (started, restorer, mut dump) = (Instant::now(), &self.restorer, Dump::read(job)?);
+            dump.adopt(self.description.clone());
             let (_scratch, client) = restorer.start_scratch(job, &dump, &[(source, SCRATCH_DATABASE)])?;
-            let replica = dump.with_archive(job, &client, source, &restorer.options, |archive| {
-                archive.load_replica(SCRATCH_DATABASE)
+            let dir = job.dir.canonicalize().map_err(io_error("resolve", &job.dir))?;
+            let copies =
+                TempDir::with_prefix_in("copies-", &dir).map_err(io_error("create a directory in", &dir))?;
+            let (streams, stream) = (&self.streams, self.start.stream);
+            let base = dir.join(ARCHIVE_NAME);
+            let (definitions, mut rows) =
+                Copies { streams, stream }.extract(job, self.selection.sources(), &base, copies.path())?;
+            if let Some((tables, _)) = &self.scope {
+                rows.iter_mut().for_each(|rows| rows.restrict(tables));
+            }
+            let mut replica = dump.with_archive(job, &client, source, &restorer.options, |archive| {
+                let path = definitions.as_deref().unwrap_or(archive.path);
+                let archive = Archive { path, ..*archive };
+                let mut replica = archive.load_replica_with(SCRATCH_DATABASE, &rows)?;
+                if matches!(self.scope, Some((_, true))) {
+                    archive.complete_definitions(&mut replica)?;
+                }
+                Ok(replica)
             })?;
+            drop(copies);
             log_phase("replay-load", started);
 
             let (started, selection, omitted) = (Instant::now(), &self.selection, &source.omitted_tables);
             let mut applier = Applier::new(&replica.rows, &replica.keys, omitted, replica.lacks_extension)?;
+            applier.select(selection);
+            if let Some((tables, _)) = &self.scope {
+                applier.restrict(tables);
+            }
             let progress = std::sync::Arc::clone(&job.options.progress);
             progress.add_totals(0, selection.stop.offset - self.start.offset);
             let mut reached = self.start.offset;
-            read(job, &self.streams, self.start, |offset, entry| {
+            read(job, &self.streams, self.start, |offset, item| {
                 let offset = offset.min(selection.stop.offset);
                 progress.add_bytes(offset - std::mem::replace(&mut reached, offset));
-                match entry {
-                    Entry::Change(text) if selection.contains(offset) => applier.apply(text)?,
-                    _ => {}
+                if let Item::Entry(entry) = item {
+                    applier.read(selection, offset, entry)?;
                 }
                 Ok(offset == selection.stop.offset)
             })?;
             if reached < selection.stop.offset {
                 return Err(DumpError::unavailable("the stream ended before the target").into());
             }
-            self.missing.replace(Some(applier.finish(selection)?));
+            let applied = applier.complete(selection)?;
+            replica.tolerate(&applied);
+            self.applied.replace(Some(applied));
             log_phase("replay-apply", started);
-            Ok(work(replica)?)
+            work(job, replica, applier)
         })
     }
 
@@ -217,10 +230,10 @@ impl Replay {
 
     /// Adds the outcome to the report of a restore or a dry run.
     pub fn describe(&self, report: &mut Report) {
-        let (until, missing) = (millis(self.selection.stop.time_us), self.missing.borrow());
+        let (until, applied) = (millis(self.selection.stop.time_us), self.applied.borrow());
         report.summary += &format!(
             "; {} {} up to {}",
-            if missing.is_some() {
+            if applied.is_some() {
                 "replayed"
             } else {
                 "would replay"
@@ -230,97 +243,67 @@ impl Replay {
         );
         let counts = [("changes_replayed", self.changes()), (RECOVERED_UNTIL, until)];
         report.counts.extend(counts);
-        match missing.as_deref() {
-            None => report.notes.push("the changes were read, but not applied to the dump".into()),
-            Some([]) => {}
-            Some(tables) => report.notes.push(format!(
+        if let Some(time_us) = self.selection.unverified_after_us() {
+            report.summary += " (unverified)";
+            report.counts.insert("verified_until_ms", millis(time_us));
+            report.notes.push(format!(
+                "the changes after {} are unverified: they are replayed with the definitions of that time, which may have changed since",
+                exact_time(millis(time_us))
+            ));
+        }
+        let stale = &self.selection.sources().stale;
+        report
+            .counts
+            .extend((!stale.is_empty()).then_some(("tables_outdated", stale.len() as u64)));
+        report
+            .notes
+            .extend(stale.iter().take(LISTED_MAX).map(|(table, stale)| {
+                let (time, reason) = (exact_time(millis(stale.time_us)), stale.reason.describe(table));
+                format!(
+                    "table {} has its rows of {time}, because {reason}",
+                    table.quoted()
+                )
+            }));
+        let unlisted = Vec::from_iter(
+            stale
+                .keys()
+                .skip(LISTED_MAX)
+                .map(|table| table.quoted().to_owned()),
+        );
+        let mut note = |tables: &[String], text: &str| {
+            if !tables.is_empty() {
+                report
+                    .notes
+                    .push(format!("{text}: {}", list_first(tables, LISTED_MAX)));
+            }
+        };
+        note(&unlisted, "these tables also have the rows of an earlier time");
+        let Some(applied) = &*applied else {
+            return report
+                .notes
+                .push("the changes were read, but not applied to the dump".into());
+        };
+        let halted = Vec::from_iter(applied.halted.iter().map(|table| table.quoted().to_owned()));
+        note(
+            &halted,
+            "these tables lack the changes that follow a change of their definitions",
+        );
+        note(
+            &applied.emptied,
+            "these unlogged tables are empty, because they refer to tables that are newer than the dump",
+        );
+        note(
+            &applied.unvalidated_keys(),
+            "these foreign keys involve an older table, and are NOT VALID or, on a partitioned table, omitted",
+        );
+        if !applied.missing.is_empty() {
+            report.notes.push(format!(
                 "changes to {} were not replayed, so their rows are from the dump; to include them, install the \
                  database's extensions on the host that restores",
-                list_first(tables, LISTED_MAX)
-            )),
+                list_first(&applied.missing, LISTED_MAX)
+            ));
         }
     }
-}
-
-/// Returns the base if the stored stream can lead from it to the target, and otherwise the reason.
-fn check_base(base: Base, streams: &StreamReader, options: &ReplayOptions) -> Result<Base, String> {
-    let start = base.position;
-    if options.until.is_some_and(|target| micros(target) < base.time_us) {
-        let time = exact_time(millis(base.time_us) + 1);
-        Err(format!(
-            "the dump has the state of {time}, which is after the target"
-        ))
-    } else if (options.before).is_some_and(|event| event.stream != start.stream || event < start) {
-        Err("the dump does not precede the event".into())
-    } else if streams.span_at(start).is_none() {
-        Err("the changes that follow the dump have expired or are not in this store".into())
-    } else {
-        Ok(base)
-    }
-}
-
-/// The error for a target that is not recoverable. `earlier` is the last recoverable time before it.
-fn refusal(reason: &str, earlier: Option<UnixMillis>, options: &ReplayOptions) -> RestoreError {
-    let nearest: Vec<String> = earlier
-        .into_iter()
-        .chain(options.next_base)
-        .map(exact_time)
-        .collect();
-    let nearest = match &nearest[..] {
-        [] => String::new(),
-        [time] => format!("; the nearest recoverable time is {time}"),
-        times => format!("; the nearest recoverable times are {}", times.join(" and ")),
-    };
-    let advice = match earlier {
-        Some(_) => "use --accept-loss to restore the last one before the target",
-        None => "to restore a dump alone, specify SOURCE@SNAPSHOT without a target",
-    };
-    DumpError::not_found(format!(
-        "the target is not recoverable: {reason}{nearest}; {advice}"
-    ))
-    .into()
-}
-
-/// Finds the changes from `base` towards `target`. Also returns the missing or damaged data that ended the search.
-pub(super) fn survey(
-    job: &mut RestoreJob<'_>,
-    streams: &StreamReader,
-    base: &Base,
-    target: Target,
-) -> Result<(Option<Selection>, Option<RestoreError>)> {
-    let mut survey = Survey::new(base, target);
-    let outcome = read(job, streams, base.position, |offset, entry| {
-        survey.push(offset, entry).map(|()| survey.is_finished())
-    });
-    match outcome {
-        Err(error) if !matches!(error, RestoreError::Stream(_)) && error.kind() != ErrorKind::Corrupt => {
-            Err(error)
-        }
-        outcome => Ok((survey.finish(), outcome.err())),
-    }
-}
-
-/// Passes each entry from `start` on to `visit`, with its offset, until `visit` returns true.
-fn read(
-    job: &mut RestoreJob<'_>,
-    streams: &StreamReader,
-    start: StreamPosition,
-    mut visit: impl FnMut(u64, Entry<'_>) -> holdfast_dump::Result<bool>,
-) -> Result<()> {
-    let (mut records, mut decoder, mut is_finished) = (streams.read(start), Decoder::new(), false);
-    while let Some(batch) = records.next_blocking(job.opener)? {
-        check_cancelled(&job.options.cancel)?;
-        for record in batch.records() {
-            decoder.feed_at(record.offset, record.bytes, |offset, entry| {
-                is_finished = is_finished || visit(offset, entry)?;
-                Ok(())
-            })?;
-            if is_finished {
-                return Ok(());
-            }
-        }
-    }
-    Ok(())
 }
 
 /// Runs `work` with a new directory below the job's temporary one, because each scratch server needs its own.
@@ -345,12 +328,4 @@ pub(super) fn in_directory<T>(
     let result = work(job);
     job.dir = previous;
     result
-}
-
-fn micros(time: UnixMillis) -> i64 {
-    i64::try_from(time).unwrap_or(i64::MAX).saturating_mul(1000)
-}
-
-fn millis(time_us: i64) -> UnixMillis {
-    u64::try_from(time_us / 1000).unwrap_or(0)
 }

@@ -1,7 +1,7 @@
 //! Restores tables, or some of their rows, through a scratch server: the backup is loaded into a temporary PostgreSQL
 //! server, and the rows are copied from there to the target server.
 
-use super::{Dump, DumpRestorer, LogicalRestorer, Physical};
+use super::{Dump, DumpRestorer, LogicalRestorer, Physical, millis};
 use holdfast_core::count_of;
 use holdfast_driver_postgres::restore::{Backup, RecoverTo};
 use holdfast_dump::{
@@ -9,7 +9,7 @@ use holdfast_dump::{
     table::{self, Table},
 };
 use holdfast_restore_core::{
-    RestoreError, Result,
+    RestoreError, Result, exact_time,
     restorer::{Report, RestoreJob, Restorer},
 };
 
@@ -124,9 +124,42 @@ pub(super) fn from_dump(
             .into());
         }
     }
+    refuse_stale_tables(logical, dump, &source, &names)?;
     let mut report = copy_tables(logical, job, &source, &target, &names)?;
     report.notes.extend(notes);
     Ok(report)
+}
+
+/// Fails if the stream cannot bring one of the tables up to the target, unless that loss was accepted.
+fn refuse_stale_tables(
+    logical: &LogicalRestorer,
+    dump: &Dump,
+    source: &Client,
+    names: &[&str],
+) -> Result<()> {
+    let accepts_loss = logical
+        .continuous
+        .as_ref()
+        .is_some_and(|continuous| continuous.replay.options.accept_loss);
+    let Some(replay) = dump.replay.as_ref().filter(|_| !accepts_loss) else {
+        return Ok(());
+    };
+    for name in names {
+        let members = Vec::from_iter(Table::require(source, name)?.quoted_names());
+        let mut stale = replay.selection().sources().stale.iter();
+        if let Some((table, stale)) =
+            stale.find(|(table, _)| members.iter().any(|name| table.is_fully_quoted_as(name)))
+        {
+            return Err(DumpError::not_found(format!(
+                "table {} is recoverable only up to {}, because {}; use --accept-loss to restore those rows",
+                table.quoted(),
+                exact_time(millis(stale.time_us)),
+                stale.reason.describe(table)
+            ))
+            .into());
+        }
+    }
+    Ok(())
 }
 
 /// Returns the name of the source database and a client for the target database. If only one of the two is named, the

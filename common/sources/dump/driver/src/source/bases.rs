@@ -1,29 +1,28 @@
 //! Makes a dump a *base*: a starting point for replaying the stream.
 
 use super::{
+    export::{Export, Locked, SERVER_QUERY, Snapshot},
     prober::check_obstacles,
-    slot::{self, query},
+    slot::query,
 };
-use crate::restore::bin_dirs;
-use holdfast_core::{JobId, SourceRef, StreamId, StreamPosition};
+use holdfast_core::{SnapshotId, SourceRef, StreamId, StreamPosition};
 use holdfast_driver_postgres::source::LogicalConnection;
 use holdfast_dump::{
-    Client, DumpError, Server, Settings,
+    DumpError, Server, Settings,
     changes::{
-        Base, ROW_ESTIMATES_QUERY,
+        Base, ROW_ESTIMATES_QUERY, StoredBase,
         range::{Cursor, Origin},
         readiness::ServerState,
-        schema::{FINGERPRINT_QUERY, Schema},
+        schema::Schema,
     },
 };
 use holdfast_engine::{
     error::{AgentError, Result},
     state::State,
 };
-use holdfast_postgres::Lsn;
 use std::{
     sync::{
-        Arc,
+        Arc, Mutex, PoisonError,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::{Duration, Instant},
@@ -35,10 +34,6 @@ const WAIT_MAX: Duration = Duration::from_secs(45);
 /// How often it reads the schema meanwhile.
 const SCHEMA_INTERVAL: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Compares each table's file in the snapshot with its current one. After `TRUNCATE` or a rewrite by `ALTER TABLE`, a
-/// table appears empty in an earlier snapshot.
-const SAME_FILES_QUERY: &str = "SELECT to_json(NOT EXISTS (SELECT FROM pg_class WHERE oid >= 16384 AND relkind = 'r' \
-    AND relpersistence = 'p' AND relfilenode <> pg_relation_filenode(oid)))";
 
 /// What the follower is doing.
 #[derive(Clone)]
@@ -47,8 +42,8 @@ pub(super) enum Following {
     Connecting,
     /// It has failed for some time, so a backup does not wait for it.
     Failing,
-    /// It is streaming this range. The cursor is durable.
-    Range(Cursor),
+    /// It is streaming this range. The cursor is durable, and follows a `Vouch`. The number identifies the server.
+    Range(Cursor, i64),
 }
 
 /// The state that a follower shares with the source's backups.
@@ -56,6 +51,10 @@ pub(super) struct Bases {
     /// A backup subscribes while it waits for a range.
     following: watch::Sender<Following>,
     dump_ms: AtomicU64,
+    /// The LSN of the last base.
+    base_lsn: AtomicU64,
+    /// The receiver's problems and warnings, which the prober reports with its own.
+    findings: Mutex<(Vec<String>, Vec<String>)>,
 }
 
 impl Bases {
@@ -63,6 +62,8 @@ impl Bases {
         Self {
             following: watch::Sender::new(Following::Connecting),
             dump_ms: dump_ms.into(),
+            base_lsn: AtomicU64::default(),
+            findings: Mutex::default(),
         }
     }
 
@@ -79,6 +80,21 @@ impl Bases {
     pub fn dump_ms(&self) -> u64 {
         self.dump_ms.load(Relaxed)
     }
+
+    pub fn base_lsn(&self) -> u64 {
+        self.base_lsn.load(Relaxed)
+    }
+
+    pub fn set_findings(&self, problems: Vec<String>, warnings: Vec<String>) {
+        *self.findings.lock().unwrap_or_else(PoisonError::into_inner) = (problems, warnings);
+    }
+
+    pub fn findings(&self) -> (Vec<String>, Vec<String>) {
+        self.findings
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
+    }
 }
 
 /// What a backup needs to make its dump a base. Its functions block.
@@ -93,20 +109,19 @@ pub(super) struct Exporter {
 }
 
 /// An exported snapshot, and the base that a dump of it would be.
-pub(super) struct Export {
-    /// The name of the snapshot.
-    pub snapshot: String,
-    /// The session that keeps the snapshot valid, until it is released.
-    session: Option<LogicalConnection>,
-    /// Whether no table had a new file when the dump had locked it.
-    has_same_files: bool,
+pub(super) struct Candidate {
+    pub snapshot: Snapshot,
+    /// It keeps the snapshot valid, until it is released.
+    export: Option<Export>,
+    locked: Option<Result<Locked>>,
     base: Base,
+    system_id: u64,
     started: Instant,
 }
 
 impl Exporter {
-    /// Exports a snapshot whose position in the stream is known.
-    pub fn export(&self) -> Result<Export> {
+    /// Exports a snapshot whose position in the stream is known. `previous` is the source's last snapshot.
+    pub fn export(&self, previous: Option<SnapshotId>) -> Result<Candidate> {
         let cancelled = async {
             while !self.cancel.load(Relaxed) {
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -114,20 +129,16 @@ impl Exporter {
         };
         self.runtime.block_on(async {
             tokio::select! {
-                result = self.export_from_slot() => result,
+                result = self.export_in_range(previous) => result,
                 () = cancelled => Err(DumpError::cancelled().into()),
             }
         })
     }
 
     /// Releases the snapshot. Call this when the dump has locked its tables.
-    pub fn release(&self, export: &mut Export) {
-        if let Some(mut session) = export.session.take() {
-            self.runtime.block_on(async {
-                export.has_same_files = query(&mut session, SAME_FILES_QUERY).await.unwrap_or(false);
-                let _ = session.row("ROLLBACK").await;
-                session.close().await;
-            });
+    pub fn release(&self, candidate: &mut Candidate) {
+        if let Some(export) = candidate.export.take() {
+            candidate.locked = Some(self.runtime.block_on(export.release(&self.settings)));
         }
     }
 
@@ -135,25 +146,34 @@ impl Exporter {
     ///
     /// # Errors
     /// If the dump may lack the rows of a table.
-    pub fn finish(&self, export: Export) -> Result<std::result::Result<Base, String>> {
+    pub fn finish(&self, candidate: Candidate) -> Result<std::result::Result<StoredBase, String>> {
+        let Candidate {
+            snapshot,
+            base,
+            system_id,
+            ..
+        } = candidate;
+        let locked = candidate
+            .locked
+            .ok_or_else(|| AgentError::internal("the dump has no archive"))??;
+        let has_same_schema = [&snapshot.fingerprint, &locked.schema.fingerprint] == [&base.fingerprint; 2];
+        let base = match (has_same_schema, locked.new_files.is_empty()) {
+            (true, true) => Ok(StoredBase::new(base, snapshot.cut, system_id)),
+            (true, false) => Err("a table was truncated or rewritten as the dump began".into()),
+            (false, true) => Err("the schema changed as the dump began".into()),
+            (false, false) => {
+                return Err(AgentError::unavailable(
+                    "a table was altered as the dump began, so the dump may lack its rows; run the backup again",
+                ));
+            }
+        };
         if let Some(bases) = self.state.followers.get::<Bases>(&self.source) {
-            bases
-                .dump_ms
-                .store(export.started.elapsed().as_millis() as u64, Relaxed);
+            (bases.dump_ms).store(candidate.started.elapsed().as_millis() as u64, Relaxed);
+            if let Ok(stored) = &base {
+                bases.base_lsn.store(stored.base.lsn, Relaxed);
+            }
         }
-        // `pg_dump` reads some definitions outside its snapshot, so they must be unchanged up to its end.
-        let client = Client::connect(&self.server, &bin_dirs(), Arc::clone(&self.cancel))?;
-        let fingerprint: String = client
-            .in_database(self.database())
-            .query(&format!("SELECT to_json(({FINGERPRINT_QUERY}))"))?;
-        match (fingerprint == export.base.fingerprint, export.has_same_files) {
-            (true, true) => Ok(Ok(export.base)),
-            (true, false) => Ok(Err("a table was truncated or rewritten as the dump began".into())),
-            (false, true) => Ok(Err("the schema changed during the dump".into())),
-            (false, false) => Err(AgentError::unavailable(
-                "a table was altered as the dump began, so the dump may lack its rows; run the backup again",
-            )),
-        }
+        Ok(base)
     }
 
     /// Logs in as the follower does. Its TLS library and authentication methods are not those of `psql`.
@@ -171,65 +191,49 @@ impl Exporter {
         self.settings.databases.first().map_or("", String::as_str)
     }
 
-    async fn export_from_slot(&self) -> Result<Export> {
+    async fn export_in_range(&self, previous: Option<SnapshotId>) -> Result<Candidate> {
         let mut session = LogicalConnection::connect(&self.server, self.database(), false).await?;
         check_obstacles(&query(&mut session, &ServerState::query("")).await?)?;
-        let mut sender = LogicalConnection::connect(&self.server, self.database(), true).await?;
-        let (server, started) = (slot::identify(&mut sender).await?, Instant::now());
-        // Every transaction before the range's boundary has committed by now, and so will be in the snapshot.
+        let (server, started) = (query(&mut session, SERVER_QUERY).await?, Instant::now());
+        // A probe has seen every transaction before the range's boundary, so the snapshot will see them too.
         let (schema, range) = loop {
             let schema = query::<Schema>(&mut session, &Schema::query())
                 .await?
                 .select(&self.settings);
-            let origin = Origin::new(server, &self.settings, &schema.fingerprint);
-            match tokio::time::timeout(SCHEMA_INTERVAL, self.range_of(&origin)).await {
+            match tokio::time::timeout(SCHEMA_INTERVAL, self.range_of(server, &schema)).await {
                 Ok(Some(range)) => break (schema, range),
                 Err(_) if started.elapsed() < WAIT_MAX => {}
                 _ => return Err(AgentError::unavailable("the stream is not being stored")),
             }
         };
         let row_estimates = query(&mut session, ROW_ESTIMATES_QUERY).await?;
-        let name = format!("holdfast_dump_{}", JobId::generate())
-            .to_ascii_lowercase()
-            .replace('-', "_");
-        let created = slot::create(&mut sender, &name, false, "EXPORT_SNAPSHOT").await?;
-        let [_, lsn, snapshot, ..] = &created[..] else {
-            return Err(AgentError::unsupported("the server exported no snapshot"));
-        };
-        // The session takes over the snapshot, so that the slot retains no WAL during the dump.
-        let snapshot: String = snapshot
-            .chars()
-            .filter(|c| c.is_ascii_hexdigit() || *c == '-')
-            .collect();
-        let import = format!(
-            "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET TRANSACTION SNAPSHOT '{snapshot}'; \
-             SELECT json_build_array(pg_export_snapshot(), (extract(epoch FROM clock_timestamp()) * 1000000)::int8)"
-        );
-        let (snapshot, time_us) = query(&mut session, &import).await?;
-        sender.close().await;
+        let export = Export::begin(session).await?;
         let base = Base {
             position: StreamPosition {
                 stream: StreamId(range.began_at),
                 offset: range.boundary,
             },
-            lsn: lsn.parse::<Lsn>()?.0,
-            time_us,
+            lsn: 0,
+            time_us: 0,
             fingerprint: range.origin.fingerprint,
             from_dump: schema.unstreamed(),
             row_estimates,
-            previous: None,
+            previous,
         };
-        Ok(Export {
-            snapshot,
-            session: Some(session),
-            has_same_files: false,
+        Ok(Candidate {
+            snapshot: export.snapshot.clone(),
+            export: Some(export),
+            locked: None,
             base,
+            system_id: range.origin.server.0,
             started: Instant::now(),
         })
     }
 
-    /// Waits until the follower has a range of this origin. Returns `None` if the follower is failing.
-    async fn range_of(&self, origin: &Origin) -> Option<Cursor> {
+    /// Waits until the follower streams this server with this schema. Returns `None` if the follower is failing.
+    async fn range_of(&self, server: i64, schema: &Schema) -> Option<Cursor> {
+        let is_wanted =
+            |origin: &Origin| *origin == Origin::new(origin.server, &self.settings, &schema.fingerprint);
         loop {
             // The follower may not have started yet, or may be restarted.
             let following = self
@@ -239,7 +243,11 @@ impl Exporter {
                 .map(|bases| bases.following.subscribe());
             let current = following.as_ref().map(|following| following.borrow().clone());
             match current {
-                Some(Following::Range(cursor)) if cursor.origin == *origin => return Some(cursor),
+                Some(Following::Range(cursor, streamed))
+                    if streamed == server && is_wanted(&cursor.origin) =>
+                {
+                    return Some(cursor);
+                }
                 Some(Following::Failing) => return None,
                 _ => tokio::time::sleep(POLL_INTERVAL).await,
             }

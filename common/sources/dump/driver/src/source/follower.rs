@@ -3,8 +3,11 @@
 use super::{
     DumpHost,
     bases::{Bases, Following},
+    copier::Copier,
+    export::SERVER_QUERY,
     prober::{Prober, Probes, check_obstacles, test_value},
-    receiver::{Receiver, encode},
+    receiver::{self, Receiver, encode},
+    saved,
     slot::{self, query},
 };
 use async_trait::async_trait;
@@ -13,8 +16,10 @@ use holdfast_driver_postgres::source::{LogicalConnection, hosts::Hosts, slot_nam
 use holdfast_dump::{
     Server, Settings,
     changes::{
+        backlog::Backlog,
         range::{Cursor, End, Origin},
         readiness::ServerState,
+        resume::Position,
         schema::Schema,
         tracker::Tracker,
     },
@@ -66,19 +71,23 @@ impl DumpFollower {
             ..WriterOptions::default()
         };
         let (writer, resume) = context.open_writer(options).await?;
-        let cursor = resume.map(|resume| {
-            let cursor = serde_json::from_slice::<Cursor>(&resume.cursor).ok();
+        let position = resume.map(|resume| {
+            let position = serde_json::from_slice::<Position>(&resume.cursor).ok();
             let began_at = resume.position.stream.0;
-            cursor
-                .filter(|cursor| cursor.began_at == began_at)
-                .unwrap_or_else(|| Cursor {
-                    began_at,
-                    vouched_at: resume.time,
-                    end: Some("the stream's position on the server is unknown".into()),
-                    ..Cursor::default()
+            position
+                .filter(|position| position.range.began_at == began_at)
+                .unwrap_or_else(|| {
+                    Position::from(Cursor {
+                        began_at,
+                        vouched_at: resume.time,
+                        end: Some("the stream's position on the server is unknown".into()),
+                        ..Cursor::default()
+                    })
                 })
         });
-        let bases = Arc::new(Bases::new(cursor.as_ref().map_or(0, |cursor| cursor.dump_ms)));
+        let bases = Arc::new(Bases::new(
+            position.as_ref().map_or(0, |position| position.range.dump_ms),
+        ));
         context.publish(Arc::clone(&bases));
         let mut run = Run {
             context,
@@ -87,7 +96,7 @@ impl DumpFollower {
             database,
             writer: writer.clone(),
             bases,
-            cursor,
+            position,
             has_unstored_end: false,
             pause: RETRY_PAUSE.0,
         };
@@ -127,7 +136,7 @@ struct Run<'r> {
     writer: StreamWriter,
     bases: Arc<Bases>,
     /// The journal's last range; `None` until the first has begun.
-    cursor: Option<Cursor>,
+    position: Option<Position>,
     /// Whether the journal has yet to record that this range has ended.
     has_unstored_end: bool,
     /// The pause after the next failure.
@@ -143,8 +152,8 @@ impl Run<'_> {
             self.bases.set(Following::Connecting);
             match result {
                 Ok(end) => {
-                    if let Some(cursor) = &mut self.cursor {
-                        (cursor.end, self.has_unstored_end) = (Some(end.to_string()), true);
+                    if let Some(position) = &mut self.position {
+                        (position.range.end, self.has_unstored_end) = (Some(end.to_string()), true);
                     }
                     self.report_gap();
                     report_failure(context, end.to_string());
@@ -190,8 +199,7 @@ impl Run<'_> {
     /// If the range has ended, drops its slot and waits until the rate limit or a backup permits the next.
     async fn await_next_range(&mut self, host: &DumpHost) -> Result<()> {
         let Some((mut cursor, reason)) = self
-            .cursor
-            .as_ref()
+            .cursor()
             .and_then(|cursor| Some((cursor.clone(), cursor.end.clone()?)))
         else {
             return Ok(());
@@ -202,7 +210,9 @@ impl Run<'_> {
             let dropped = self.drop_slot(&mut sql).await;
             sql.close().await;
             dropped?;
-            self.writer.append_at(0, &[], Some(&encode(&cursor)?)).await?;
+            self.writer
+                .append_at(0, &[], Some(&encode(&cursor.clone().into())?))
+                .await?;
             self.has_unstored_end = false;
         }
         while !self.bases.is_awaited() {
@@ -230,10 +240,13 @@ impl Run<'_> {
     ) -> Result<End> {
         let (context, slot) = (self.context, slot_name(&self.context.source));
         let mut state = self.released_state(sql).await?;
-        let resumed = self.cursor.clone().filter(|cursor| cursor.end.is_none());
+        let resumed = self
+            .position
+            .clone()
+            .filter(|position| position.range.end.is_none());
         if let Some(Err(end)) = resumed
             .as_ref()
-            .map(|cursor| cursor.check_bound(&state, u64::MAX))
+            .map(|position| position.range.check_bound(&state, u64::MAX))
         {
             return Ok(end);
         }
@@ -246,29 +259,30 @@ impl Run<'_> {
         let server = slot::identify(sender).await?;
         if resumed.is_none() {
             self.drop_slot(sql).await?;
-            slot::create(sender, &slot, state.is_slot_bounded, "NOEXPORT_SNAPSHOT").await?;
+            slot::create(sender, &slot, state.is_slot_bounded).await?;
             sender.row("RESET lock_timeout").await?;
+            // The range begins with the slot, whose creation has waited until all earlier commits were visible.
+            let created: ServerState = query(sql, &ServerState::query(&slot)).await?;
+            state.flushed = created.slot.map_or(created.flushed, |slot| slot.confirmed);
         }
         let schema = query::<Schema>(sql, &Schema::query())
             .await?
             .select(self.settings);
-        let origin = Origin::new(server, self.settings, &schema.fingerprint);
-        let range = match resumed {
-            Some(cursor) => match cursor.check_resume(&origin, &state) {
-                Ok(()) if cursor.file_sum == schema.file_sum() => cursor,
-                // The cursor is too small to list the files, so a `TRUNCATE` in the stream could not be matched.
-                Ok(()) => return Ok(End::Rewritten("a table without a TOAST table".into())),
+        let (position, stored_schema, backlog) = match resumed {
+            Some(position) => match self.resume(&position, server, &state, &schema).await {
+                Ok((stored_schema, backlog)) => (position, stored_schema, backlog),
                 Err(end) => return Ok(end),
             },
-            None => {
-                // The range begins after the schema was read, so that it has no changes to tables that are gone.
-                state.flushed = query::<ServerState>(sql, &ServerState::query(&slot))
-                    .await?
-                    .flushed;
-                self.begin(origin, &state, schema.file_sum()).await?
-            }
+            None => (
+                self.begin(server, &state, &schema).await?,
+                schema.clone(),
+                Backlog::default(),
+            ),
         };
-        sender.start(&slot, Lsn(range.lsn), PLUGIN_OPTIONS).await?;
+        let (range, identity) = (position.range.clone(), query(sql, SERVER_QUERY).await?);
+        sender
+            .start(&slot, Lsn(position.restart_lsn()), PLUGIN_OPTIONS)
+            .await?;
         let lifetime = if range.is_permanent {
             "permanent"
         } else {
@@ -286,49 +300,97 @@ impl Run<'_> {
             context,
             hosts: self.hosts,
             connection: sql,
-            range: range.clone(),
+            range,
             nonce: &nonce,
-            sequence_queries: schema.sequence_queries(),
+            settings: self.settings,
+            bases: &self.bases,
+            schema: Arc::new(schema),
         };
-        let vouched_at = range.vouched_at;
-        let cursor = self.cursor.insert(range);
+        let checked_at = position.checked_at;
+        let position = self.position.insert(position);
         let receiver = Receiver {
             context,
             writer: &self.writer,
             bases: &self.bases,
             connection: sender,
-            cursor: &mut *cursor,
-            tracker: Tracker::new(schema, &nonce),
+            server: identity,
+            position: &mut *position,
+            tracker: Tracker::resume(Arc::new(stored_schema), backlog, checked_at, &nonce),
+            copier: Copier::new(&host.server, identity, self.settings),
             probes,
-            unconfirmed: None,
-            confirmed: Lsn(0),
+            state: receiver::State::default(),
         };
         let result = tokio::select! {
             result = prober.run(&results) => result,
             result = receiver.run() => result,
             error = shutdown => Err(error),
         };
-        if cursor.vouched_at > vouched_at {
+        if position.checked_at > checked_at {
             self.pause = RETRY_PAUSE.0;
         }
         result
     }
 
+    /// Checks that the range can continue. Returns the schema and the backlog at its last `Vouch`.
+    async fn resume(
+        &self,
+        position: &Position,
+        server: (u64, u32),
+        state: &ServerState,
+        current: &Schema,
+    ) -> std::result::Result<(Schema, Backlog), End> {
+        let cursor = &position.range;
+        cursor.check_resume(
+            &Origin::new(server, self.settings, &cursor.origin.fingerprint),
+            state,
+        )?;
+        if state
+            .slot
+            .as_ref()
+            .is_some_and(|slot| slot.confirmed > position.restart_lsn())
+        {
+            return Err(End::SlotAdvanced);
+        }
+        let (mut schema, backlog) = saved::load(&self.context.dir, position).await.ok_or_else(|| {
+            End::Obstacle("the agent was upgraded or replaced, and has no saved schema for the stream".into())
+        })?;
+        // The files are saved only with the schema. Otherwise each table that was truncated since is copied.
+        let mut updated = schema.clone();
+        updated.adopt_files(current);
+        if updated.file_sum() == cursor.file_sum {
+            schema = updated;
+        }
+        Ok((schema, backlog))
+    }
+
     /// Starts a new stream in the journal.
-    async fn begin(&mut self, origin: Origin, state: &ServerState, file_sum: u64) -> Result<Cursor> {
-        let cursor = Cursor {
-            file_sum,
-            ..Cursor::begin(self.cursor.as_ref(), self.writer.now(), origin, state)
-        };
+    async fn begin(&mut self, server: (u64, u32), state: &ServerState, schema: &Schema) -> Result<Position> {
+        let origin = Origin::new(server, self.settings, &schema.fingerprint);
+        let position = Position::from(Cursor {
+            file_sum: schema.file_sum(),
+            ..Cursor::begin(self.cursor(), self.writer.now(), origin, state)
+        });
+        saved::save(
+            &self.context.dir,
+            &position,
+            &Arc::new(schema.clone()),
+            &Backlog::default(),
+        )
+        .await?;
         let start = StreamPosition {
-            stream: StreamId(cursor.began_at),
+            stream: StreamId(position.range.began_at),
             offset: 0,
         };
-        let encoded = encode(&cursor)?;
+        let encoded = encode(&position)?;
         within(SWITCH_TIMEOUT, self.writer.switch(start, Some(&encoded))).await?;
         self.report_gap();
-        self.cursor = Some(cursor.clone());
-        Ok(cursor)
+        self.bases.set_findings(Vec::new(), Vec::new());
+        self.position = Some(position.clone());
+        Ok(position)
+    }
+
+    fn cursor(&self) -> Option<&Cursor> {
+        self.position.as_ref().map(|position| &position.range)
     }
 
     /// Reports the time since the last `Vouch` of an ended range as a gap. This replaces an earlier report of it.
@@ -337,7 +399,7 @@ impl Run<'_> {
             vouched_at,
             end: Some(reason),
             ..
-        }) = &self.cursor
+        }) = self.cursor()
         {
             self.context.report_gap(Gap {
                 from: *vouched_at,

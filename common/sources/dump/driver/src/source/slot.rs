@@ -24,16 +24,16 @@ pub(super) async fn identify(sender: &mut LogicalConnection) -> Result<(u64, u32
     Ok((identity.system_id.0, identity.timeline.get()))
 }
 
-/// Creates a slot, and returns the result of the command. `snapshot` is `EXPORT_SNAPSHOT` or `NOEXPORT_SNAPSHOT`.
+/// Creates a slot, and returns the result of the command.
 pub(super) async fn create(
     sender: &mut LogicalConnection,
     name: &str,
     is_permanent: bool,
-    snapshot: &str,
 ) -> Result<Vec<String>> {
     let lifetime = if is_permanent { "" } else { "TEMPORARY" };
     sender.row(CREATION_LOCK_TIMEOUT).await?;
-    let command = format!("CREATE_REPLICATION_SLOT {name} {lifetime} LOGICAL test_decoding {snapshot}");
+    let command =
+        format!("CREATE_REPLICATION_SLOT {name} {lifetime} LOGICAL test_decoding NOEXPORT_SNAPSHOT");
     sender.row(&command).await.map_err(|error| {
         let advice = match error.kind() {
             ErrorKind::Conflict | ErrorKind::Timeout => {
@@ -52,7 +52,7 @@ pub(super) async fn create(
 pub(crate) async fn try_slot(server: &Server, database: &str) -> Result<()> {
     let mut sender = LogicalConnection::connect(server, database, true).await?;
     let name = format!("holdfast_trial_{}", std::process::id());
-    let result = match create(&mut sender, &name, false, "NOEXPORT_SNAPSHOT").await {
+    let result = match create(&mut sender, &name, false).await {
         Ok(_) => sender
             .row(&format!("DROP_REPLICATION_SLOT {name}"))
             .await

@@ -20,8 +20,14 @@ pub(super) struct Advice {
 impl Advice {
     pub fn new(source: &SourceRef, first: EventId, into: &str, database: &str) -> Self {
         let into = into.strip_prefix(' ').unwrap_or("--into URL").to_owned();
+        // An undo of such an event is mostly refused because the state before it is not exact.
+        let option = if matches!(first, EventId::Transaction(_)) {
+            " --accept-loss"
+        } else {
+            ""
+        };
         Self {
-            start: format!("holdfastctl restore {source} --before {first}"),
+            start: format!("holdfastctl restore {source} --before {first}{option}"),
             into,
             database: database.into(),
         }
@@ -52,7 +58,7 @@ impl Advice {
         )
     }
 
-    fn copy_database(&self) -> String {
+    pub fn copy_database(&self) -> String {
         format!(
             "{} --as {}",
             self.restore_database(),
@@ -68,7 +74,7 @@ impl Advice {
         let Some((schema, name)) = refused_table(&fault.message) else {
             let copy = self.copy_database();
             return fault.with_hint(format!(
-                "to restore the earlier state as another database: {copy}"
+                "to restore the earlier state as another database, with a role that may create one: {copy}"
             ));
         };
         let table = shell::word(&format!("{schema}.{name}"));

@@ -3,19 +3,18 @@
 use super::{
     Request, Target, Undo,
     advice::Advice,
-    search::{self, Backups, Search, lift},
+    logical,
+    search::{self, Search, lift},
+    setting::Setting,
 };
-use holdfast_core::{ErrorKind, SourceRef};
+use holdfast_core::ErrorKind;
 use holdfast_driver_postgres::restore::{
     NO_ARCHIVE, RecoverTo, Recovery, RecoveryMode, RecoveryTarget, TargetAction, TargetTimeline,
 };
-use holdfast_dump::{
-    Server,
-    undo::{Choices, Options, Run},
-};
+use holdfast_dump::undo::{Choices, Options, Run};
 use holdfast_net::Fault;
 use holdfast_restore_core::{
-    Journal,
+    events::EventId,
     undo::{
         log_phase,
         order::{Order, Report},
@@ -23,29 +22,11 @@ use holdfast_restore_core::{
 };
 use std::{
     path::{Path, PathBuf},
-    sync::{Arc, atomic::AtomicBool},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 const DEFAULT_LOCK_TIMEOUT_MS: u64 = 5000;
-
-/// Where an undo runs.
-pub struct Setting<'s> {
-    /// The source of the events.
-    pub source: &'s SourceRef,
-    /// Its snapshots.
-    pub backups: &'s dyn Backups,
-    /// Its WAL.
-    pub journal: Journal,
-    /// The live server.
-    pub server: Server,
-    /// The options with which advised commands reach that server, each after a space. Empty on an agent.
-    pub into: String,
-    /// See [`Request::temporary_dir`].
-    pub temporary_dir: PathBuf,
-    /// Stops the work when it is set.
-    pub cancel: Arc<AtomicBool>,
-}
 
 /// An order whose changes are known.
 pub struct Prepared {
@@ -62,6 +43,12 @@ impl Prepared {
     /// # Errors
     /// If the selection is invalid or cannot be undone exactly. The hint then gives an alternative.
     pub async fn new(setting: &Setting<'_>, order: Order) -> Result<Self, Fault> {
+        if let [EventId::Transaction(event)] = order.events[..] {
+            let (report, work) = logical::prepare(setting, &order, event).await?;
+            let work =
+                work.map(|(undo, advice, markers)| (Arc::new(undo), advice, choices_of(&order, markers)));
+            return Ok(Self { order, report, work });
+        }
         let find = |order| search::find(setting.source, setting.backups, &setting.journal, order);
         let search = find(order.clone()).await?;
         let drops_end = search
@@ -190,9 +177,7 @@ impl Prepared {
         let undo = Undo::capture(request)
             .await
             .map_err(|error| advice.add_to(lift(error)))?;
-        let mut choices = Choices::default();
-        (choices.prefer_old, choices.remove_from) = (order.prefer_old.clone(), order.remove_from.clone());
-        (choices.lock_tables, choices.markers) = (order.lock_tables, found.markers);
+        let choices = choices_of(order, found.markers);
         Ok(Self {
             order: order.clone(),
             report,
@@ -241,11 +226,18 @@ impl Prepared {
                 "repeat the command with a longer --lock-timeout or, if the rows are always in use, with \
                  --lock-tables, which makes all writes to their tables wait"),
             // The commit may have reached the server.
-            fault if commit && matches!(fault.kind, ErrorKind::Unavailable | ErrorKind::Interrupted) => fault.with_hint(
+            fault if commit && self.order.is_in_wal() && matches!(fault.kind, ErrorKind::Unavailable | ErrorKind::Interrupted) => fault.with_hint(
                 "the database is either unchanged or completely undone; to be certain, run SELECT pg_switch_wal() and repeat the command"),
             fault => advice.add_to(fault),
         })?;
         report.outcome.notes.extend_from_slice(&self.report.outcome.notes);
         Ok(report)
     }
+}
+
+fn choices_of(order: &Order, markers: Vec<String>) -> Choices {
+    let mut choices = Choices::default();
+    (choices.prefer_old, choices.remove_from) = (order.prefer_old.clone(), order.remove_from.clone());
+    (choices.lock_tables, choices.markers) = (order.lock_tables, markers);
+    choices
 }

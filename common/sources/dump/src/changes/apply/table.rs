@@ -29,19 +29,33 @@ pub(super) struct Table {
     /// Whether an extension omits some of its rows from dumps.
     pub is_filtered: bool,
     pub has_key: bool,
+    /// Whether the key is unique.
+    pub is_unique: bool,
     pub columns: Vec<Column>,
     /// The index in `columns` for each name.
     pub positions: HashMap<Vec<u8>, usize>,
     /// Whether the key has an index yet.
     pub is_indexed: bool,
-    /// The prepared statements, by their operation and the positions of the columns that they write.
-    pub statements: Vec<(Operation, Vec<usize>, Rc<Statement>)>,
+    /// The prepared statements, by their form.
+    pub statements: Vec<(Form, Rc<Statement>)>,
     is_compared_as_text: bool,
+}
+
+/// Distinguishes the statements of a table.
+#[derive(PartialEq, Eq)]
+pub(super) struct Form {
+    pub operation: Operation,
+    /// The positions of the columns that it writes.
+    pub written: Vec<usize>,
+    /// Whether the table may have been redefined. The statement may then miss its row, and inserts no existing key.
+    pub is_doubted: bool,
 }
 
 pub(super) struct Column {
     pub is_generated: bool,
     pub is_key: bool,
+    /// Empty unless the type is built in.
+    pub type_name: Vec<u8>,
     quoted: Vec<u8>,
     type_oid: u32,
 }
@@ -60,7 +74,15 @@ pub(super) fn describe(client: &Client, omitted: &[String]) -> Result<Tables> {
     for row in connection.query(query.as_bytes())? {
         let Some((
             [schema, name, quoted, is_skipped, is_filtered, is_unique, is_full],
-            [column, quoted_column, type_oid, is_generated, is_key, is_common],
+            [
+                column,
+                quoted_column,
+                type_oid,
+                is_generated,
+                is_key,
+                is_common,
+                type_name,
+            ],
         )) = row.split_first_chunk()
         else {
             return Err(unexpected());
@@ -71,6 +93,7 @@ pub(super) fn describe(client: &Client, omitted: &[String]) -> Result<Tables> {
             is_skipped: is_skipped == b"t",
             is_filtered: is_filtered == b"t",
             has_key: is_unique == b"t" || is_full == b"t",
+            is_unique: is_unique == b"t",
             columns: Vec::new(),
             positions: HashMap::new(),
             is_indexed: false,
@@ -85,6 +108,7 @@ pub(super) fn describe(client: &Client, omitted: &[String]) -> Result<Tables> {
                 is_key: is_key == b"t",
                 quoted: quoted_column.clone(),
                 type_oid,
+                type_name: type_name.clone(),
             });
         }
     }
@@ -106,8 +130,9 @@ impl Table {
         [b"CREATE INDEX ON ", &self.quoted[..], b" (", &key, b")"].concat()
     }
 
-    /// A statement and the types of its parameters: the `written` columns and then, unless it inserts, the key.
-    pub fn change_sql(&self, operation: Operation, written: &[usize]) -> (Vec<u8>, Vec<u32>) {
+    /// A statement and the types of its parameters: the written columns and then, if it needs one, the key.
+    pub fn change_sql(&self, form: &Form) -> (Vec<u8>, Vec<u32>) {
+        let (operation, written) = (form.operation, &form.written);
         let written: Vec<&Column> = written.iter().map(|index| &self.columns[*index]).collect();
         let mut types: Vec<u32> = written.iter().map(|column| column.type_oid).collect();
         let (table, names) = (
@@ -119,6 +144,21 @@ impl Table {
                 return ([b"INSERT INTO ", table, b" DEFAULT VALUES"].concat(), types);
             }
             let (names, values) = (join(names, b", "), parameters(1, written.len()));
+            if form.is_doubted && self.is_unique {
+                types.extend(self.key().map(|column| column.type_oid));
+                let existing = [
+                    b"SELECT FROM ONLY ",
+                    table,
+                    b" WHERE ",
+                    &self.condition(written.len() + 1),
+                ]
+                .concat();
+                let select = [b"SELECT ", &values[..], b" WHERE NOT EXISTS (", &existing, b")"].concat();
+                return (
+                    [b"INSERT INTO ", table, b" (", &names, b") ", &select].concat(),
+                    types,
+                );
+            }
             let sql = [
                 b"INSERT INTO ",
                 table,

@@ -6,7 +6,8 @@ SELECT n.nspname, c.relname, format('%I.%I', n.nspname, c.relname),
     k.attnums IS NOT NULL, c.relreplident = 'f',
     a.attname, quote_ident(a.attname), a.atttypid, a.attgenerated <> '',
     coalesce(a.attnum = ANY (k.attnums), c.relreplident = 'f' AND a.attgenerated = ''),
-    a.atttypid = ANY ('{int2,int4,int8,text,varchar,bpchar,bytea,uuid,date,timestamp,timestamptz}'::regtype[])
+    a.atttypid = ANY ('{int2,int4,int8,text,varchar,bpchar,bytea,uuid,date,timestamp,timestamptz}'::regtype[]),
+    CASE WHEN a.atttypid < 16384 THEN format_type(a.atttypid, NULL) ELSE '' END
 FROM pg_class c
 JOIN pg_namespace n ON n.oid = c.relnamespace
 LEFT JOIN pg_depend d ON d.classid = 'pg_class'::regclass AND d.objid = c.oid AND d.deptype = 'e'

@@ -1,27 +1,35 @@
-//! Tests which messages are stored, which end a range, and which markers are vouched for.
+//! Tests which messages are stored, which tables need a copy, and which markers are vouched for.
 
-use super::{super::Decoder, *};
+use super::{
+    super::{Decoder, Item, schema::Table},
+    *,
+};
 
 const INSERT: &str = "table public.keyed: INSERT: id[integer]:1";
 
-fn tracker() -> Tracker {
+fn schema() -> Schema {
     let table = |name: &str| Table {
         quoted: name.into(),
         key: hex::encode(format!("public\0{name}")),
         has_key: name == "keyed",
-        is_ignored: name == "ignored",
+        has_rows: true,
+        is_ignored: name == "excluded_",
         is_unlogged: name == "unlogged",
         oid: name.len() as u32,
         file: (name == "keyed").then_some(100),
+        columns: [(1, "id".into()), (2, "note".into())].into(),
         ..Table::default()
     };
-    let schema = Schema {
+    Schema {
         fingerprint: "f".into(),
         sequences: vec!["a".into(), "b".into()],
-        tables: ["keyed", "keyless", "ignored", "unlogged"].map(table).into(),
+        tables: ["keyed", "keyless", "excluded_", "unlogged"].map(table).into(),
         ..Schema::default()
-    };
-    Tracker::new(schema, "nonce")
+    }
+}
+
+fn tracker() -> Tracker {
+    Tracker::new(schema(), "nonce")
 }
 
 /// Feeds a transaction that commits at the LSN `xid`, two seconds after the epoch.
@@ -44,8 +52,10 @@ fn probe(number: u64, xmax: u32, running: &[u32]) -> Probe {
     Probe {
         number,
         sequences: Some(vec![None, Some(number.cast_signed())]),
-        xmax,
-        running: running.iter().copied().collect(),
+        visible: Visible {
+            xmax,
+            running: running.iter().copied().collect(),
+        },
         ..Probe::default()
     }
 }
@@ -53,12 +63,42 @@ fn probe(number: u64, xmax: u32, running: &[u32]) -> Probe {
 fn stored(tracker: &mut Tracker) -> Vec<String> {
     let (mut decoder, mut entries) = (Decoder::new(), Vec::new());
     while let Some(record) = tracker.encoder.take_record() {
-        let fed = decoder.feed(&record, |entry| {
-            entries.push(match entry {
-                Entry::Begin { .. } => "begin".into(),
-                Entry::Change(text) | Entry::Sequences(text) => String::from_utf8_lossy(text).into_owned(),
-                Entry::Commit { lsn, .. } => format!("commit {lsn}"),
-                Entry::Vouch { lsn, .. } => format!("vouch {lsn}"),
+        let fed = decoder.feed_items(0, &record, |_, item| {
+            let names = |names: Vec<&str>| names.join(",");
+            entries.push(match item {
+                Item::Entry(Entry::Begin { .. }) => "begin".into(),
+                Item::Entry(Entry::Change(text) | Entry::Sequences(text)) => {
+                    String::from_utf8_lossy(text).into_owned()
+                }
+                Item::Entry(Entry::Commit { lsn, .. }) => format!("commit {lsn}"),
+                Item::Entry(Entry::Vouch { lsn, .. }) => format!("vouch {lsn}"),
+                Item::Note(Note::Skipped { table, reason }) => format!("skipped {} {reason:?}", table.quoted),
+                Item::Note(Note::Undone(id)) => format!("undone {id}"),
+                Item::Note(Note::Dropped(objects)) => {
+                    format!(
+                        "dropped {}",
+                        names(
+                            objects
+                                .iter()
+                                .map(|object| object.column.as_deref().unwrap_or(&object.table.quoted))
+                                .collect()
+                        )
+                    )
+                }
+                Item::Note(Note::Changed { tables, .. }) => {
+                    format!(
+                        "changed {}",
+                        names(tables.iter().map(|changed| changed.table.quoted()).collect())
+                    )
+                }
+                Item::Note(Note::CopyStarted(order)) if order.fingerprint.is_some() => {
+                    "copy definitions".into()
+                }
+                Item::Note(Note::CopyStarted(order)) => format!(
+                    "copy {}",
+                    names(order.tables.iter().map(|table| table.quoted()).collect())
+                ),
+                _ => return Ok(()),
             });
             Ok(())
         });
@@ -68,44 +108,100 @@ fn stored(tracker: &mut Tracker) -> Vec<String> {
 }
 
 #[test]
-fn a_change_is_stored_or_skipped_or_ends_the_range() {
-    let no_key = || Err(End::NoKey("keyless".into()));
-    for (text, is_stored) in [
-        (INSERT, Ok(true)),
-        ("table public.keyed: UPDATE: id[integer]:1", Ok(true)),
-        ("table public.keyless: INSERT: id[integer]:1", Ok(true)),
+fn a_change_is_stored_or_ignored_or_noted_as_skipped() {
+    let (is_stored, is_ignored) = (None, Some(""));
+    for (text, note) in [
+        (INSERT, is_stored),
+        ("table public.keyed: UPDATE: id[integer]:1", is_stored),
+        ("table public.keyless: INSERT: id[integer]:1", is_stored),
         (
             "table public.keyless: UPDATE: old-key: id[integer]:1 new-tuple: id[integer]:2",
-            Ok(true),
+            is_stored,
         ),
         (
-            "table public.ignored, public.keyed: TRUNCATE: (no-flags)",
-            Ok(true),
+            "table public.excluded_, public.keyed: TRUNCATE: (no-flags)",
+            is_stored,
         ),
-        ("table public.ignored: DELETE: (no-tuple-data)", Ok(false)),
-        ("table public.ignored: INSERT: v[text]:'...", Ok(false)),
+        ("table public.excluded_: DELETE: (no-tuple-data)", is_ignored),
+        ("table public.excluded_: INSERT: v[text]:'...", is_ignored),
         (
             "message: transactional: 1 prefix: holdfast, sz: 99999999 content:...",
-            Ok(false),
+            is_ignored,
         ),
-        ("table public.keyless: UPDATE: id[integer]:1", no_key()),
-        ("table public.keyless: DELETE: (no-tuple-data)", no_key()),
+        (
+            "message: transactional: 1 prefix: holdfast.undo, sz: 2 content:id",
+            Some("undone id"),
+        ),
+        (
+            "table public.keyless: UPDATE: id[integer]:1",
+            Some("skipped keyless NoKey"),
+        ),
+        (
+            "table public.keyless: DELETE: (no-tuple-data)",
+            Some("skipped keyless NoKey"),
+        ),
         (
             "table public.keyed: INSERT: v[text]:'...",
-            Err(End::TooLarge("keyed".into())),
+            Some("skipped keyed TooLarge"),
         ),
-        ("table public.new: INSERT: id[integer]:1", Err(End::SchemaChanged)),
         (
-            "table public.unlogged: INSERT: id[integer]:1",
-            Err(End::SchemaChanged),
+            "table renamed.keyed: INSERT: id[integer]:1",
+            Some("skipped keyed Unknown"),
         ),
-        ("BEGIN 8", Err(End::Unreadable)),
+        ("table public.new: INSERT: id[integer]:1", is_ignored),
+        ("table public.unlogged: INSERT: id[integer]:1", is_ignored),
     ] {
         let mut tracker = tracker();
-        let entries = commit(&mut tracker, 7, &[text]).map(|_| stored(&mut tracker).join("|"));
-        let expected = |is_stored: bool| format!("begin|{text}|commit 7").repeat(is_stored.into());
-        assert_eq!(entries, is_stored.map(expected), "{text}");
+        commit(&mut tracker, 7, &[text]).unwrap();
+        let expected = format!("begin|{}|commit 7", note.unwrap_or(text));
+        assert_eq!(
+            stored(&mut tracker).join("|"),
+            expected.repeat((note != is_ignored).into()),
+            "{text}"
+        );
     }
+    assert_eq!(commit(&mut tracker(), 7, &["BEGIN 8"]), Err(End::Unreadable));
+}
+
+/// The items after the transaction 7, which is empty, when a probe finds a changed schema.
+fn after_change(change: impl FnOnce(&mut Vec<Table>)) -> String {
+    let (mut tracker, mut later) = (tracker(), schema());
+    later.fingerprint = "later".into();
+    change(&mut later.tables);
+    commit(
+        &mut tracker,
+        6,
+        &["table public.excluded_: INSERT: id[integer]:1"],
+    )
+    .unwrap();
+    commit(&mut tracker, 7, &[]).unwrap();
+    let marker = mark(&mut tracker, 9, "nonce 1 1").unwrap();
+    tracker.observe(&Arc::new(
+        probe(1, 99, &[]).with_schema(Arc::new(later), &[None, None]),
+    ));
+    assert_eq!(tracker.try_vouch(marker), Ok(true));
+    stored(&mut tracker).join("|").replace("|[]|vouch 9", "")
+}
+
+#[test]
+fn a_schema_change_copies_only_the_affected_tables_and_dates_the_drops() {
+    assert_eq!(after_change(|_| ()), "changed |copy definitions");
+    assert_eq!(
+        after_change(|tables| tables[1].xids = [7].into()),
+        "changed keyless|copy keyless|copy definitions"
+    );
+    assert_eq!(
+        after_change(|tables| drop(tables.remove(0))),
+        "changed keyed|begin|dropped keyed|commit 7|copy definitions"
+    );
+    let drop_column = |tables: &mut Vec<Table>| {
+        tables[0].columns.remove(&2);
+        tables[0].xids = [6].into();
+    };
+    assert_eq!(
+        after_change(drop_column),
+        "changed keyed|begin|dropped note|commit 6|copy keyed|copy definitions"
+    );
 }
 
 #[test]
@@ -167,10 +263,16 @@ fn a_new_file_needs_a_truncation_by_the_same_transaction() {
             if !is_before_marker {
                 commit(&mut tracker, 7, messages).unwrap();
             }
-            let second = "message: transactional: 1 prefix: holdfast, sz: 9 content:nonce 2 1";
-            let end = (!is_explained).then(|| End::Rewritten("keyed".into()));
-            assert_eq!(commit(&mut tracker, 10, &[second]).err(), end, "{messages:?}");
-            assert_eq!(tracker.file_sum(), 100 + u64::from(is_explained));
+            let second = mark(&mut tracker, 10, "nonce 2 1").unwrap();
+            let files = rewritten.files.clone();
+            tracker.observe(&Arc::new(Probe {
+                files,
+                ..probe(2, 99, &[])
+            }));
+            assert!(tracker.vouch(second));
+            let is_copied = stored(&mut tracker).contains(&"copy keyed".into());
+            assert_eq!(is_copied, !is_explained, "{messages:?}");
+            assert_eq!(tracker.file_sum(), 101);
         }
     }
 }

@@ -1,13 +1,17 @@
 -- The course of the live transaction, and its report.
 
+-- Runs before the first table is mapped.
+CREATE PROCEDURE pg_temp.undo_note_existing() LANGUAGE sql AS $$
+    INSERT INTO undo_existing SELECT attrelid, attnum FROM undo_tables
+    JOIN pg_attribute ON attrelid IN ((description->>'oid')::oid, to_regclass(description->>'name'))
+$$;
+
 -- Runs after the changes have been copied, and before lost tables and columns are recreated.
 CREATE PROCEDURE pg_temp.undo_prepare() LANGUAGE plpgsql AS $$
 BEGIN
     CREATE UNIQUE INDEX ON undo_changes (id);
     CREATE INDEX ON undo_changes (tab);
     ANALYZE undo_tables (tab), undo_changes (id, tab, old_place, new_place);
-    INSERT INTO undo_existing SELECT attrelid, attnum FROM undo_tables
-    JOIN pg_attribute ON attrelid IN ((description->>'oid')::oid, to_regclass(description->>'name'));
 END $$;
 
 -- Extends the conflicts to the other halves of key changes, and to the rows of `undo_displace`. Otherwise a row
@@ -100,6 +104,9 @@ BEGIN
 
     -- The replica role suppresses ordinary triggers and rules. The effects of the others are among the changes too, so they
     -- are disabled. It also suppresses the triggers that check deferrable unique constraints, so these are enabled.
+    PERFORM pg_temp.undo_refuse(rel::text, 'only a superuser can make the undo check its deferrable unique constraint')
+    FROM undo_tables JOIN pg_trigger ON tgrelid = rel AND tgfoid = 'unique_key_recheck'::regproc AND tgenabled NOT IN ('A', 'R')
+    WHERE NOT current_setting('is_superuser')::bool;
     FOR toggle IN
         SELECT rel, kind, name, is_check, CASE mode WHEN 'A' THEN 'ENABLE ALWAYS' WHEN 'R' THEN 'ENABLE REPLICA' WHEN 'O' THEN 'ENABLE' ELSE 'DISABLE' END AS mode
         FROM undo_tables JOIN (

@@ -101,6 +101,7 @@ impl<'s> Plan<'s> {
                         Some(&now) if now != need => format!("renamed to {now}; rename it back first"),
                         _ if live.get(need).is_some() => continue,
                         _ if key.is_any(&DETAILS) => continue 'objects,
+                        _ if identity.is_none() => "dropped or renamed".into(),
                         _ => "dropped".into(),
                     };
                 let message = format!("{key} needs {need}, which has since been {change}");

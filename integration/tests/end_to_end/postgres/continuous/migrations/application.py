@@ -1,6 +1,6 @@
 """A Django site with the contributed applications. libpq's environment variables select the database.
 
-usage: application.py install | migrate | serve STOP_FILE
+usage: application.py install | migrate [COUNT] | serve STOP_FILE
 """
 
 import os
@@ -32,8 +32,8 @@ def install():
     MigrationExecutor(connection).migrate([(name, "0001_initial") for name in APPS[:3]])
 
 
-def migrate():
-    """Applies the remaining migrations, slowly enough that dumps start between them."""
+def migrate(count="999"):
+    """Applies the next migrations, slowly enough that copies start between them."""
 
     def report(action, migration=None, fake=False):
         if action == "apply_success":
@@ -41,13 +41,15 @@ def migrate():
             time.sleep(0.2)
 
     executor = MigrationExecutor(connection, report)
-    executor.migrate(executor.loader.graph.leaf_nodes())
+    targets = executor.loader.graph.leaf_nodes()
+    executor.migrate(targets, executor.migration_plan(targets)[: int(count)])
 
 
 def serve(stop_file):
     """Registers users and logs them in. A statement that fails ends the program."""
-    requests = 0
+    requests, slowest = 0, 0
     while not os.path.exists(stop_file):
+        started = time.monotonic()
         user = User.objects.create(username=f"user{requests}", last_login=timezone.now())
         User.objects.filter(pk=user.pk // 2).update(last_login=timezone.now())
         Group.objects.get_or_create(name=f"group{requests % 7}")
@@ -58,7 +60,9 @@ def serve(stop_file):
             session.delete()
         requests += 1
         print(requests, flush=True)
+        slowest = max(slowest, time.monotonic() - started)
         time.sleep(0.05)
+    print(f"requests; the slowest took {slowest:.2f} s")
 
 
 {"install": install, "migrate": migrate, "serve": serve}[sys.argv[1]](*sys.argv[2:])

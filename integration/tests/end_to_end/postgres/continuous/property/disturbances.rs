@@ -1,13 +1,15 @@
 //! The schema changes and faults of the property test. Each has a beginning and an end, with other changes in between.
 
 use super::{AGENT, Trial, workload};
-use holdfast_integration::wait;
+use holdfast_integration::{harness::managed::Flavor, wait};
 use std::time::Duration;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Disturbance {
     Ddl,
     ChangeWithoutKey,
+    /// A table is dropped directly after a change to it, in half of the cases while the agent is down.
+    Drop,
     KillAgent,
     KillLeader,
     KillServer,
@@ -17,15 +19,16 @@ pub(super) enum Disturbance {
 }
 
 /// The order of the disturbances. The two short runs together cover the first six.
-pub(super) const CYCLE: [Disturbance; 10] = {
+pub(super) const CYCLE: [Disturbance; 11] = {
     use Disturbance::*;
     [
         KillAgent,
         KillServer,
         Ddl,
         KillLeader,
-        Ddl,
+        Drop,
         ChangeWithoutKey,
+        Ddl,
         AdvanceSlot,
         Ddl,
         CutConnection,
@@ -35,7 +38,23 @@ pub(super) const CYCLE: [Disturbance; 10] = {
 
 /// The statements at the beginning and at the end of a schema change. `@` stands for a unique number. Many pairs restore
 /// the schema, but change rows without a trace in the stream.
-const DDL: [(&str, &str); 12] = [
+const DDL: [(&str, &str); 16] = [
+    (
+        "GRANT SELECT ON evolving TO master",
+        "REVOKE SELECT ON evolving FROM master",
+    ),
+    (
+        "CREATE FUNCTION f@() RETURNS int LANGUAGE sql AS 'SELECT @'",
+        "ALTER TABLE evolving ADD CHECK (id > -@ - 1)",
+    ),
+    (
+        "CREATE TABLE part@ PARTITION OF readings FOR VALUES IN (100 + @)",
+        "INSERT INTO readings VALUES (100 + @, 0, 'new')",
+    ),
+    (
+        "CREATE TABLE new@ AS TABLE seats; ALTER TABLE new@ RENAME TO swap@",
+        "ALTER TABLE swap@ RENAME TO new@",
+    ),
     (
         "ALTER TABLE evolving ADD c@ float8 DEFAULT random()",
         "UPDATE evolving SET c@ = 1 WHERE id = 1",
@@ -95,6 +114,29 @@ impl Trial {
                     "INSERT INTO audit VALUES ('x', 0); {change} WHERE total = 0"
                 ));
                 meanwhile(self);
+            }
+            Disturbance::Drop => {
+                let (table, is_agent_down) = (format!("doomed{}", self.points.len()), self.rng.chance(0.5));
+                self.world.db.sql(&format!(
+                    "CREATE TABLE {table} (id serial PRIMARY KEY, value float8 DEFAULT random())"
+                ));
+                workload::finish_prepared(&self.world.db, &mut self.rng);
+                self.world.wait_protected();
+                if is_agent_down {
+                    self.world.cluster.kill_agent(AGENT);
+                }
+                let value = self.world.db.sql(&format!(
+                    "INSERT INTO {table} DEFAULT VALUES RETURNING value::numeric"
+                ));
+                self.world.db.sql(&format!("DROP TABLE {table}"));
+                meanwhile(self);
+                if is_agent_down {
+                    self.world.cluster.start_agent(AGENT, None);
+                }
+                // A temporary slot ends with the agent's session.
+                if !is_agent_down || self.flavor == Flavor::Rds {
+                    self.drops.push((table, value));
+                }
             }
             Disturbance::KillAgent | Disturbance::AdvanceSlot => {
                 self.send_transaction();

@@ -1,7 +1,7 @@
 //! Loops and batches among legitimate changes of the same tables. The stated selection must restore the twin, and the
 //! proposed one must consist of the same transactions, or its preview must name the difference.
 
-use super::{BATCH, DATABASE, SOURCE, Servers, compare, describe};
+use super::{BATCH, DATABASE, SOURCE, Servers, Stage as _, compare, describe};
 use holdfast_integration::seed::{self, Rng};
 use serde_json::Value;
 use std::{

@@ -1,0 +1,74 @@
+//! Exports a snapshot whose position in the stream is known, for a base or a copy.
+
+use super::slot::query;
+use holdfast_driver_postgres::source::LogicalConnection;
+use holdfast_dump::{
+    Settings,
+    changes::{
+        Cut,
+        schema::{FINGERPRINT_QUERY, Schema},
+    },
+};
+use holdfast_engine::error::Result;
+use serde::Deserialize;
+
+/// Identifies a running server, also among those that were cloned from one another.
+pub(super) const SERVER_QUERY: &str =
+    "SELECT to_json((extract(epoch FROM pg_postmaster_start_time()) * 1000000)::int8)";
+
+/// An exported snapshot, and the session that keeps it valid.
+pub(super) struct Export {
+    session: LogicalConnection,
+    pub snapshot: Snapshot,
+}
+
+#[derive(Clone, Deserialize)]
+pub(super) struct Snapshot {
+    /// The name for `pg_dump`.
+    pub name: String,
+    pub cut: Cut,
+    pub fingerprint: String,
+    /// The result of [`SERVER_QUERY`].
+    pub server: i64,
+}
+
+/// The state of the database when `pg_dump` had locked its tables and read the definitions. It reads some of those
+/// outside its snapshot.
+pub(super) struct Locked {
+    pub schema: Schema,
+    /// The OIDs of the tables whose file has changed. After `TRUNCATE` or a rewrite by `ALTER TABLE`, a table appears
+    /// empty in an earlier snapshot.
+    pub new_files: Vec<u32>,
+}
+
+impl Export {
+    pub async fn begin(mut session: LogicalConnection) -> Result<Self> {
+        let sql = format!(
+            "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SELECT json_build_object('name', pg_export_snapshot(), \
+             'cut', {}, 'server', ({SERVER_QUERY}))::jsonb || jsonb_build_object('fingerprint', ({FINGERPRINT_QUERY}))",
+            Cut::expression()
+        );
+        let snapshot = query(&mut session, &sql).await?;
+        Ok(Self { session, snapshot })
+    }
+
+    /// Releases the snapshot. Call this when the archive begins.
+    pub async fn release(mut self, settings: &Settings) -> Result<Locked> {
+        const NEW_FILES: &str = "SELECT to_json(ARRAY(SELECT oid::int8 FROM pg_class WHERE oid >= 16384 AND relkind = 'r' \
+            AND relpersistence = 'p' AND relfilenode <> pg_relation_filenode(oid)))";
+        let session = &mut self.session;
+        let locked = async {
+            let new_files = query(session, NEW_FILES).await?;
+            session.row("ROLLBACK").await?;
+            // This commit flushes the WAL, so that a crash cannot take back an asynchronous commit that the dump has.
+            session
+                .row("SELECT pg_logical_emit_message(true, 'holdfast', ''::text)")
+                .await?;
+            let schema = query::<Schema>(session, &Schema::query()).await?.select(settings);
+            Ok(Locked { schema, new_files })
+        };
+        let locked = locked.await;
+        self.session.close().await;
+        locked
+    }
+}

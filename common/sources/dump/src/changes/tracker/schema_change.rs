@@ -1,0 +1,158 @@
+//! Adds the notes on the definitions that have changed within a window.
+
+use super::{Marker, Tracker, known_tables};
+use crate::changes::{
+    Entry,
+    difference::{Affected, Difference},
+    note::{ChangedTable, DroppedObject, Note},
+    range::End,
+    schema::Schema,
+    window::Commit,
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+impl Tracker {
+    /// Moves on to the schema at a marker. Returns false if a new file of a table has yet to be explained.
+    pub(super) fn follow_schema(&mut self, schema: &Arc<Schema>, marker: Marker) -> Result<bool, End> {
+        let earlier = Arc::clone(&self.schema);
+        let has_definitions = earlier.fingerprint != schema.fingerprint;
+        let mut difference = if has_definitions {
+            earlier.difference(schema)
+        } else {
+            Difference::new()
+        };
+        if has_definitions {
+            self.add_indirect_effects(&earlier, schema, &mut difference);
+        }
+        let oids = |difference: &Difference<'_>| {
+            let tables = difference
+                .values()
+                .flat_map(|affected| [affected.before, affected.after]);
+            BTreeSet::from_iter(tables.flatten().map(|table| table.oid))
+        };
+        let altered = oids(&difference);
+        let Some(rewritten) = self
+            .files
+            .unexplained(marker.number, |oid| altered.contains(&oid))
+        else {
+            return Ok(false);
+        };
+        if !has_definitions && rewritten.is_empty() && !self.window.has_unknown_table {
+            return Ok(true);
+        }
+        let mut reason = End::SchemaChanged;
+        for file in rewritten {
+            if let Some(table) = schema.tables.iter().find(|table| table.oid == file.table) {
+                let (before, after, xids) = (Some(table), Some(table), [file.xid].into());
+                difference.insert(&table.key, Affected { before, after, xids });
+                reason = if has_definitions {
+                    reason
+                } else {
+                    End::Rewritten(table.quoted.clone())
+                };
+            }
+        }
+
+        let definers = BTreeSet::from_iter(difference.values().flat_map(|affected| &affected.xids).copied());
+        let commits = self.window.find(&definers);
+        let first_of = |affected: &Affected<'_>| {
+            commits
+                .iter()
+                .find(|commit| affected.xids.contains(&commit.xid))
+                .copied()
+        };
+        let tables = Vec::from_iter(difference.values().map(|affected| ChangedTable {
+            table: affected.name(),
+            needs_copy: affected.after.is_some_and(|table| table.is_streamed()),
+            since_lsn: first_of(affected).map(|commit| commit.lsn),
+        }));
+        self.note(&Note::Changed {
+            fingerprint: schema.fingerprint.clone(),
+            tables: tables.clone(),
+        })?;
+        let remaining = BTreeMap::from_iter(schema.tables.iter().map(|table| (table.oid, table)));
+        let mut drops = BTreeMap::<u64, (Commit, Vec<DroppedObject>)>::new();
+        for affected in difference.values() {
+            let objects = affected.dropped(&remaining, schema);
+            let Some(first) = objects.first() else { continue };
+            let last_xid = self
+                .tables
+                .get(&first.table.key())
+                .and_then(|known| known.last_xid);
+            let known = first_of(affected).filter(|_| first.column.is_some());
+            let commit = known.or_else(|| {
+                self.window
+                    .likely_drop(last_xid.filter(|_| first.column.is_none()), &definers)
+            });
+            if let Some(commit) = commit {
+                drops
+                    .entry(commit.lsn)
+                    .or_insert((commit, Vec::new()))
+                    .1
+                    .extend(objects);
+            }
+        }
+        for (
+            Commit {
+                lsn, time_us, xid, ..
+            },
+            objects,
+        ) in drops.into_values()
+        {
+            self.encoder.push(&Entry::Begin { xid });
+            self.note(&Note::Dropped(objects))?;
+            self.encoder.push(&Entry::Commit { lsn, time_us });
+        }
+        // Only a whole dump has large objects.
+        if has_definitions && (earlier.has_large_objects || schema.has_large_objects) {
+            return Err(End::SchemaChanged);
+        }
+
+        let period = [
+            self.vouched_at,
+            u64::try_from(marker.time_us / 1000).unwrap_or(0) + 1,
+        ];
+        self.backlog
+            .note_change(period, reason.to_string(), has_definitions, &tables);
+        let changed = oids(&difference);
+        self.files.update(&schema.tables, |oid| changed.contains(&oid));
+        if has_definitions {
+            self.tables = known_tables(schema);
+            self.sequences = vec![None; schema.sequences.len()];
+            self.schema = Arc::clone(schema);
+        }
+        Ok(true)
+    }
+
+    /// Adds the tables that keep their columns, but whose stored rows may not fit the later definitions.
+    fn add_indirect_effects<'s>(
+        &self,
+        earlier: &'s Schema,
+        later: &'s Schema,
+        difference: &mut Difference<'s>,
+    ) {
+        let has_new_label = later.labels.keys().any(|oid| !earlier.labels.contains_key(oid));
+        let labels = BTreeSet::from_iter(later.labels.values().filter_map(|label| hex::decode(label).ok()));
+        for after in later
+            .tables
+            .iter()
+            .filter(|table| table.has_rows && !table.is_ignored)
+        {
+            let Some(known) = self.tables.get(&after.name().key()) else {
+                continue;
+            };
+            let before = &earlier.tables[known.index];
+            // Older rows may violate a new constraint.
+            let is_older = after.is_unlogged || self.backlog.is_stale(after);
+            // A new label may have had another name when it was stored.
+            let has_lost_label = has_new_label && !self.window.has_only_labels(known.index, &labels);
+            if has_lost_label || (is_older && before.constraints != after.constraints) {
+                let (key, before, after, xids) = (&after.key, Some(before), Some(after), BTreeSet::new());
+                difference.entry(key).or_insert(Affected { before, after, xids });
+            }
+        }
+    }
+}

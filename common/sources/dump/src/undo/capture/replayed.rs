@@ -1,0 +1,143 @@
+//! Collects the changes of an incident in a logical stream.
+//!
+//! The rows are in one database of a scratch server, and the definitions in another with the same OIDs. Neither the OIDs
+//! nor the transaction IDs are those of the target, which is therefore matched by names.
+
+use super::Capture;
+use crate::{
+    Client, Result,
+    changes::{incident::Incident, note::TableName},
+    database::Replica,
+    sql::literal,
+    undo::{
+        Blocks, Changes,
+        catalog::{Catalog, refusal},
+    },
+};
+use serde_json::json;
+use std::collections::BTreeMap;
+
+/// The first OID that is not the same on every server.
+const FIRST_NORMAL_OID: u32 = 16384;
+/// Prints the statements that give the sequences of another database the same values.
+const SEQUENCES: &str = "SELECT format('SELECT format(''SELECT setval(%s, %%s, %%L);'', last_value, is_called) FROM %s', \
+    oid, oid::regclass) FROM pg_class WHERE relkind = 'S' \\gexec";
+/// Returns the OID of each table by its key.
+const OIDS: &str = "SELECT coalesce(json_object_agg(encode(convert_to(nspname, pg_catalog.getdatabaseencoding()) \
+    || decode('00', 'hex') || convert_to(relname, pg_catalog.getdatabaseencoding()), 'hex'), c.oid::int8), '{}') \
+    FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE relkind = 'r'";
+
+impl Capture {
+    /// Reads the only step of an incident, whose earlier state is in `replica`.
+    ///
+    /// # Errors
+    /// `Unsupported` if a change cannot be undone exactly, or if the scratch server fails.
+    pub fn before_replayed(&mut self, replica: &Replica, incident: &Incident) -> Result<()> {
+        (self.replica, self.has_fixed_schema) = (Some(replica.rows.clone()), incident.drops.is_empty());
+        self.options.changes_schema = true;
+        replica.keys.execute(&replica.rows.execute(SEQUENCES)?)?;
+        let (oids, catalog) = (oids(replica)?, self.describe(&replica.keys, &[].into())?);
+        let mut files = Vec::new();
+        for name in &incident.tables {
+            let oid = oids.get(&hex::encode(name.key()));
+            let Some(table) = catalog.tables.values().find(|table| Some(&table.oid) == oid) else {
+                return Err(refusal(
+                    name.quoted(),
+                    "it was created shortly before, and no copy of it is stored",
+                ));
+            };
+            let mut failures = replica
+                .failures
+                .iter()
+                .filter(|_| !self.has_fixed_schema && !table.is_skipped);
+            if let Some(failure) = failures.find(|failure| failure.statement.contains(&table.name)) {
+                let reason = format!("this host cannot load all its definitions: {}", failure.error);
+                return Err(refusal(&table.name, &reason));
+            }
+            files.push(table.file);
+        }
+        self.before(&replica.keys, &Blocks::new(), &files)
+    }
+
+    /// Repeats the drops of the incident, if it has any, and compares the result with the earlier state. Its other
+    /// changes must have been applied. `inexact` has the tables whose earlier rows are unknown, with the reasons.
+    ///
+    /// # Errors
+    /// As [`Self::finish`].
+    pub fn finish_replayed(
+        mut self,
+        replica: &Replica,
+        incident: &Incident,
+        inexact: &BTreeMap<TableName, String>,
+        target: &Client,
+    ) -> Result<Changes> {
+        let oids = oids(replica)?;
+        let oid_of = |name: &TableName| oids.get(&hex::encode(name.key())).copied();
+        for (name, reason) in inexact {
+            let table = (self.catalog.tables.values()).find(|table| Some(table.oid) == oid_of(name));
+            if !table.is_some_and(|table| table.is_skipped) {
+                return Err(refusal(name.quoted(), reason));
+            }
+        }
+        if !incident.drops.is_empty() {
+            let drops = incident
+                .drops
+                .iter()
+                .map(|object| json!({"rel": oid_of(&object.table), "name": object.column, "with_schema": object.with_schema}));
+            repeat_drops(&replica.keys, &json!(Vec::from_iter(drops)), target)?;
+        }
+        self.after(&replica.keys, &Blocks::new())?;
+        let mut changes = self.finish()?;
+        changes.is_replayed = true;
+        changes.lost.iter_mut().for_each(|lost| lost.forget_identities());
+        for subject in &mut changes.subjects {
+            (subject.oid, subject.file) = (subject.oid.map(|_| 0), None);
+            for column in subject
+                .columns
+                .iter_mut()
+                .filter(|column| column.type_oid >= FIRST_NORMAL_OID)
+            {
+                column.type_oid = 0;
+            }
+            subject
+                .sequences
+                .iter_mut()
+                .for_each(|sequence| sequence["oid"] = 0.into());
+        }
+        Ok(changes)
+    }
+}
+
+fn oids(replica: &Replica) -> Result<BTreeMap<String, u32>> {
+    replica.keys.query(OIDS)
+}
+
+/// Gives each table the file that has its rows.
+pub(super) fn adopt_files(catalog: &mut Catalog, rows: &Client) -> Result<()> {
+    let files: BTreeMap<u32, u32> =
+        rows.query("SELECT json_object_agg(oid, relfilenode::int8) FROM pg_class")?;
+    for table in catalog.tables.values_mut() {
+        table.file = files.get(&table.oid).copied().unwrap_or_default();
+    }
+    Ok(())
+}
+
+/// The stream names only ordinary tables, their columns and their schemas. Their partitioned parents and their types count
+/// as dropped with them if the target lacks those.
+fn repeat_drops(definitions: &Client, drops: &serde_json::Value, target: &Client) -> Result<()> {
+    let drops = literal(&drops.to_string());
+    let needed: serde_json::Value =
+        definitions.query(&include_str!("needed.sql").replace("{drops}", &drops))?;
+    let missing: Vec<String> = target.query(&format!(
+        "SELECT to_json(ARRAY(SELECT format('DROP %s IF EXISTS %s CASCADE;', kind, name) \
+         FROM json_to_recordset({}) needed (kind text, name text) WHERE CASE kind WHEN 'TABLE' THEN to_regclass(name)::oid \
+         WHEN 'TYPE' THEN to_regtype(name)::oid END IS NULL))",
+        literal(&needed.to_string())
+    ))?;
+    let script = format!(
+        "SET holdfast.drops = {drops};\n{}{}",
+        include_str!("drops.sql"),
+        missing.concat()
+    );
+    definitions.execute(&script).map(drop)
+}
