@@ -33,8 +33,8 @@ fetch_postgres() {
 }
 
 test_slow_postgres() {
-    end_to_end "dropped objects, a frozen agent and 500 increments" \
-        --ignored recovery::undo::schema:: postgres::continuous::wal_bound:: postgres::increments::restore_time_
+    end_to_end "dropped objects, a frozen agent, a day of deploys and 500 increments" \
+        --ignored recovery::undo::schema:: postgres::continuous::{wal_bound,day}:: postgres::increments::restore_time_
 }
 
 # One of these tests measures times, so they run one at a time.
