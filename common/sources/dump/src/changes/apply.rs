@@ -138,9 +138,14 @@ impl Applier {
     /// Those of [`Self::apply`].
     pub fn read_further(&mut self, offset: u64, entry: Entry<'_>) -> Result<()> {
         match entry {
-            Entry::Begin { xid } => self.filter.rules.begin(offset, xid),
+            // Within one transaction, the server retains the links between the versions of a row.
+            Entry::Begin { xid } => {
+                self.filter.rules.begin(offset, xid);
+                self.connection.query(b"BEGIN")?;
+            }
             Entry::Change(text) => self.apply(text)?,
-            _ => self.connection.commit(0)?,
+            Entry::Commit { .. } => drop(self.connection.query(b"COMMIT")?),
+            _ => {}
         }
         Ok(())
     }

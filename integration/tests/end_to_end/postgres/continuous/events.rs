@@ -249,3 +249,16 @@ fn a_rewrite_is_not_taken_for_insertions() {
         "1000|1"
     );
 }
+
+#[test]
+fn the_truncation_of_a_partitioned_table_is_undone() {
+    let protected = Protected::start(
+        "CREATE TABLE parts (id int PRIMARY KEY, note text) PARTITION BY RANGE (id);
+         CREATE TABLE all_parts PARTITION OF parts DEFAULT; INSERT INTO parts VALUES (1), (2)",
+    );
+    protected.db.execute(ALLOW_UNDO);
+    protected.db.sql("TRUNCATE parts");
+    let event = protected.events(&[]).pop().unwrap();
+    let _ = protected.undo(event["id"].as_str().unwrap(), &["--yes"]).ok();
+    assert_eq!(protected.db.sql("SELECT sum(id) FROM parts"), "3");
+}

@@ -25,7 +25,7 @@ const SEQUENCES: &str = "SELECT format('SELECT format(''SELECT setval(%s, %%s, %
 /// Returns the OID of each table by its key.
 const OIDS: &str = "SELECT coalesce(json_object_agg(encode(convert_to(nspname, pg_catalog.getdatabaseencoding()) \
     || decode('00', 'hex') || convert_to(relname, pg_catalog.getdatabaseencoding()), 'hex'), c.oid::int8), '{}') \
-    FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE relkind = 'r'";
+    FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE relkind IN ('r', 'p')";
 
 impl Capture {
     /// Reads the only step of an incident, whose earlier state is in `replica`.
