@@ -55,7 +55,7 @@ pub(crate) fn options(db: &Managed) -> Options {
     Options {
         env: vec![
             db.path_variable(),
-            ("HOLDFAST_TEST_MARKER_MS".into(), "300".into()),
+            ("HOLDFAST_TEST_MARKER_MS".into(), "800".into()),
             ("HOLDFAST_TEST_NEW_RANGE_MS".into(), "500".into()),
         ],
         ..Options::default()

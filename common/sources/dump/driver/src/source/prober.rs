@@ -129,6 +129,8 @@ impl Prober<'_> {
         let state_query = ServerState::query(&slot_name(&self.context.source));
         let retained_max = test_value("HOLDFAST_TEST_SLOT_BYTES").unwrap_or(RETAINED_MAX);
         let (interval, mut succeeded_at) = (marker_interval(), Instant::now());
+        // Only tests change the interval.
+        let time_scale = interval.div_duration_f64(MARKER_INTERVAL.0);
         let (mut probes, mut first_marker, mut was_failing) = (Probes::default(), 1, false);
         self.connection.row(LOCK_TIMEOUT).await?;
         loop {
@@ -143,7 +145,7 @@ impl Prober<'_> {
             (probes.finished, probes.flushed) = (probes.finished + 1, state.flushed);
             let (oldest, next) = query(self.connection, TRANSACTIONS_QUERY).await?;
             probes.settle(oldest, next);
-            let (started, settle_time) = (Instant::now(), SETTLE_TIME.min(interval / 4));
+            let (started, settle_time) = (Instant::now(), SETTLE_TIME.mul_f64(time_scale.min(1.0)));
             let (mut failure, mut has_changed) = (None, false);
             match self.probe(probes.finished, settle_time).await {
                 Ok(probe) if probe.fingerprint == self.schema.fingerprint => {
@@ -185,7 +187,9 @@ impl Prober<'_> {
                 self.hosts.report(report);
             });
             let pause = started.elapsed().saturating_sub(settle_time) * PAUSE_PER_PROBE;
-            let pause = pause.min(interval * 3).min(MARKER_INTERVAL.1).max(interval);
+            let pause = pause
+                .clamp(MARKER_INTERVAL.0, MARKER_INTERVAL.1)
+                .mul_f64(time_scale);
             let pause = if has_changed {
                 pause / CHANGE_SPEEDUP
             } else {
