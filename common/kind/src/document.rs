@@ -24,6 +24,11 @@ pub trait SourceSettings {
     fn journal(&self) -> &'static str {
         ""
     }
+
+    /// The JSON of the settings for a backup that starts because a stream needs a base; `None` if they do not differ.
+    fn for_unplanned_base(&self) -> Option<String> {
+        None
+    }
 }
 
 /// The settings of several sources of one kind.

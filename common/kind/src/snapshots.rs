@@ -23,8 +23,6 @@ pub struct Snapshots {
     pub undo_hint: Option<fn(restore: &str) -> String>,
     /// Returns the setting in which a backup job receives the start time of its group's run, if the source needs it.
     pub run_start: fn(settings: &mut Value) -> Option<&mut Value>,
-    /// Adapts the settings for a backup that nobody has asked for, which starts because a stream needs a base.
-    pub for_unplanned_base: fn(settings: &mut Value),
 }
 
 impl Snapshots {
@@ -38,7 +36,6 @@ impl Snapshots {
         objects_dir: None,
         undo_hint: None,
         run_start: |_| None,
-        for_unplanned_base: |_| {},
     };
 
     /// Calls [`role`](Self::role) with the JSON text of a source's settings.

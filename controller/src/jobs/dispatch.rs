@@ -4,7 +4,7 @@ use super::{Hub, admission::held_back};
 use crate::{
     catalog::{
         Actor, CatalogView, Command, Queries as _,
-        apply::is_extra_backup,
+        apply::{is_extra_backup, policy_of_job},
         model::{Job, JobState, JobWork},
         query::groups::{Condition, GroupQueries as _},
     },
@@ -22,6 +22,7 @@ use holdfast_net::{host_limits, trace};
 use holdfast_proto::v1::{
     BackupWork, CheckWork, JobOffer, PostgresSpec, SourceSpec, controller_message, job_offer,
 };
+use holdfast_specs::Settings;
 use std::{sync::Arc, time::Duration};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
@@ -121,11 +122,14 @@ pub(crate) async fn offer(catalog: &Catalog, hub: &Hub, job: &Job) -> Result<()>
         return Ok(());
     };
     if let Some(job_offer::Work::Backup(BackupWork { spec: Some(spec), .. })) = &mut body.work
-        && hub.is_unplanned_base(&job.source, job.id)
-        && let Ok(mut settings) = serde_json::from_str(&spec.settings)
+        && may_be_unplanned_base(hub, job)
+        && let Ok(Some(settings)) = Settings::read(
+            &spec.kind,
+            &mut serde_json::Deserializer::from_str(&spec.settings),
+        )
+        && let Some(adapted) = settings.inner().for_unplanned_base()
     {
-        (holdfast_specs::snapshots(&spec.kind).for_unplanned_base)(&mut settings);
-        spec.settings = settings.to_string();
+        spec.settings = adapted;
     }
     if job.state == JobState::Queued {
         let command = Command::OfferJob {
@@ -138,6 +142,13 @@ pub(crate) async fn offer(catalog: &Catalog, hub: &Hub, job: &Job) -> Result<()>
         tracing::debug!(job = %job.id, agent = %job.agent, "cannot send the job to the agent");
     }
     Ok(())
+}
+
+/// Whether a backup may have started because its stream needs a base. The catalog does not distinguish such a job from a
+/// scheduled one, so this includes all automatic backups of earlier leaders.
+fn may_be_unplanned_base(hub: &Hub, job: &Job) -> bool {
+    let is_automatic = job.requested_by == Actor::System.to_string() || policy_of_job(job).is_some();
+    hub.is_unplanned_base(&job.source, job.id) || (is_automatic && job.created_at <= hub.created_at)
 }
 
 /// Adds the start time of the group's current run to the settings of a source that needs it.

@@ -98,6 +98,8 @@ pub struct Hub {
     /// Publishes `State::progress_count`.
     progress_changes: watch::Sender<u64>,
     clock: Arc<dyn Clock>,
+    /// When this controller became the leader.
+    pub(super) created_at: UnixMillis,
     pub(crate) followed: FollowedLists,
 }
 
@@ -122,6 +124,7 @@ impl Hub {
     pub fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
         Arc::new(Self {
             state: Mutex::default(),
+            created_at: clock.wall(),
             progress_changes: watch::Sender::new(0),
             clock,
             followed: FollowedLists::default(),

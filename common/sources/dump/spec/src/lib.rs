@@ -26,11 +26,6 @@ pub static DESCRIPTOR: Descriptor = Descriptor {
         data_kind: DataKind::Dump,
         has_delayed_stream: true,
         role: |_| Role::Database,
-        for_unplanned_base: |settings| {
-            if let Some(settings) = settings.as_object_mut() {
-                settings.insert("yield_to_locks".into(), true.into());
-            }
-        },
         ..Snapshots::DEFAULT
     },
     protect: Protect {

@@ -92,6 +92,14 @@ impl SourceSettings for Settings {
     fn journal(&self) -> &'static str {
         if self.continuous { "continuous" } else { "" }
     }
+
+    fn for_unplanned_base(&self) -> Option<String> {
+        let yielding = Self {
+            yield_to_locks: true,
+            ..self.clone()
+        };
+        serde_json::to_string(&yielding).ok().filter(|_| self.continuous)
+    }
 }
 
 impl Default for Settings {
