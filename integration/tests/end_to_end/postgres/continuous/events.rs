@@ -227,6 +227,27 @@ fn an_undo_keeps_later_work_is_recorded_and_refuses_what_it_cannot_know() {
 }
 
 #[test]
+fn the_advice_for_an_event_in_a_gap_works_as_printed() {
+    let protected = Protected::start(SCHEMA);
+    let (cluster, db) = (&protected.cluster, &protected.db);
+    db.sql("BEGIN; DELETE FROM orders; ALTER TABLE log ADD note text; COMMIT");
+    protected.wait_protected();
+    let advice = cluster.ctl(["events", SOURCE]).ok().stderr;
+    let url = format!("{} dbname={DATABASE}", db.connection());
+    let command = |introduction: &str| {
+        let line = advice
+            .lines()
+            .find(|line| line.starts_with(introduction))
+            .expect(&advice);
+        let words = line.split_once("holdfastctl ").unwrap().1.split(' ');
+        words.map(|word| if word == "URL" { url.as_str() } else { word })
+    };
+    assert_reports(cluster.ctl(command("or, without verification")), 0, "unverified");
+    let _ = cluster.ctl(command("next, unless").chain(["--yes"])).ok();
+    assert_eq!(db.sql("SELECT count(*) FROM orders"), "3000");
+}
+
+#[test]
 fn a_rewrite_is_not_taken_for_insertions() {
     let protected = Protected::start(&format!("{SCHEMA}; CREATE TABLE notes AS SELECT 1 AS id"));
     let db = &protected.db;
