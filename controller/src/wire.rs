@@ -223,6 +223,7 @@ pub fn wire_snapshot(snapshot: &Snapshot) -> v1::Snapshot {
         left_out: snapshot.left_out.iter().map(problem).collect(),
         last_test: snapshot.last_test.as_ref().map(wire_test_summary),
         position: snapshot.position.map(wire_position),
+        state_at: snapshot.state_at.unwrap_or_default(),
         anomaly: snapshot.anomaly.map(|anomaly| anomaly.to_string()).unwrap_or_default(),
         findings: None,
         lost_items: Vec::new(),

@@ -3,7 +3,7 @@
 pub use holdfast_engine::sources::Work;
 
 use crate::sources;
-use holdfast_core::{ChunkId, ErrorKind, HasKind as _, Name, SnapshotId, SourceRef, limits};
+use holdfast_core::{ChunkId, ErrorKind, HasKind as _, Name, SnapshotId, SourceRef, UnixMillis, limits};
 use holdfast_engine::{
     engine::Outcome,
     error::{AgentError, Result},
@@ -310,12 +310,12 @@ impl BackupRun<'_> {
             tracing::debug!(target: "holdfast::phase", phase = "commit", source = %self.source);
             let partial = stats.unreadable.load(Ordering::Relaxed) > 0;
             let root = self.encode_root(parent.as_ref(), outcome, capture, partial, started)?;
-            let position = capture.position();
+            let (position, state_at) = (capture.position(), capture.state_at());
             let selection_hash = capture
                 .selection()
                 .map_or(self.labels.selection_hash, |text| measures::hash(&text));
             match self
-                .commit(root, outcome, partial, position, selection_hash)
+                .commit(root, outcome, partial, position, state_at, selection_hash)
                 .await?
             {
                 CommitOutcome::Committed(snapshot) => {
@@ -450,6 +450,7 @@ impl BackupRun<'_> {
         outcome: &Outcome,
         partial: bool,
         position: Option<StreamPosition>,
+        state_at: Option<UnixMillis>,
         selection_hash: u64,
     ) -> Result<CommitOutcome> {
         let request = CommitRequest {
@@ -465,6 +466,7 @@ impl BackupRun<'_> {
             is_increment: outcome.is_increment,
             found_missed_changes: outcome.found_missed_changes,
             position,
+            state_at: state_at.unwrap_or_default(),
             measures: Some(measures::to_wire(&outcome.measures, selection_hash)),
             inventory: (outcome.inventory.as_ref())
                 .map(|inventory| sources::items::to_wire(inventory, self.labels.selection_hash)),

@@ -128,6 +128,9 @@ pub struct NewSnapshot {
     /// Whether this full read found a change that the increments before it had missed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub found_missed_changes: bool,
+    /// The time of its data, as the agent reports it; `None` below cluster level 13.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub state_at: Option<UnixMillis>,
 }
 
 /// A journal page as its session submits it.

@@ -59,6 +59,8 @@ pub const MAINTENANCE: u8 = 11;
 /// The level that records the damage that tests find, tolerates a database's return to its usual size, and releases the
 /// names of deleted agents without backups.
 pub const KNOWN_DAMAGE: u8 = 12;
+/// The level that records the time of a snapshot's state.
+pub const STATE_TIMES: u8 = 13;
 
 /// Returns the level at which entries are applied. A single controller always uses the highest level that its version
 /// supports.
@@ -123,6 +125,7 @@ impl Command {
     pub fn level(&self) -> u8 {
         let has_ranges = |page: &NewPage| page.files.iter().any(|file| is_range_entry(&file.name));
         match self {
+            _ if self.has_state_time() => STATE_TIMES,
             _ if self.uses_increments() => INCREMENTS,
             _ if self.field_level() == APPLICATIONS => APPLICATIONS,
             Self::AppendJournal { page, .. } | Self::TakeOverPage { page, .. } if has_ranges(page) => STREAMS,
@@ -188,6 +191,7 @@ impl Command {
     /// never refuses its entries. It can, however, propose a file name that looks like a range entry.
     pub(super) fn field_level(&self) -> u8 {
         let uses_streams = match self {
+            _ if self.has_state_time() => return STATE_TIMES,
             _ if self.uses_increments() => return INCREMENTS,
             Self::Registration(RegistrationChange::Member(_)) => return SOURCE_MEMBERS,
             Self::Registration(RegistrationChange::Successor(_)) => return APPLICATIONS,
@@ -237,6 +241,14 @@ impl Command {
             _ => false,
         };
         if uses_streams { STREAMS } else { FIRST }
+    }
+
+    fn has_state_time(&self) -> bool {
+        match self {
+            Self::CommitSnapshot { snapshot, .. } => snapshot.state_at.is_some(),
+            Self::TakeBackSnapshot { snapshot, .. } => snapshot.state_at.is_some(),
+            _ => false,
+        }
     }
 
     /// Whether the command sets a field of level [`INCREMENTS`].

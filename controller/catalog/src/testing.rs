@@ -247,6 +247,7 @@ pub fn commit(session: SessionId, fence: u64, as_of_index: u64) -> Command {
         comparison: None,
         is_increment: false,
         found_missed_changes: false,
+        state_at: None,
         file_counts: Vec::new(),
         inventory: None,
         position: None,

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     catalog::{
-        CatalogView, Command, NewSnapshot, Queries, Reply,
+        CatalogView, Command, NewSnapshot, Queries, Reply, level,
         model::{RunStats, Session, SessionState, Snapshot},
         primary::PrimaryBucket,
     },
@@ -17,7 +17,7 @@ use crate::{
     wire::{run_stats, stream_position},
 };
 use bytes::Bytes;
-use holdfast_core::{SessionId, limits};
+use holdfast_core::{SessionId, StreamPosition, limits};
 use holdfast_net::retry::Backoff;
 use holdfast_proto::v1 as pb;
 use holdfast_repo::{Root, RootClear};
@@ -50,9 +50,13 @@ impl Data {
             inventory,
             is_increment,
             found_missed_changes,
+            state_at,
         } = request;
         let session = self.referenced_session(peer, session.as_ref()).await?;
         let guard = CommitGuard::acquire(&self.commits, session.id)?;
+        let position = position.map(stream_position);
+        let records_state_time =
+            state_at > 0 && needs_state_time(&self.parts.catalog.view(), &session, position)?;
         let mut snapshot = NewSnapshot {
             root_hash: Root::hash(&root),
             root_len: root.len() as u64,
@@ -64,12 +68,13 @@ impl Data {
             file_counts: wire::file_counts(file_counts),
             unused_excludes: wire::texts(unused_excludes, limits::LISTED_LEFT_OUT_MAX),
             wal: wal.map(wire::wal_range).transpose()?,
-            position: position.map(stream_position),
+            position,
             comparison: comparison::for_commit(&self.parts.catalog.view(), &session.source, measures)?
                 .map(Box::new),
             inventory: comparison::inventory(&self.parts.catalog.view(), inventory)?,
             is_increment,
             found_missed_changes,
+            state_at: records_state_time.then_some(state_at),
         };
         if let Some(existing) = self.earlier_commit(&session, snapshot.root_hash).await? {
             drop(guard);
@@ -287,6 +292,17 @@ impl Data {
             }
         }
     }
+}
+
+/// Whether a new snapshot must serve the times during its own backup. An earlier base in the same stream is the safer
+/// choice for them, because the new one may turn out to be suspect.
+fn needs_state_time(view: &CatalogView, session: &Session, position: Option<StreamPosition>) -> Result<bool> {
+    let parent = session.parent.map(|id| view.snapshot(id)).transpose()?.flatten();
+    let earlier = parent
+        .and_then(|parent| parent.position)
+        .map(|earlier| earlier.stream);
+    let is_first = position.is_some_and(|position| Some(position.stream) != earlier);
+    Ok(is_first && level::in_force(view)? >= level::STATE_TIMES)
 }
 
 fn success_response(snapshot: &Snapshot) -> pb::CommitResponse {

@@ -18,7 +18,8 @@ const NOT_CURRENT: &str = "the stream has stopped or is behind";
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Base {
     pub position: StreamPosition,
-    pub finished_at: UnixMillis,
+    /// The earliest target that it serves.
+    pub replays_from: UnixMillis,
 }
 
 /// A period in which every time can be restored or read.
@@ -43,17 +44,17 @@ pub(super) struct Coverage {
     pub gaps: Vec<Gap>,
     /// Whether the newest span has no snapshot to start from, which makes new records unusable.
     pub lacks_base: bool,
-    /// Whether the newest span has a base, but has not confirmed the time at which that base finished.
+    /// Whether the newest span has a base, but has not confirmed the time of that base.
     pub is_unconfirmed: bool,
 }
 
 impl Coverage {
     /// Like [`Self::of`], for a stream whose records carry the time that it has confirmed. A base starts no period
-    /// until the stream has confirmed its end.
+    /// until the stream has confirmed its time.
     pub fn of_delayed(spans: &[Span], bases: &[Base], reported: &[Gap]) -> Self {
         let is_confirmed = |base: &Base| {
             (spans.iter())
-                .any(|span| span.contains(base.position) && base.finished_at <= span.range.last_time)
+                .any(|span| span.contains(base.position) && base.replays_from <= span.range.last_time)
         };
         let confirmed: Vec<Base> = bases.iter().copied().filter(is_confirmed).collect();
         let coverage = Self::of(spans, Some(&confirmed), reported);
@@ -69,13 +70,13 @@ impl Coverage {
     /// Computes the coverage of `spans`, which must be sorted. `bases` is `None` for a stream that is read without a
     /// snapshot. `reported` are the gaps that an agent noticed at the source, which offsets do not show.
     pub fn of(spans: &[Span], bases: Option<&[Base]>, reported: &[Gap]) -> Self {
-        // A span is usable from the end of the earliest snapshot within it, and not at all without one.
+        // A span is usable from the earliest snapshot within it, and not at all without one.
         let period_of = |span: &Span| {
             let from = match bases {
                 None => span.first_time,
                 Some(bases) => {
                     let within = bases.iter().filter(|base| span.contains(base.position));
-                    within.map(|base| base.finished_at).min()?
+                    within.map(|base| base.replays_from).min()?
                 }
             };
             Some(Period {
@@ -214,14 +215,14 @@ mod tests {
         Span { range, first_time }
     }
 
-    fn base(stream: u64, offset: u64, finished_at: u64) -> Base {
+    fn base(stream: u64, offset: u64, replays_from: u64) -> Base {
         let position = StreamPosition {
             stream: StreamId(stream),
             offset,
         };
         Base {
             position,
-            finished_at,
+            replays_from,
         }
     }
 

@@ -30,6 +30,8 @@ const BASE_PAUSE_FACTOR: u64 = 3;
 const REPORTED_GAP_MIN_MS: u64 = 5 * 60_000;
 /// Maximum length of a follower's detail text in `status`, in bytes.
 const DETAIL_MAX: usize = 200;
+const UNKNOWN_GAPS: &str =
+    "except around schema changes, which are listed only while an agent follows the source";
 
 /// The state of one source's streams.
 struct StreamState {
@@ -52,6 +54,11 @@ struct BackupTimes {
 }
 
 impl StreamState {
+    /// Whether the periods may contain unlisted gaps. Only the follower knows those within a delayed stream.
+    fn has_unknown_gaps(&self) -> bool {
+        self.followers.is_delayed && self.followers.best().is_none()
+    }
+
     /// The latest time that a source other than PostgreSQL can be restored to, or read up to.
     fn recoverable_until(&self) -> Option<UnixMillis> {
         let streamed = self.coverage.periods.last().map(|period| period.to);
@@ -125,7 +132,7 @@ impl Health {
             stall = stall.or(Some(("no-base", remedy)));
         }
         if streams.coverage.is_unconfirmed {
-            wait_reason = Some("waiting for its stream to reach the end of the backup".into());
+            wait_reason = Some("waiting for its stream to reach the backup".into());
         }
         if let Some(problem) = &streams.tail_problem {
             report
@@ -204,6 +211,11 @@ impl Health {
             .then(|| summary(source, &streams, until, self.catalog.now()));
         let uncertain = reported_periods(&streams.followers.agents, |report| &report.uncertain);
         let uncertain = streams.coverage.remove_uncertain(&uncertain);
+        let caveat = if streams.has_unknown_gaps() {
+            UNKNOWN_GAPS
+        } else {
+            ""
+        };
         let Coverage { periods, gaps, .. } = streams.coverage;
         let periods = periods.into_iter().map(|period| v1::CoveredPeriod {
             since: period.from,
@@ -220,6 +232,7 @@ impl Health {
             uncertain: uncertain.into_iter().map(to_wire).collect(),
             stream,
             tail_bytes: streams.tail_bytes,
+            caveat: caveat.into(),
         }))
     }
 
@@ -323,7 +336,7 @@ impl Health {
             });
             bases.extend(snapshot.position.map(|position| Base {
                 position,
-                finished_at: snapshot.finished_at,
+                replays_from: snapshot.replays_from(),
             }));
             // Returning true ends the search. For PostgreSQL, the newest snapshot is enough.
             source.postgres.is_some()
@@ -448,7 +461,9 @@ fn summary(
         now.saturating_sub(DAY_MS),
         until.filter(|_| is_current).unwrap_or(now),
     );
-    let (share, cause) = share.filter(|_| followers.is_delayed).unzip();
+    let (share, cause) = share
+        .filter(|_| followers.is_delayed && !streams.has_unknown_gaps())
+        .unzip();
     v1::SourceStream {
         recoverable_share: share,
         gap_cause: holdfast_core::escape(cause.flatten().unwrap_or_default()),

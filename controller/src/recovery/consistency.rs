@@ -168,7 +168,7 @@ impl Comparison<'_> {
             role,
             until: match role {
                 Role::Files => complete_until(self.view, self.fleet, &snapshot)?,
-                Role::Database | Role::Other => replayed_until.max(snapshot.finished_at),
+                Role::Database | Role::Other => replayed_until.max(snapshot.replays_from()),
             },
         }))
     }

@@ -200,7 +200,7 @@ fn obstacle(view: &CatalogView, request: &Request<'_>, followed: &mut Followed) 
         };
         let (name, at) = (&link.successor, request.at.unwrap_or(UnixMillis::MAX));
         let backup = view.find_snapshot(name, |snapshot| {
-            !snapshot.partial && snapshot.started_at >= link.since && snapshot.finished_at <= at
+            !snapshot.partial && snapshot.started_at >= link.since && snapshot.replays_from() <= at
         })?;
         if backup.is_none() {
             return Ok(Some(format!("{name} has no complete backup{by_then}")));

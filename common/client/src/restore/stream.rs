@@ -83,12 +83,12 @@ pub async fn select_replay(
         _ => return Ok(None),
     };
     let target_time = options.until;
-    let is_after_target = |row: &SnapshotRow| target_time.is_some_and(|target| row.finished_millis > target);
+    let is_after_target = |row: &SnapshotRow| target_time.is_some_and(|target| row.replays_from() > target);
     // If the stream does not cover the target, the error names the first snapshot after it.
     let later_bases = rows
         .iter()
         .filter(|row| is_after_target(row) && latest::is_base(row) && row.position.is_some());
-    options.next_base = later_bases.map(|row| row.finished_millis).min();
+    options.next_base = later_bases.map(SnapshotRow::replays_from).min();
 
     // The replay repeats any commands that deleted data, so a snapshot that lost data is no reason to use an older base.
     let rule = Rule::complete(holdfast_specs::snapshots(&kind).measure).accepting_loss(true);

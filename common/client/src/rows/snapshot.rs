@@ -83,6 +83,9 @@ row! {
         pub is_assessed: bool,
         #[serde(skip)]
         pub finished_millis: u64 = finished_at,
+        /// For the base of a stream, the time of its data; 0 if it is unknown.
+        #[serde(skip)]
+        pub state_millis: u64 = state_at,
         /// The position in the source's stream from which a replay continues after this snapshot.
         #[serde(skip)]
         pub position: Option<v1::StreamPosition>,
@@ -90,12 +93,20 @@ row! {
         #[serde(skip)]
         pub findings: v1::SnapshotFindings = findings.unwrap_or_default(),
     }
-    try_from v1::Snapshot { findings }
+    try_from v1::Snapshot { findings, state_at }
 }
 
 impl SnapshotRow {
     /// Whether the snapshot can be used: it is not deleted.
     pub fn is_visible(&self) -> bool {
         self.state == "visible"
+    }
+
+    /// The earliest time to which its stream can be replayed.
+    pub fn replays_from(&self) -> u64 {
+        match self.state_millis {
+            0 => self.finished_millis,
+            time => time,
+        }
     }
 }

@@ -55,6 +55,12 @@ pub trait Capture: Send {
         None
     }
 
+    /// The time of the state that the last `read` captured, if the stream can be replayed to any later time. Without it,
+    /// the snapshot serves only targets after its end.
+    fn state_at(&self) -> Option<holdfast_core::UnixMillis> {
+        None
+    }
+
     /// The name of the account that owns the first tree, if the data's user IDs are not those of this host. It is then
     /// the only owner name in the snapshot.
     fn foreign_owner(&self) -> Option<&str> {

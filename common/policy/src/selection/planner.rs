@@ -36,6 +36,8 @@ pub struct Facts {
     pub started_at: UnixMillis,
     /// The stream in which it has a position, if the restore replays streams.
     pub stream: Option<StreamId>,
+    /// The time from which that stream can be replayed, if it precedes the end of the backup.
+    pub replays_from: Option<UnixMillis>,
     /// The time up to which that stream can be replayed from it.
     pub replays_until: Option<UnixMillis>,
     /// It has every change before this time. Needed only for [`first_covering`].
@@ -151,7 +153,9 @@ pub fn first_covering(newest_first: &[Facts], rule: Rule, time: UnixMillis) -> O
 fn eligible(newest_first: &[Facts], request: Request) -> Vec<usize> {
     let is_usable = |facts: &Facts| facts.candidate.is_usable(request.rule);
     let mut all = Vec::from_iter(newest_first.iter().enumerate().filter(|(_, facts)| {
-        request.at.is_none_or(|at| facts.candidate.finished_at <= at)
+        request
+            .at
+            .is_none_or(|at| facts.replays_from.unwrap_or(facts.candidate.finished_at) <= at)
             && !(facts.is_excluded && is_usable(facts))
     }));
     let usable = Vec::from_iter(all.iter().copied().filter(|(_, facts)| is_usable(facts)));

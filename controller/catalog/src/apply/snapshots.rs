@@ -104,6 +104,8 @@ pub(super) fn commit<R: Read>(
         is_assessed: false,
         used_at: None,
         full_read: 0,
+        // An agent must not be able to supply the data for a time before its backup.
+        state_at: details.state_at.map(|at| at.max(session.opened_at).min(cx.now)),
     };
     increments::record(cx, &session, &mut snapshot, details)?;
     anomalies::assess(cx, &mut snapshot, details.comparison.as_deref())?;

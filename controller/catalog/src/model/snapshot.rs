@@ -131,6 +131,17 @@ pub struct Snapshot {
     /// Whether it is an extra backup, which `max_replay` started between the scheduled ones.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_extra: bool,
+    /// For the first base of a stream, the time of its data, if known. It is between `started_at` and `finished_at`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub state_at: Option<UnixMillis>,
+}
+
+impl Snapshot {
+    /// The earliest time to which its stream can be replayed.
+    #[must_use]
+    pub fn replays_from(&self) -> UnixMillis {
+        self.state_at.unwrap_or(self.finished_at)
+    }
 }
 
 impl Now {

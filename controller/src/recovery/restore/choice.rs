@@ -55,7 +55,7 @@ impl SnapshotChoice {
     ) -> Result<Self> {
         let name = &source.source;
         let snapshots = selection::eligible_snapshots(view, name, |snapshot| {
-            snapshot.finished_at <= bounds.finished_by()
+            snapshot.finished_at <= bounds.known_until && snapshot.replays_from() <= bounds.finished_by()
         })?;
         let facts = SnapshotFacts::read(view, name)?.limited_to(scope);
         Ok(Self {

@@ -27,6 +27,7 @@ pub(super) fn select(
     for (facts, snapshot) in choice.inputs.iter_mut().zip(&choice.snapshots) {
         facts.started_at = snapshot.started_at;
         facts.stream = snapshot.position.map(|position| position.stream);
+        facts.replays_from = snapshot.state_at;
         facts.replays_until = end_of_span(&spans, snapshot);
     }
     let (index, plan) = choice.select(warnings)?;

@@ -106,6 +106,7 @@ impl History {
             is_assessed: false,
             used_at: None,
             full_read: 0,
+            state_at: None,
             is_extra: false,
         };
         if position.is_some() && !partial {

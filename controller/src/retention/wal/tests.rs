@@ -48,6 +48,7 @@ fn snapshot(day: u64, timeline: u32, first: u32, last: u32) -> Snapshot {
         is_assessed: false,
         used_at: None,
         full_read: 0,
+        state_at: None,
         is_extra: false,
     }
 }

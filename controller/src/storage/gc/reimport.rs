@@ -340,6 +340,7 @@ impl Gc {
             is_assessed: false,
             used_at: None,
             full_read: 0,
+            state_at: None,
             is_extra: false,
         })
     }

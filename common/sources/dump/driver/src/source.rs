@@ -10,6 +10,7 @@ mod host;
 mod prober;
 mod receiver;
 mod saved;
+mod sequences;
 mod slot;
 mod store;
 
@@ -20,14 +21,14 @@ pub(crate) use slot::try_slot;
 
 use crate::restore::{DumpRestorer, Options, bin_dirs};
 use async_trait::async_trait;
-use bases::Exporter;
+use bases::{Exporter, FinishedBase};
 use follower::DumpFollower;
-use holdfast_core::{SnapshotId, SourceRef};
+use holdfast_core::{SnapshotId, SourceRef, UnixMillis};
 use holdfast_driver_postgres::source::hosts::Hosts;
 use holdfast_dump::{
     Client, Server, ServerConfig, Settings,
     backup::Plan,
-    changes::{BASE_PATH, StoredBase, readiness},
+    changes::{BASE_PATH, readiness},
 };
 use holdfast_engine::{
     blocking::blocking,
@@ -83,7 +84,7 @@ impl PostgresDump {
                 settings: self.0.clone(),
                 cancel: Arc::clone(&context.cancel),
             }),
-            position: None,
+            base: None,
             server,
             settings: self.0.clone(),
             cancel: Arc::clone(&context.cancel),
@@ -127,7 +128,8 @@ struct Backup {
     rivals: Vec<String>,
     /// Set for a continuous source.
     exporter: Option<Exporter>,
-    position: Option<StreamPosition>,
+    /// Set if the last dump is a base.
+    base: Option<FinishedBase>,
 }
 
 impl Backup {
@@ -168,7 +170,7 @@ impl Backup {
         &self,
         streams: &mut StreamWriter<'_>,
         previous: Option<SnapshotId>,
-    ) -> Result<(Written, Option<StoredBase>)> {
+    ) -> Result<(Written, Option<FinishedBase>)> {
         let mut plan = self.plan()?;
         let Some(exporter) = &self.exporter else {
             return Ok((Self::dump(plan, streams, || {})?, None));
@@ -192,7 +194,7 @@ impl Backup {
         let base = base.ok();
         streams.stream(
             BASE_PATH,
-            &serde_json::to_vec(&base).map_err(AgentError::internal)?[..],
+            &serde_json::to_vec(&base.as_ref().map(|base| &base.stored)).map_err(AgentError::internal)?[..],
         )?;
         Ok((written, base))
     }
@@ -217,10 +219,7 @@ impl Capture for Backup {
             _ => error,
         };
         let (mut outcome, ((notes, closed_databases, archives), base)) = written.await.map_err(retry)?;
-        self.position = base.map(|StoredBase { base, .. }| StreamPosition {
-            stream: base.position.stream.0,
-            offset: base.position.offset,
-        });
+        self.base = base;
         outcome.measures.items = Some(archives.values().map(|size| size.count).sum());
         // The databases that a restore leaves behind are meant to be dropped.
         let is_temporary = |name: &str| TEMPORARY_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
@@ -244,7 +243,15 @@ impl Capture for Backup {
     }
 
     fn position(&self) -> Option<StreamPosition> {
-        self.position
+        let position = self.base.as_ref()?.stored.base.position;
+        Some(StreamPosition {
+            stream: position.stream.0,
+            offset: position.offset,
+        })
+    }
+
+    fn state_at(&self) -> Option<UnixMillis> {
+        self.base.as_ref()?.state_at
     }
 
     fn notes(&self) -> Vec<String> {

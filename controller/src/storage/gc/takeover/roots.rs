@@ -4,7 +4,7 @@
 use super::{GenuineRoot, History, REASONS_MAX, StoredRoot, TakeoverRun};
 use crate::{
     catalog::{
-        Actor, Command, NewPage,
+        Actor, Command, NewPage, level,
         model::{Snapshot, SnapshotState},
     },
     error::{Error, Result},
@@ -156,6 +156,10 @@ impl TakeoverRun<'_> {
             },
             None => from_root,
         };
+        // The snapshot is usable without this time, so a cluster at a lower level need not refuse it.
+        if level::in_force(&self.gc.catalog.view())? < level::STATE_TIMES {
+            record.state_at = None;
+        }
         if record.state == SnapshotState::Deleted {
             (record.deleted_at, record.deleted_counted) = (now.date, now.counted);
             record.undo_until = now.date.saturating_add(limits::UNDO_PERIOD_MS);

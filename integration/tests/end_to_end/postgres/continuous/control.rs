@@ -3,9 +3,9 @@
 use super::{AGENT, NOT_RECOVERABLE, Protected, SOURCE, options};
 use holdfast_integration::{
     harness::{
-        Cluster, Output,
+        Cluster, Output, Process,
         console::Console,
-        managed::{BACKUP, Flavor, Managed, NOW, programs},
+        managed::{BACKUP, DATABASE, Flavor, Managed, NOW, programs},
     },
     wait,
 };
@@ -15,6 +15,7 @@ use std::{fs, path::Path, process::Command};
 
 const SCHEMA: &str = "CREATE TABLE orders (id int PRIMARY KEY); INSERT INTO orders VALUES (1)";
 const ORDERS: &str = "SELECT sum(id) FROM orders";
+const BLOCKED_DUMP: &str = "usename = 'backup' AND wait_event_type = 'Lock' AND query LIKE 'LOCK TABLE%'";
 
 fn time(value: &Value) -> Timestamp {
     value.as_str().unwrap().parse().unwrap()
@@ -84,10 +85,101 @@ fn status_and_the_journal_report_only_times_that_can_be_restored() {
     // The stream ends with changes that no marker follows.
     protected.db.sql("INSERT INTO orders VALUES (2)");
     protected.cluster.kill_agent(AGENT);
-    let until = time(&wait_for_state(&protected, &["at-risk"])["recoverable_until"]);
+    let stream = wait_for_state(&protected, &["at-risk"]);
+    let journal = protected.journal();
+    assert!(
+        stream["recoverable_share"].is_null()
+            && journal["periods"][0]["reason"]
+                .to_string()
+                .contains("schema changes"),
+        "without the agent, its gap must not count as recoverable: {journal:#}"
+    );
+    let until = time(&stream["recoverable_until"]);
     let _ = protected.dry_run(&until.to_string()).ok();
     let later = (until + SignedDuration::from_secs(5)).to_string();
     let _ = protected.dry_run(&later).expect_code(NOT_RECOVERABLE);
+}
+
+/// Starts the first dump, which takes its snapshot, locks `orders`, and then waits for the returned session.
+fn with_blocked_dump() -> (Protected, Process) {
+    let db = Managed::new(Flavor::Rds, 15, "");
+    db.sql(&format!(
+        "{SCHEMA}; CREATE TABLE obstacle (id serial PRIMARY KEY); SELECT setval('obstacle_id_seq', 9)"
+    ));
+    let mut cluster = Cluster::start_with(options(&db));
+    // The lock must follow the slot, whose creation waits for open transactions. The hook delays the dump until then.
+    let (started, locked) = (cluster.dir().join("started"), cluster.dir().join("locked"));
+    let sections = format!(
+        "{}[hooks.main]\npre = 'touch {started:?}; until [ -e {locked:?} ]; do sleep 0.1; done'\n",
+        db.section("main", BACKUP)
+    );
+    cluster.add_agent_with(AGENT, Some("data"), &sections);
+    let protected = Protected { cluster, db };
+    protected.apply("");
+    wait::until("the backup to start", || started.exists().then_some(()));
+    let blocker = protected.db.hold(DATABASE, "LOCK obstacle");
+    protected
+        .db
+        .wait_for_session("application_name = 'held' AND wait_event = 'PgSleep'");
+    fs::write(locked, "").unwrap();
+    protected.db.wait_for_session(BLOCKED_DUMP);
+    (protected, blocker)
+}
+
+#[test]
+fn a_time_during_the_first_dump_is_recoverable() {
+    let (protected, _blocker) = with_blocked_dump();
+    let (cluster, db) = (&protected.cluster, &protected.db);
+    db.sql("INSERT INTO orders VALUES (2)");
+    let at = db.now();
+    db.sql("INSERT INTO orders VALUES (3)");
+    db.end_held_sessions();
+    protected.wait_recoverable(&at);
+
+    let first = time(&protected.journal()["periods"][0]["from"]);
+    assert!(first < at.parse::<Timestamp>().unwrap(), "{first} is after {at}");
+    let _ = protected.restore_as("first", &["--at", &first.to_string()]).ok();
+    let _ = protected.restore_as("during", &["--at", &at]).ok();
+    assert_eq!(
+        ["first", "during"].map(|name| db.query_in(name, ORDERS)),
+        ["1", "3"]
+    );
+    let earlier = first - SignedDuration::from_millis(1);
+    let _ = protected
+        .dry_run(&earlier.to_string())
+        .expect_code(NOT_RECOVERABLE);
+
+    let to = cluster.dir().join("agent-restores/dump");
+    cluster.apply(&format!(
+        "kind: RecoveryPlan\nname: shop\nsteps: [{{name: db, restore: {{source: {SOURCE}, agent: {AGENT}, to: {to:?}}}}}]\n"
+    ));
+    let _ = cluster.ctl(["plan", "run", "shop", "--at", &at]).ok();
+    assert_eq!(dumped_orders(&to), "1 2");
+}
+
+#[test]
+fn a_dump_with_a_sequence_that_was_reset_later_serves_no_earlier_time() {
+    let (protected, _blocker) = with_blocked_dump();
+    let at = protected.db.now();
+    protected.db.sql("SELECT setval('obstacle_id_seq', 1)");
+    protected.db.end_held_sessions();
+    protected.wait_protected();
+    assert!(time(&protected.journal()["periods"][0]["from"]) > at.parse::<Timestamp>().unwrap());
+    let _ = protected.dry_run(&at).expect_code(NOT_RECOVERABLE);
+}
+
+#[test]
+fn an_automatic_dump_still_yields_after_a_restart_of_the_controller() {
+    let (mut protected, _blocker) = with_blocked_dump();
+    let first_attempt = protected.db.wait_for_session(BLOCKED_DUMP);
+    protected.cluster.kill_controller();
+    protected.cluster.start_controller(None);
+    let db = &protected.db;
+    db.sql("SET lock_timeout = '50s'; BEGIN; LOCK orders; COMMIT");
+    db.wait_for_session(&format!("{BLOCKED_DUMP} AND pid <> {first_attempt}"));
+    db.sql("SET lock_timeout = '50s'; BEGIN; LOCK orders; COMMIT");
+    db.end_held_sessions();
+    protected.wait_protected();
 }
 
 #[test]

@@ -3,9 +3,10 @@
 use super::{
     export::{Export, Locked, SERVER_QUERY, Snapshot},
     prober::check_obstacles,
+    sequences::SequenceValues,
     slot::query,
 };
-use holdfast_core::{SnapshotId, SourceRef, StreamId, StreamPosition};
+use holdfast_core::{SnapshotId, SourceRef, StreamId, StreamPosition, UnixMillis};
 use holdfast_driver_postgres::source::LogicalConnection;
 use holdfast_dump::{
     DumpError, Server, Settings,
@@ -119,6 +120,14 @@ pub(super) struct Candidate {
     started: Instant,
 }
 
+/// A dump that has become a base.
+#[derive(Clone)]
+pub(super) struct FinishedBase {
+    pub stored: StoredBase,
+    /// The time of its snapshot; `None` if only the times after its end are exact.
+    pub state_at: Option<UnixMillis>,
+}
+
 impl Exporter {
     /// Exports a snapshot whose position in the stream is known. `previous` is the source's last snapshot.
     pub fn export(&self, previous: Option<SnapshotId>) -> Result<Candidate> {
@@ -146,7 +155,7 @@ impl Exporter {
     ///
     /// # Errors
     /// If the dump may lack the rows of a table.
-    pub fn finish(&self, candidate: Candidate) -> Result<std::result::Result<StoredBase, String>> {
+    pub fn finish(&self, candidate: Candidate) -> Result<std::result::Result<FinishedBase, String>> {
         let Candidate {
             snapshot,
             base,
@@ -173,7 +182,15 @@ impl Exporter {
                 bases.base_lsn.store(stored.base.lsn, Relaxed);
             }
         }
-        Ok(base)
+        Ok(base.map(|stored| {
+            let time_us = u64::try_from(stored.base.time_us)
+                .ok()
+                .filter(|_| locked.has_kept_sequences);
+            FinishedBase {
+                state_at: time_us.map(|time_us| time_us.div_ceil(1000)),
+                stored,
+            }
+        }))
     }
 
     /// Logs in as the follower does. Its TLS library and authentication methods are not those of `psql`.
@@ -207,7 +224,9 @@ impl Exporter {
             }
         };
         let row_estimates = query(&mut session, ROW_ESTIMATES_QUERY).await?;
-        let export = Export::begin(session).await?;
+        let sequences = SequenceValues::read(&mut session, schema.sequences.clone()).await;
+        let mut export = Export::begin(session).await?;
+        export.sequences = sequences.ok();
         let base = Base {
             position: StreamPosition {
                 stream: StreamId(range.began_at),

@@ -1,6 +1,6 @@
 //! Exports a snapshot whose position in the stream is known, for a base or a copy.
 
-use super::slot::query;
+use super::{sequences::SequenceValues, slot::query};
 use holdfast_driver_postgres::source::LogicalConnection;
 use holdfast_dump::{
     Settings,
@@ -20,6 +20,8 @@ pub(super) const SERVER_QUERY: &str =
 pub(super) struct Export {
     session: LogicalConnection,
     pub snapshot: Snapshot,
+    /// The sequences before the snapshot, if they were read.
+    pub sequences: Option<SequenceValues>,
 }
 
 #[derive(Clone, Deserialize)]
@@ -39,6 +41,8 @@ pub(super) struct Locked {
     /// The OIDs of the tables whose file has changed. After `TRUNCATE` or a rewrite by `ALTER TABLE`, a table appears
     /// empty in an earlier snapshot.
     pub new_files: Vec<u32>,
+    /// Whether it is known that no sequence was reset since the snapshot.
+    pub has_kept_sequences: bool,
 }
 
 impl Export {
@@ -49,14 +53,18 @@ impl Export {
             Cut::expression()
         );
         let snapshot = query(&mut session, &sql).await?;
-        Ok(Self { session, snapshot })
+        Ok(Self {
+            session,
+            snapshot,
+            sequences: None,
+        })
     }
 
     /// Releases the snapshot. Call this when the archive begins.
     pub async fn release(mut self, settings: &Settings) -> Result<Locked> {
         const NEW_FILES: &str = "SELECT to_json(ARRAY(SELECT oid::int8 FROM pg_class WHERE oid >= 16384 AND relkind = 'r' \
             AND relpersistence = 'p' AND relfilenode <> pg_relation_filenode(oid)))";
-        let session = &mut self.session;
+        let (session, sequences) = (&mut self.session, self.sequences);
         let locked = async {
             let new_files = query(session, NEW_FILES).await?;
             session.row("ROLLBACK").await?;
@@ -65,7 +73,15 @@ impl Export {
                 .row("SELECT pg_logical_emit_message(true, 'holdfast', ''::text)")
                 .await?;
             let schema = query::<Schema>(session, &Schema::query()).await?.select(settings);
-            Ok(Locked { schema, new_files })
+            let has_kept_sequences = match sequences {
+                Some(sequences) => matches!(sequences.was_any_reset(session).await, Ok(false)),
+                None => false,
+            };
+            Ok(Locked {
+                schema,
+                new_files,
+                has_kept_sequences,
+            })
         };
         let locked = locked.await;
         self.session.close().await;
