@@ -157,7 +157,11 @@ impl Prepared {
             .filter(|_| commit || self.is_preview_final);
         let mut report = match &self.kind {
             Kind::Agent(prepared) => prepared.run(cluster, commit).await?,
-            Kind::Postgres(prepared) => prepared.run(commit, conflicts).await?,
+            Kind::Postgres(prepared) => {
+                let mut report = prepared.run(commit, conflicts).await?;
+                Box::pin(postgres::await_record(cluster, &self.source, &mut report)).await;
+                report
+            }
             Kind::Redis(prepared) => prepared.run(cluster, commit, conflicts).await?.into(),
             Kind::Files(all) => files::run_all(all, cluster, commit, conflicts).await?.into(),
         };

@@ -12,6 +12,7 @@ mod states;
 mod target;
 mod workspace;
 
+pub use logical::has_undo_record;
 pub use operation::Prepared;
 pub use search::Backups;
 pub use setting::Setting;

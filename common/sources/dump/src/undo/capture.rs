@@ -302,6 +302,7 @@ impl Capture {
                     file: tracked.last.as_ref().map(|last| last.file),
                     last_columns: tracked.last.map(|last| last.columns).unwrap_or_default(),
                     is_rewritten: tracked.is_rewritten,
+                    keeps_copies: false,
                     sequences: tracked.sequences,
                     path,
                 });

@@ -6,14 +6,23 @@ use crate::{
     error::{Result, invalid, io, lift},
 };
 use holdfast_client::events::Bases;
-use holdfast_core::shell;
+use holdfast_core::{SourceRef, StreamPosition, shell};
 use holdfast_dump::{Server, ServerConfig};
 pub(super) use holdfast_restore::undo::postgres::Prepared;
-use holdfast_restore::undo::{order::Order, postgres::Setting};
-use std::{path::PathBuf, sync::Arc};
+use holdfast_restore::{
+    events::EventId,
+    undo::{
+        order::{Order, Report},
+        postgres::{Setting, has_undo_record},
+    },
+};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
 /// The default for `TMPDIR`. `/tmp` is often in memory.
 const TEMPORARY_DIR: &str = "/var/tmp";
+/// How long the record of an undo may take to reach a logical stream, and the pause before each check.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(20);
+const RECORD_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) async fn prepare(cluster: &Cluster, args: &UndoArgs, order: Order) -> Result<Prepared> {
     // An empty `--into`, for example from an unset shell variable, must not select the local server.
@@ -57,4 +66,34 @@ pub(super) async fn prepare(cluster: &Cluster, args: &UndoArgs, order: Order) ->
         cancel: Arc::clone(&args.cancel),
     };
     Prepared::new(&setting, order).await
+}
+
+/// After an undo in a logical stream, waits until a repetition would recognise it. Adds a note if that is not certain.
+pub(super) async fn await_record(cluster: &Cluster, source: &SourceRef, report: &mut Report) {
+    let Some(EventId::Transaction(event)) = report.selected.as_ref().map(|extent| extent.first) else {
+        return;
+    };
+    let outcome = &mut report.outcome;
+    if !outcome.is_committed || (outcome.changed() == 0 && outcome.objects.is_empty()) {
+        return;
+    }
+    let reason = match tokio::time::timeout(RECORD_TIMEOUT, poll_record(cluster, source, event)).await {
+        Ok(Ok(())) => return,
+        Ok(Err(fault)) => fault.message,
+        Err(_) => "the stream has stopped or is behind".into(),
+    };
+    outcome.notes.push(format!(
+        "the record of this undo may not be stored yet ({reason}); do not repeat the command until `holdfastctl events {source}` \
+         shows the event as undone"
+    ));
+}
+
+async fn poll_record(cluster: &Cluster, source: &SourceRef, event: StreamPosition) -> Result<()> {
+    loop {
+        tokio::time::sleep(RECORD_POLL_INTERVAL).await;
+        let (_, journal) = Bases::of(cluster, source).await?;
+        if has_undo_record(&journal.streams(), event).await.map_err(lift)? {
+            return Ok(());
+        }
+    }
 }

@@ -248,6 +248,23 @@ fn the_advice_for_an_event_in_a_gap_works_as_printed() {
 }
 
 #[test]
+fn a_repeated_undo_deletes_no_identical_later_row() {
+    let protected = Protected::start(&format!(
+        "{SCHEMA}; CREATE TABLE notes (note text); ALTER TABLE notes REPLICA IDENTITY FULL"
+    ));
+    let db = &protected.db;
+    db.execute(ALLOW_UNDO);
+    db.sql("DELETE FROM orders; INSERT INTO notes VALUES ('cleaned')");
+    db.sql("INSERT INTO notes VALUES ('cleaned')");
+    let id = newest(&protected, "mass-delete public.orders 3000");
+    let undo = |more: &[&str]| protected.undo(&id, &[&["--yes", "--remove-from=*"], more].concat());
+    let _ = undo(&[]).ok();
+    assert_reports(undo(&[]), 0, "was undone at");
+    assert_reports(undo(&["--again"]), 0, "may be later work");
+    assert_eq!(db.sql("SELECT count(*) FROM notes"), "1");
+}
+
+#[test]
 fn a_rewrite_is_not_taken_for_insertions() {
     let protected = Protected::start(&format!("{SCHEMA}; CREATE TABLE notes AS SELECT 1 AS id"));
     let db = &protected.db;

@@ -9,7 +9,7 @@ use holdfast_core::{ErrorKind, StreamPosition};
 use holdfast_dump::{
     Client, DumpError, Server,
     changes::{
-        Item, StoredBase,
+        Decoder, Item, StoredBase,
         incident::{Incident, IncidentSearch},
         note::TableName,
     },
@@ -199,15 +199,7 @@ fn find(
     read_stream(job, streams, start, |offset, item| {
         search.push(offset, item).map(|()| false)
     })?;
-    for span in streams
-        .spans()
-        .iter()
-        .filter(|span| span.stream > start.stream && span.start == 0)
-    {
-        let start = StreamPosition {
-            stream: span.stream,
-            offset: 0,
-        };
+    for start in later_streams(streams, event) {
         read_stream(job, streams, start, |_, item| {
             search.push_later(&item);
             Ok(false)
@@ -218,6 +210,41 @@ fn find(
     Ok(incident
         .zip(database)
         .map(|(incident, database)| (stored, incident, database.name)))
+}
+
+/// The beginnings of the streams that follow the one of the event.
+fn later_streams(streams: &StreamReader, event: StreamPosition) -> Vec<StreamPosition> {
+    let spans = streams.spans().iter();
+    let later = spans.filter(|span| span.stream > event.stream && span.start == 0);
+    Vec::from_iter(later.map(|span| StreamPosition {
+        stream: span.stream,
+        offset: 0,
+    }))
+}
+
+/// Whether the streams have the record of an undo of the event, by which a repetition recognises it.
+///
+/// # Errors
+/// If the streams cannot be read.
+pub async fn has_undo_record(streams: &StreamReader, event: StreamPosition) -> Result<bool> {
+    let mut search = IncidentSearch::new(event.offset, EventId::Transaction(event).to_string());
+    for start in [vec![event], later_streams(streams, event)].concat() {
+        let (mut records, mut decoder) = (streams.read(start), Decoder::new());
+        while let Some(batch) = records.next().await? {
+            for record in batch.records() {
+                decoder.feed_items(record.offset, record.bytes, |offset, item| {
+                    if start == event {
+                        return search.push(offset, item);
+                    }
+                    search.push_later(&item);
+                    Ok(())
+                })?;
+            }
+        }
+    }
+    Ok(search
+        .finish()
+        .is_some_and(|incident| incident.undone_us.is_some()))
 }
 
 impl Task {
