@@ -123,7 +123,9 @@ impl Trial {
         let periods = journal["periods"]
             .as_array()
             .unwrap_or_else(|| panic!("{journal}"));
-        for period in periods.iter().filter(|period| period["state"] == "recoverable") {
+        // Until a restarted agent has reported its gaps, each period has a reason that warns of them.
+        let is_certain = |period: &&Value| period["state"] == "recoverable" && period["reason"].is_null();
+        for period in periods.iter().filter(is_certain) {
             let time = |key: &str| period[key].as_str().unwrap().parse().unwrap();
             self.reported.insert((time("from"), time("to")));
         }
@@ -267,6 +269,10 @@ fn check_recovery_points(flavor: Flavor, major: u32) {
     trial.run_disturbed(CYCLE.into_iter().cycle().skip(skipped).take(disturbed));
     assert!(trial.load.exited().is_none(), "{}", trial.load.tail(10));
     trial.load.kill();
+    assert!(
+        !trial.reported.is_empty(),
+        "no period was reported as recoverable"
+    );
     let events = trial.world.events(&["--threshold", "999999999"]);
     // The restores need no agent, and it would decode the WAL that they write.
     trial.world.cluster.kill_agent(AGENT);
