@@ -24,6 +24,7 @@ mod snapshots;
 mod source_members;
 mod sources;
 mod storage;
+mod stream_gaps;
 
 pub use groups::inherits_policy;
 pub use members::roster::check_removal;
@@ -309,6 +310,7 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
             policies::queue_extra_backup(cx, *job, source, agent)
         }
         Command::RecordTiming { source, timing } => jobs::test_restores::record_timing(cx, source, *timing),
+        Command::RecordGaps { source, gaps } => stream_gaps::record(cx, source, gaps),
         Command::DeleteByPolicy {
             source,
             snapshots,

@@ -543,6 +543,11 @@ pub enum Command {
         source: SourceRef,
         timing: holdfast_policy::Timing,
     },
+    /// Adds to the known gaps of a delayed stream.
+    RecordGaps {
+        source: SourceRef,
+        gaps: crate::stream_gaps::StreamGaps,
+    },
 }
 
 impl Command {

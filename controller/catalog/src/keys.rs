@@ -57,6 +57,7 @@ pub const REUSABLE_TOKEN: Table = 0x3b;
 pub const SOURCE: Table = 0x40;
 pub const POLICY: Table = 0x41;
 pub const SOURCE_PLAN: Table = 0x42;
+pub const STREAM_GAPS: Table = 0x46;
 pub const SHORTFALL: Table = 0x47;
 pub const GROUP: Table = 0x48;
 pub const GROUP_RUN: Table = 0x49;
@@ -160,6 +161,7 @@ layouts! {
     told(concern: &str) => TOLD, [&blake3::hash(concern.as_bytes()).as_bytes()[..16]];
     source_plan(source: &SourceRef) => SOURCE_PLAN, [source.to_string().as_bytes()];
     shortfall(source: &SourceRef) => SHORTFALL, [source.to_string().as_bytes()];
+    stream_gaps(source: &SourceRef) => STREAM_GAPS, [source.to_string().as_bytes()];
 
     group(name: &Name) => GROUP, [name.as_str().as_bytes()];
     /// Prefix of one group's runs, which sort newest first.

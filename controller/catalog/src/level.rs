@@ -61,6 +61,8 @@ pub const MAINTENANCE: u8 = 11;
 pub const KNOWN_DAMAGE: u8 = 12;
 /// The level that records the time of a snapshot's state.
 pub const STATE_TIMES: u8 = 13;
+/// The level that records the gaps within delayed streams.
+pub const STREAM_GAPS: u8 = 14;
 
 /// Returns the level at which entries are applied. A single controller always uses the highest level that its version
 /// supports.
@@ -237,6 +239,7 @@ impl Command {
             Self::TakeBackSnapshot { snapshot, .. } => snapshot.position.is_some(),
             Self::TakeOverSource { source, .. } => has_stream_fields(source),
             Self::Maintenance(_) => return MAINTENANCE,
+            Self::RecordGaps { .. } => return STREAM_GAPS,
             Self::Discovery(_) => return FIRST_DAY,
             _ => false,
         };

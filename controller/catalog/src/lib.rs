@@ -37,6 +37,7 @@ mod root_table;
 pub mod settings;
 pub mod split;
 pub mod store;
+pub mod stream_gaps;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 

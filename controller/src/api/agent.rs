@@ -399,7 +399,12 @@ impl Agents {
                     }
                 }
                 Some(agent_message::Body::Queues(report)) => {
-                    self.hub.queues_told(agent, truncate_report(report));
+                    let report = truncate_report(report);
+                    let followers = report.followers.clone();
+                    self.hub.queues_told(agent, report);
+                    if let Err(error) = followed::record_gaps(&self.catalog, agent, &followers).await {
+                        tracing::warn!(%agent, %error, "cannot record the gaps of a stream");
+                    }
                 }
                 Some(agent_message::Body::SourceChanged(source)) => {
                     if let Err(error) = on_change.source_changed(&source).await {

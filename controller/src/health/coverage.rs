@@ -1,7 +1,7 @@
 //! Computes the periods that a journal's streams cover, as a pure function of spans, snapshot positions and reported
 //! gaps. A *span* is a contiguous part of a stream.
 
-use crate::catalog::query::ranges::Span;
+use crate::catalog::{query::ranges::Span, stream_gaps::Gap};
 use holdfast_core::{StreamPosition, UnixMillis};
 use std::collections::BTreeMap;
 
@@ -27,14 +27,6 @@ pub(super) struct Base {
 pub(super) struct Period {
     pub from: UnixMillis,
     pub to: UnixMillis,
-}
-
-/// A period for which data is missing.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Gap {
-    pub from: UnixMillis,
-    pub to: UnixMillis,
-    pub reason: String,
 }
 
 /// Periods and gaps, both oldest first.

@@ -5,7 +5,7 @@
 
 use super::{
     Concern, DAY_MS, Health, Kind, Report,
-    coverage::{Base, Coverage, Gap},
+    coverage::{Base, Coverage},
     follower::{Followers, RecordingState},
     kinds,
 };
@@ -14,6 +14,7 @@ use crate::{
         CatalogView, Queries as _, keys,
         model::{Agent, JobState, Source, Streaming},
         query::ranges::add_range,
+        stream_gaps::{Gap, StreamGaps},
     },
     error::Result,
     scope::Scope,
@@ -31,13 +32,15 @@ const REPORTED_GAP_MIN_MS: u64 = 5 * 60_000;
 /// Maximum length of a follower's detail text in `status`, in bytes.
 const DETAIL_MAX: usize = 200;
 const UNKNOWN_GAPS: &str =
-    "except around schema changes, which are listed only while an agent follows the source";
+    "the agent has not reported whether the schema changed; `restore --dry-run` checks a time";
 
 /// The state of one source's streams.
 struct StreamState {
     followers: Followers,
     /// For PostgreSQL, this has only the reported gaps.
     coverage: Coverage,
+    /// The catalog lists the gaps of a delayed stream up to this time.
+    gaps_known_until: UnixMillis,
     /// When the newest stream began.
     restarted_at: UnixMillis,
     /// The newest complete snapshot.
@@ -54,7 +57,7 @@ struct BackupTimes {
 }
 
 impl StreamState {
-    /// Whether the periods may contain unlisted gaps. Only the follower knows those within a delayed stream.
+    /// Whether the periods may contain unlisted gaps after `gaps_known_until`, which only the follower would know.
     fn has_unknown_gaps(&self) -> bool {
         self.followers.is_delayed && self.followers.best().is_none()
     }
@@ -209,13 +212,13 @@ impl Health {
         let stream = source
             .is_followed()
             .then(|| summary(source, &streams, until, self.catalog.now()));
-        let uncertain = reported_periods(&streams.followers.agents, |report| &report.uncertain);
+        let mut uncertain = reported_periods(&streams.followers.agents, |report| &report.uncertain);
+        uncertain.extend(streams.has_unknown_gaps().then(|| Gap {
+            from: streams.gaps_known_until,
+            to: UnixMillis::MAX,
+            reason: UNKNOWN_GAPS.into(),
+        }));
         let uncertain = streams.coverage.remove_uncertain(&uncertain);
-        let caveat = if streams.has_unknown_gaps() {
-            UNKNOWN_GAPS
-        } else {
-            ""
-        };
         let Coverage { periods, gaps, .. } = streams.coverage;
         let periods = periods.into_iter().map(|period| v1::CoveredPeriod {
             since: period.from,
@@ -232,7 +235,7 @@ impl Health {
             uncertain: uncertain.into_iter().map(to_wire).collect(),
             stream,
             tail_bytes: streams.tail_bytes,
-            caveat: caveat.into(),
+            caveat: String::new(),
         }))
     }
 
@@ -343,8 +346,14 @@ impl Health {
         })?;
         let reported = reported_periods(&agents, |report| &report.gaps);
         let is_delayed = holdfast_specs::snapshots(source.kind()).has_delayed_stream;
+        let mut known = StreamGaps::default();
         let coverage = if is_delayed {
-            Coverage::of_delayed(&spans, &bases, &reported)
+            known = StreamGaps::read(view, name)?;
+            known.merge(StreamGaps {
+                gaps: reported,
+                known_until: 0,
+            });
+            Coverage::of_delayed(&spans, &bases, &known.gaps)
         } else {
             Coverage::of(
                 &spans,
@@ -354,6 +363,7 @@ impl Health {
         };
         Ok(StreamState {
             coverage,
+            gaps_known_until: known.known_until,
             // Except for PostgreSQL, a stream's ID is the time at which it began.
             restarted_at: spans.last().map_or(0, |span| span.range.stream.0),
             followers: Followers {

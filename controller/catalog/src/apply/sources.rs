@@ -298,6 +298,7 @@ pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> 
     }
     cx.txn.delete(keys::registration(name));
     cx.txn.delete(keys::shortfall(name));
+    cx.txn.delete(keys::stream_gaps(name));
     cx.txn.delete(keys::source_plan(name));
     cx.txn.delete(keys::source(name));
     Ok(Reply::Done)

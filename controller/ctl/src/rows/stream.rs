@@ -66,7 +66,7 @@ pub(crate) struct PeriodRow {
     state: &'static str,
     from: Option<String>,
     to: Option<String>,
-    /// Why the period, or a part of it, is not recoverable.
+    /// Why the period is a gap, or uncertain.
     reason: Option<String>,
     #[serde(skip)]
     millis: (u64, u64),
@@ -82,11 +82,10 @@ impl PeriodRow {
             reason,
             millis: (from, to),
         };
-        let caveat = Some(&coverage.caveat).filter(|caveat| !caveat.is_empty());
         let periods = coverage
             .periods
             .iter()
-            .map(|period| row("recoverable", period.since, period.until, caveat.cloned()));
+            .map(|period| row("recoverable", period.since, period.until, None));
         let mut rows: Vec<Self> = periods.collect();
         for (state, gaps) in [("gap", &coverage.gaps), ("uncertain", &coverage.uncertain)] {
             rows.extend(

@@ -1,7 +1,15 @@
-//! Sends an agent the list of sources to stream continuously, and limits the size of its reports about them.
+//! Sends an agent the list of sources to stream continuously, and receives its reports about them.
 
-use crate::{error::Result, jobs::Hub, raft::Catalog};
-use holdfast_core::{Name, limits::PROBLEM_TEXT_MAX};
+use crate::{
+    catalog::{
+        Actor, Command, Queries as _, level,
+        stream_gaps::{Gap, StreamGaps},
+    },
+    error::Result,
+    jobs::Hub,
+    raft::Catalog,
+};
+use holdfast_core::{Name, SourceRef, limits::PROBLEM_TEXT_MAX};
 use holdfast_proto::v1::{FollowedSources, FollowerReport, controller_message::Body};
 use std::time::Duration;
 
@@ -55,6 +63,43 @@ async fn send(
         *sent = Some(list);
     }
     Ok(is_sent)
+}
+
+/// Stores the new gaps of delayed streams in the catalog. After a failure, the agent's next report repeats them.
+pub(super) async fn record_gaps(catalog: &Catalog, agent: &Name, reports: &[FollowerReport]) -> Result<()> {
+    for report in reports {
+        if let Some(command) = gaps_command(catalog, agent, report)? {
+            let actor = Actor::Agent(agent.clone());
+            catalog.propose(actor, None, command).await?;
+        }
+    }
+    Ok(())
+}
+
+/// The command that stores what is new in a report, if anything is.
+fn gaps_command(catalog: &Catalog, agent: &Name, report: &FollowerReport) -> Result<Option<Command>> {
+    let Ok(name) = report.source.parse::<SourceRef>() else {
+        return Ok(None);
+    };
+    let view = catalog.view();
+    let is_own_delayed_stream = view.source(&name)?.is_some_and(|source| {
+        source.agents().any(|member| member == agent)
+            && holdfast_specs::snapshots(source.kind()).has_delayed_stream
+    });
+    if !is_own_delayed_stream || level::in_force(&view)? < level::STREAM_GAPS {
+        return Ok(None);
+    }
+    let gaps = report.gaps.iter().map(|gap| Gap {
+        from: gap.since,
+        to: gap.until,
+        reason: gap.reason.clone(),
+    });
+    // A follower saves a gap before it writes any record with a later time.
+    let additions = StreamGaps::read(&view, &name)?.additions(StreamGaps {
+        gaps: gaps.collect(),
+        known_until: report.durable_at.min(catalog.now()),
+    });
+    Ok(additions.map(|gaps| Command::RecordGaps { source: name, gaps }))
 }
 
 /// Shortens the lists and texts of a report.

@@ -101,6 +101,7 @@ fn describe(command: &Command) -> (&'static str, String) {
         Command::RunPlanned { source, job, .. } | Command::RunExtraBackup { source, job, .. } => {
             ("backup.run", format!("{source} ({job})"))
         }
+        Command::RecordGaps { source, .. } => ("journal.gap", source.to_string()),
         Command::RecordTiming { source, .. } => ("test-restore.measure", source.to_string()),
         Command::DeleteByPolicy {
             source, snapshots, ..

@@ -194,6 +194,7 @@ pub(crate) fn operation(view: &impl Queries, command: &Command) -> Result<Option
         | Command::PauseRetention
         | Command::Primary(_)
         | Command::PruneJournal { .. }
+        | Command::RecordGaps { .. }
         | Command::RecordTiming { .. }
         | Command::RegisterPacks { .. }
         | Command::RootsRemoved { .. }

@@ -86,18 +86,59 @@ fn status_and_the_journal_report_only_times_that_can_be_restored() {
     protected.db.sql("INSERT INTO orders VALUES (2)");
     protected.cluster.kill_agent(AGENT);
     let stream = wait_for_state(&protected, &["at-risk"]);
-    let journal = protected.journal();
-    assert!(
-        stream["recoverable_share"].is_null()
-            && journal["periods"][0]["reason"]
-                .to_string()
-                .contains("schema changes"),
-        "without the agent, its gap must not count as recoverable: {journal:#}"
-    );
+    assert!(stream["recoverable_share"].is_null(), "{stream:#}");
     let until = time(&stream["recoverable_until"]);
     let _ = protected.dry_run(&until.to_string()).ok();
     let later = (until + SignedDuration::from_secs(5)).to_string();
     let _ = protected.dry_run(&later).expect_code(NOT_RECOVERABLE);
+}
+
+/// The state that the journal lists for a time.
+fn state_at(journal: &Value, at: Timestamp) -> Option<&str> {
+    let mut periods = journal["periods"].as_array()?.iter();
+    periods.find(|period| time(&period["from"]) < at && at < time(&period["to"]))?["state"].as_str()
+}
+
+#[test]
+fn a_gap_outlasts_its_agent_and_a_restart_of_the_controller() {
+    let mut protected = Protected::start(SCHEMA);
+    let before = protected.db.now();
+    protected.wait_recoverable(&before);
+    let altered = protected
+        .db
+        .sql(&format!("ALTER TABLE orders ADD note text; SELECT {NOW}"));
+    let journal = wait::until("a period after the gap", || {
+        Some(protected.journal()).filter(|journal| !journal["periods"][2].is_null())
+    });
+    assert_eq!(journal["periods"][1]["state"], "gap", "{journal:#}");
+    let after = protected.db.now();
+    protected.wait_recoverable(&after);
+    let times = [before, altered, after].map(|at| at.parse::<Timestamp>().unwrap());
+
+    protected.cluster.kill_agent(AGENT);
+    protected.cluster.kill_controller();
+    protected.cluster.start_controller(None);
+    let journal = protected.journal();
+    let states = times.map(|at| state_at(&journal, at));
+    assert_eq!(
+        states,
+        ["recoverable", "gap", "uncertain"].map(Some),
+        "{journal:#}"
+    );
+    let _ = protected.dry_run(&times[2].to_string()).ok();
+
+    let followers = protected.cluster.agent(AGENT).state_dir.join("followers");
+    let dir = fs::read_dir(followers).unwrap().next().unwrap().unwrap().path();
+    fs::remove_file(dir.join("report.json")).unwrap();
+    protected.cluster.start_agent(AGENT, None);
+    protected.wait_recoverable(&protected.db.now());
+    let journal = protected.journal();
+    let states = times.map(|at| state_at(&journal, at));
+    assert_eq!(
+        states,
+        ["recoverable", "gap", "recoverable"].map(Some),
+        "{journal:#}"
+    );
 }
 
 /// Starts the first dump, which takes its snapshot, locks `orders`, and then waits for the returned session.

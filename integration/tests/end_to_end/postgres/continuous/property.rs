@@ -123,9 +123,7 @@ impl Trial {
         let periods = journal["periods"]
             .as_array()
             .unwrap_or_else(|| panic!("{journal}"));
-        // Until a restarted agent has reported its gaps, each period has a reason that warns of them.
-        let is_certain = |period: &&Value| period["state"] == "recoverable" && period["reason"].is_null();
-        for period in periods.iter().filter(is_certain) {
+        for period in periods.iter().filter(|period| period["state"] == "recoverable") {
             let time = |key: &str| period[key].as_str().unwrap().parse().unwrap();
             self.reported.insert((time("from"), time("to")));
         }

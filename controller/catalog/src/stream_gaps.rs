@@ -1,0 +1,116 @@
+//! The gaps within a delayed stream, such as those around schema changes. The stream's pages do not show them to the
+//! controllers, so the catalog keeps what its agent has reported.
+
+use crate::{error::Result, keys, kv::Read};
+use holdfast_core::{SourceRef, UnixMillis};
+use serde::{Deserialize, Serialize};
+
+/// Maximum number of gaps of one source. Beyond that, the oldest are merged, so that none counts as recoverable.
+const GAPS_MAX: usize = 500;
+/// How far the stream advances before `known_until` is stored again without a new gap.
+const RENEWAL_INTERVAL_MS: u64 = 5 * 60_000;
+
+/// A period for which data is missing.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Gap {
+    pub from: UnixMillis,
+    pub to: UnixMillis,
+    pub reason: String,
+}
+
+/// The gaps of one source.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StreamGaps {
+    /// In a stored record, these are sorted and do not overlap.
+    pub gaps: Vec<Gap>,
+    /// The stream may have further gaps after this time.
+    pub known_until: UnixMillis,
+}
+
+impl StreamGaps {
+    /// Reads the record of a source.
+    ///
+    /// # Errors
+    /// If the catalog cannot be read.
+    pub fn read(view: &impl Read, source: &SourceRef) -> Result<Self> {
+        Ok(view.record(&keys::stream_gaps(source))?.unwrap_or_default())
+    }
+
+    /// Adds the gaps of `other`. Overlapping gaps are merged, and keep the reason of the later one.
+    pub fn merge(&mut self, other: Self) {
+        self.known_until = self.known_until.max(other.known_until);
+        self.gaps.extend(other.gaps.into_iter().filter(Gap::is_valid));
+        self.gaps.sort_by_key(|gap| gap.from);
+        self.gaps.dedup_by(|next, existing| {
+            let overlaps = next.from <= existing.to;
+            if overlaps {
+                existing.to = existing.to.max(next.to);
+                existing.reason = std::mem::take(&mut next.reason);
+            }
+            overlaps
+        });
+        let oldest = self.gaps.drain(..self.gaps.len().saturating_sub(GAPS_MAX)).next();
+        if let Some((oldest, first)) = oldest.zip(self.gaps.first_mut()) {
+            first.from = oldest.from;
+        }
+    }
+
+    /// The part of a report that must be added to this record, if any.
+    #[must_use]
+    pub fn additions(&self, mut reported: Self) -> Option<Self> {
+        let is_known =
+            |gap: &Gap| (self.gaps.iter()).any(|known| known.from <= gap.from && gap.to <= known.to);
+        reported.gaps.retain(|gap| gap.is_valid() && !is_known(gap));
+        let is_due = reported.known_until.saturating_sub(self.known_until) >= RENEWAL_INTERVAL_MS;
+        (is_due || !reported.gaps.is_empty()).then_some(reported)
+    }
+}
+
+impl Gap {
+    fn is_valid(&self) -> bool {
+        self.from <= self.to
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn report(gaps: impl IntoIterator<Item = (u64, u64)>, known_until: u64) -> StreamGaps {
+        let gaps = gaps.into_iter().map(|(from, to)| Gap {
+            from,
+            to,
+            reason: "schema change".into(),
+        });
+        StreamGaps {
+            gaps: gaps.collect(),
+            known_until,
+        }
+    }
+
+    #[test]
+    fn only_new_gaps_and_renewals_are_stored() {
+        let mut stored = report([(10, 20), (50, 60)], 100);
+        assert_eq!(stored.additions(report([(10, 20), (52, 55), (9, 3)], 200)), None);
+        let later = 100 + RENEWAL_INTERVAL_MS;
+        assert_eq!(
+            stored.additions(report([(10, 20)], later)),
+            Some(report([], later))
+        );
+        // A restarted agent has no durable time yet.
+        let additions = stored.additions(report([(10, 20), (50, 70), (30, 40)], 0));
+        assert_eq!(additions, Some(report([(50, 70), (30, 40)], 0)));
+        stored.merge(additions.unwrap());
+        assert_eq!(stored, report([(10, 20), (30, 40), (50, 70)], 100));
+    }
+
+    #[test]
+    fn no_gap_is_lost_at_the_limit() {
+        let reported = report((0..2 * GAPS_MAX as u64).map(|n| (10 * n, 10 * n + 5)), 1);
+        let mut stored = StreamGaps::default();
+        stored.merge(reported.clone());
+        assert_eq!(stored.gaps.len(), GAPS_MAX);
+        assert_eq!(stored.gaps[1..], reported.gaps[GAPS_MAX + 1..]);
+        assert_eq!(stored.additions(reported), None);
+    }
+}
