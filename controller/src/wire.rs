@@ -24,6 +24,7 @@ pub use opaque::{opaque_spec, source_restore_spec, wire_opaque_spec, wire_source
 pub use peer::{peer, wire_peer};
 pub(crate) use registration::new_source;
 pub use restore::{restore_spec, wire_restore};
+pub(crate) use stream::reported_gap;
 pub use stream::{stream_position, wire_expired, wire_position};
 pub use test_restore::{
     test_report, test_restore_spec, wire_test_report, wire_test_restore, wire_test_summary,

@@ -61,7 +61,7 @@ pub const MAINTENANCE: u8 = 11;
 pub const KNOWN_DAMAGE: u8 = 12;
 /// The level that records the time of a snapshot's state.
 pub const STATE_TIMES: u8 = 13;
-/// The level that records the gaps within delayed streams.
+/// The level that records the gaps within delayed streams, and accepts a state's time from a clock that is ahead.
 pub const STREAM_GAPS: u8 = 14;
 
 /// Returns the level at which entries are applied. A single controller always uses the highest level that its version

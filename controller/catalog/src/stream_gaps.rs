@@ -23,7 +23,9 @@ pub struct Gap {
 pub struct StreamGaps {
     /// In a stored record, these are sorted and do not overlap.
     pub gaps: Vec<Gap>,
-    /// The stream may have further gaps after this time.
+    /// The periods that may have further gaps, because an agent has lost its list.
+    pub unknown: Vec<Gap>,
+    /// The stream may also have further gaps after this time.
     pub known_until: UnixMillis,
 }
 
@@ -36,39 +38,54 @@ impl StreamGaps {
         Ok(view.record(&keys::stream_gaps(source))?.unwrap_or_default())
     }
 
-    /// Adds the gaps of `other`. Overlapping gaps are merged, and keep the reason of the later one.
-    pub fn merge(&mut self, other: Self) {
-        self.known_until = self.known_until.max(other.known_until);
-        self.gaps.extend(other.gaps.into_iter().filter(Gap::is_valid));
-        self.gaps.sort_by_key(|gap| gap.from);
-        self.gaps.dedup_by(|next, existing| {
-            let overlaps = next.from <= existing.to;
-            if overlaps {
-                existing.to = existing.to.max(next.to);
-                existing.reason = std::mem::take(&mut next.reason);
-            }
-            overlaps
+    /// Adds a report. Its unknown periods count only from the time up to which this record is complete.
+    pub fn merge(&mut self, report: Self) {
+        let unknown = report.unknown.into_iter().map(|period| Gap {
+            from: period.from.max(self.known_until),
+            ..period
         });
-        let oldest = self.gaps.drain(..self.gaps.len().saturating_sub(GAPS_MAX)).next();
-        if let Some((oldest, first)) = oldest.zip(self.gaps.first_mut()) {
-            first.from = oldest.from;
-        }
+        add_periods(
+            &mut self.unknown,
+            unknown.filter(|period| period.from < period.to),
+        );
+        add_periods(&mut self.gaps, report.gaps.into_iter().filter(Gap::is_valid));
+        let unknown_until = self.unknown.last().map_or(0, |period| period.to);
+        self.known_until = self.known_until.max(report.known_until).max(unknown_until);
     }
 
     /// The part of a report that must be added to this record, if any.
     #[must_use]
-    pub fn additions(&self, mut reported: Self) -> Option<Self> {
+    pub fn additions(&self, mut report: Self) -> Option<Self> {
         let is_known =
             |gap: &Gap| (self.gaps.iter()).any(|known| known.from <= gap.from && gap.to <= known.to);
-        reported.gaps.retain(|gap| gap.is_valid() && !is_known(gap));
-        let is_due = reported.known_until.saturating_sub(self.known_until) >= RENEWAL_INTERVAL_MS;
-        (is_due || !reported.gaps.is_empty()).then_some(reported)
+        report.gaps.retain(|gap| gap.is_valid() && !is_known(gap));
+        (report.unknown).retain(|period| period.from.max(self.known_until) < period.to);
+        let is_due = report.known_until.saturating_sub(self.known_until) >= RENEWAL_INTERVAL_MS;
+        (is_due || !report.gaps.is_empty() || !report.unknown.is_empty()).then_some(report)
     }
 }
 
 impl Gap {
     fn is_valid(&self) -> bool {
         self.from <= self.to
+    }
+}
+
+/// Keeps `periods` sorted and bounded. Overlapping periods are merged, and keep the reason of the later one.
+fn add_periods(periods: &mut Vec<Gap>, new: impl Iterator<Item = Gap>) {
+    periods.extend(new);
+    periods.sort_by_key(|period| period.from);
+    periods.dedup_by(|next, existing| {
+        let overlaps = next.from <= existing.to;
+        if overlaps {
+            existing.to = existing.to.max(next.to);
+            existing.reason = std::mem::take(&mut next.reason);
+        }
+        overlaps
+    });
+    let oldest = periods.drain(..periods.len().saturating_sub(GAPS_MAX)).next();
+    if let Some((oldest, first)) = oldest.zip(periods.first_mut()) {
+        first.from = oldest.from;
     }
 }
 
@@ -84,6 +101,7 @@ mod tests {
         });
         StreamGaps {
             gaps: gaps.collect(),
+            unknown: Vec::new(),
             known_until,
         }
     }
@@ -102,6 +120,20 @@ mod tests {
         assert_eq!(additions, Some(report([(50, 70), (30, 40)], 0)));
         stored.merge(additions.unwrap());
         assert_eq!(stored, report([(10, 20), (30, 40), (50, 70)], 100));
+    }
+
+    #[test]
+    fn a_lost_list_affects_only_the_time_that_was_not_reported() {
+        let mut stored = report([(10, 20)], 100);
+        let replaced = StreamGaps {
+            unknown: report([(0, 150)], 0).gaps,
+            ..StreamGaps::default()
+        };
+        stored.merge(stored.additions(replaced.clone()).unwrap());
+        assert_eq!(stored.additions(replaced.clone()), None);
+        stored.merge(report([], 900));
+        stored.merge(replaced);
+        assert_eq!(stored.unknown, report([(100, 150)], 0).gaps);
     }
 
     #[test]

@@ -372,6 +372,8 @@ impl Agents {
     ) -> Result<(), Status> {
         let mut on_change = on_change::OnChange::new(&self.catalog, &self.hub, agent);
         let mut followed_sources_sender = std::pin::pin!(followed::deliver(&self.catalog, &self.hub, agent));
+        let (followers, reports) = tokio::sync::watch::channel(Vec::new());
+        let mut gap_recorder = std::pin::pin!(followed::record_gaps(&self.catalog, agent, reports));
         let mut refresh = tokio::time::interval(on_change::REFRESH_INTERVAL);
         refresh.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
@@ -379,6 +381,7 @@ impl Agents {
                 () = self.stop.cancelled() => return Ok(()),
                 () = registration.replaced() => return Ok(()),
                 () = &mut followed_sources_sender => return Ok(()),
+                () = &mut gap_recorder => return Ok(()),
                 _ = refresh.tick() => {
                     if let Err(error) = on_change.send_sources() {
                         tracing::warn!(%agent, %error, "cannot list the sources to watch");
@@ -400,11 +403,8 @@ impl Agents {
                 }
                 Some(agent_message::Body::Queues(report)) => {
                     let report = truncate_report(report);
-                    let followers = report.followers.clone();
+                    followers.send_replace(report.followers.clone());
                     self.hub.queues_told(agent, report);
-                    if let Err(error) = followed::record_gaps(&self.catalog, agent, &followers).await {
-                        tracing::warn!(%agent, %error, "cannot record the gaps of a stream");
-                    }
                 }
                 Some(agent_message::Body::SourceChanged(source)) => {
                     if let Err(error) = on_change.source_changed(&source).await {

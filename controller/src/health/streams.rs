@@ -18,6 +18,7 @@ use crate::{
     },
     error::Result,
     scope::Scope,
+    wire::reported_gap,
 };
 use holdfast_core::{Name, SourceRef, UnixMillis};
 use holdfast_policy::format_duration;
@@ -39,6 +40,8 @@ struct StreamState {
     followers: Followers,
     /// For PostgreSQL, this has only the reported gaps.
     coverage: Coverage,
+    /// The periods without a gap that a restore may still refuse.
+    uncertain: Vec<Gap>,
     /// The catalog lists the gaps of a delayed stream up to this time.
     gaps_known_until: UnixMillis,
     /// When the newest stream began.
@@ -59,7 +62,7 @@ struct BackupTimes {
 impl StreamState {
     /// Whether the periods may contain unlisted gaps after `gaps_known_until`, which only the follower would know.
     fn has_unknown_gaps(&self) -> bool {
-        self.followers.is_delayed && self.followers.best().is_none()
+        self.followers.is_delayed && (self.followers.best()).is_none_or(|(_, report)| report.durable_at == 0)
     }
 
     /// The latest time that a source other than PostgreSQL can be restored to, or read up to.
@@ -212,7 +215,7 @@ impl Health {
         let stream = source
             .is_followed()
             .then(|| summary(source, &streams, until, self.catalog.now()));
-        let mut uncertain = reported_periods(&streams.followers.agents, |report| &report.uncertain);
+        let mut uncertain = std::mem::take(&mut streams.uncertain);
         uncertain.extend(streams.has_unknown_gaps().then(|| Gap {
             from: streams.gaps_known_until,
             to: UnixMillis::MAX,
@@ -347,12 +350,15 @@ impl Health {
         let reported = reported_periods(&agents, |report| &report.gaps);
         let is_delayed = holdfast_specs::snapshots(source.kind()).has_delayed_stream;
         let mut known = StreamGaps::default();
+        let mut uncertain = reported_periods(&agents, |report| &report.uncertain);
         let coverage = if is_delayed {
             known = StreamGaps::read(view, name)?;
             known.merge(StreamGaps {
                 gaps: reported,
+                unknown: uncertain,
                 known_until: 0,
             });
+            uncertain = known.unknown;
             Coverage::of_delayed(&spans, &bases, &known.gaps)
         } else {
             Coverage::of(
@@ -363,6 +369,7 @@ impl Health {
         };
         Ok(StreamState {
             coverage,
+            uncertain,
             gaps_known_until: known.known_until,
             // Except for PostgreSQL, a stream's ID is the time at which it began.
             restarted_at: spans.last().map_or(0, |span| span.range.stream.0),
@@ -391,12 +398,7 @@ fn reported_periods(
     list: fn(&v1::FollowerReport) -> &[v1::FollowerGap],
 ) -> Vec<Gap> {
     let reports = agents.iter().filter_map(|(_, report)| report.as_ref());
-    let periods = reports.flat_map(list).map(|gap| Gap {
-        from: gap.since,
-        to: gap.until,
-        reason: gap.reason.clone(),
-    });
-    periods.collect()
+    reports.flat_map(list).map(reported_gap).collect()
 }
 
 /// The problems and warnings of each follower. If the stream has stopped, the problem that caused it is omitted,

@@ -2,7 +2,10 @@
 
 use super::invalid;
 use crate::{
-    catalog::model::{ExpiredRanges, JournalMode, StreamPosition, Streaming},
+    catalog::{
+        model::{ExpiredRanges, JournalMode, StreamPosition, Streaming},
+        stream_gaps::Gap,
+    },
     error::Result,
 };
 use holdfast_core::StreamId;
@@ -50,5 +53,14 @@ pub(super) fn journal_mode(name: &str) -> Result<Option<JournalMode>> {
     match JournalMode::from_wire(name) {
         None if !name.is_empty() => Err(invalid("spec.journal must be continuous or only")),
         mode => Ok(mode),
+    }
+}
+
+/// A period in a follower's report.
+pub(crate) fn reported_gap(gap: &v1::FollowerGap) -> Gap {
+    Gap {
+        from: gap.since,
+        to: gap.until,
+        reason: gap.reason.clone(),
     }
 }

@@ -11,6 +11,7 @@ use crate::{
     command::{Actor, NewSnapshot, Reply},
     keys,
     kv::Read,
+    level,
     model::{Now, RunStats, Session, SessionState, Snapshot, SnapshotState, Source, UNDO_MIN_MS},
     paged,
     query::{Queries, groups::GroupQueries as _},
@@ -19,6 +20,8 @@ use holdfast_core::{SessionId, SnapshotId, SourceRef, UnixMillis, limits};
 
 /// Maximum length of a hold's reason, in characters.
 const HOLD_REASON_MAX: usize = 500;
+/// How far the time of a snapshot's state may follow its commit, because it comes from the source's clock.
+const CLOCK_LEAD_MAX_MS: u64 = 15 * 60_000;
 
 /// Makes the snapshot of session `id` visible. `fence` is the session's fencing token.
 ///
@@ -63,6 +66,10 @@ pub(super) fn commit<R: Read>(
     };
     let job = cx.txn.job(session.job)?;
     let agent_actor = Actor::Agent(session.agent.clone()).to_string();
+    let latest_state_at = match level::in_force(&*cx.txn)? {
+        level::STREAM_GAPS.. => cx.now.saturating_add(CLOCK_LEAD_MAX_MS),
+        _ => cx.now,
+    };
     let mut snapshot = Snapshot {
         id: session.snapshot,
         source: session.source.clone(),
@@ -105,7 +112,9 @@ pub(super) fn commit<R: Read>(
         used_at: None,
         full_read: 0,
         // An agent must not be able to supply the data for a time before its backup.
-        state_at: details.state_at.map(|at| at.max(session.opened_at).min(cx.now)),
+        state_at: details
+            .state_at
+            .map(|at| at.max(session.opened_at).min(latest_state_at)),
     };
     increments::record(cx, &session, &mut snapshot, details)?;
     anomalies::assess(cx, &mut snapshot, details.comparison.as_deref())?;

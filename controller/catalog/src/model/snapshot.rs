@@ -131,7 +131,7 @@ pub struct Snapshot {
     /// Whether it is an extra backup, which `max_replay` started between the scheduled ones.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_extra: bool,
-    /// For the first base of a stream, the time of its data, if known. It is between `started_at` and `finished_at`.
+    /// For the first base of a stream, the time of its data, if known. It is not before `started_at`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state_at: Option<UnixMillis>,
 }

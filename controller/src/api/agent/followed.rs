@@ -1,20 +1,21 @@
 //! Sends an agent the list of sources to stream continuously, and receives its reports about them.
 
 use crate::{
-    catalog::{
-        Actor, Command, Queries as _, level,
-        stream_gaps::{Gap, StreamGaps},
-    },
+    catalog::{Actor, Command, Queries as _, level, stream_gaps::StreamGaps},
     error::Result,
     jobs::Hub,
     raft::Catalog,
+    wire::reported_gap,
 };
 use holdfast_core::{Name, SourceRef, limits::PROBLEM_TEXT_MAX};
 use holdfast_proto::v1::{FollowedSources, FollowerReport, controller_message::Body};
 use std::time::Duration;
+use tokio::sync::watch;
 
 /// The pause before a list that could not be read or sent is tried again.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// The pause after a failure to store gaps.
+const GAPS_RETRY_PAUSE: Duration = Duration::from_secs(10);
 /// Maximum number of warnings, and of problems, kept from one report.
 const TEXTS_MAX: usize = 8;
 /// Maximum number of gaps kept from one report. The last ones are kept.
@@ -65,12 +66,30 @@ async fn send(
     Ok(is_sent)
 }
 
-/// Stores the new gaps of delayed streams in the catalog. After a failure, the agent's next report repeats them.
-pub(super) async fn record_gaps(catalog: &Catalog, agent: &Name, reports: &[FollowerReport]) -> Result<()> {
+/// Stores the new gaps of delayed streams in the catalog. Each report repeats them, so only the latest is needed.
+pub(super) async fn record_gaps(
+    catalog: &Catalog,
+    agent: &Name,
+    mut reports: watch::Receiver<Vec<FollowerReport>>,
+) {
+    while reports.changed().await.is_ok() {
+        let latest = reports.borrow_and_update().clone();
+        if let Err(error) = propose_gaps(catalog, agent, &latest).await {
+            tracing::warn!(%agent, %error, "cannot record the gaps of a stream; will retry");
+            tokio::time::sleep(GAPS_RETRY_PAUSE).await;
+            reports.mark_changed();
+        }
+    }
+}
+
+async fn propose_gaps(catalog: &Catalog, agent: &Name, reports: &[FollowerReport]) -> Result<()> {
     for report in reports {
-        if let Some(command) = gaps_command(catalog, agent, report)? {
-            let actor = Actor::Agent(agent.clone());
-            catalog.propose(actor, None, command).await?;
+        if let Some(command) = gaps_command(catalog, agent, report)?
+            && !catalog.is_short_of_space()
+        {
+            catalog
+                .propose(Actor::Agent(agent.clone()), None, command)
+                .await?;
         }
     }
     Ok(())
@@ -89,15 +108,17 @@ fn gaps_command(catalog: &Catalog, agent: &Name, report: &FollowerReport) -> Res
     if !is_own_delayed_stream || level::in_force(&view)? < level::STREAM_GAPS {
         return Ok(None);
     }
-    let gaps = report.gaps.iter().map(|gap| Gap {
-        from: gap.since,
-        to: gap.until,
-        reason: gap.reason.clone(),
-    });
-    // A follower saves a gap before it writes any record with a later time.
+    // A follower saves a gap before it writes any record with a later time. Until it is streaming, it may not have
+    // noticed that its list is lost.
+    let known_until = if report.state == "streaming" {
+        report.durable_at
+    } else {
+        0
+    };
     let additions = StreamGaps::read(&view, &name)?.additions(StreamGaps {
-        gaps: gaps.collect(),
-        known_until: report.durable_at.min(catalog.now()),
+        gaps: report.gaps.iter().map(reported_gap).collect(),
+        unknown: report.uncertain.iter().map(reported_gap).collect(),
+        known_until: known_until.min(catalog.now()),
     });
     Ok(additions.map(|gaps| Command::RecordGaps { source: name, gaps }))
 }

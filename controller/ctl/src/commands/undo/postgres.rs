@@ -80,7 +80,7 @@ pub(super) async fn await_record(cluster: &Cluster, source: &SourceRef, report: 
     let reason = match tokio::time::timeout(RECORD_TIMEOUT, poll_record(cluster, source, event)).await {
         Ok(Ok(())) => return,
         Ok(Err(fault)) => fault.message,
-        Err(_) => "the stream has stopped or is behind".into(),
+        Err(_) => format!("it was not found within {} seconds", RECORD_TIMEOUT.as_secs()),
     };
     outcome.notes.push(format!(
         "the record of this undo may not be stored yet ({reason}); do not repeat the command until `holdfastctl events {source}` \

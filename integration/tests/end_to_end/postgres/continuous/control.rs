@@ -96,7 +96,7 @@ fn status_and_the_journal_report_only_times_that_can_be_restored() {
 /// The state that the journal lists for a time.
 fn state_at(journal: &Value, at: Timestamp) -> Option<&str> {
     let mut periods = journal["periods"].as_array()?.iter();
-    periods.find(|period| time(&period["from"]) < at && at < time(&period["to"]))?["state"].as_str()
+    periods.find(|period| (time(&period["from"])..=time(&period["to"])).contains(&at))?["state"].as_str()
 }
 
 #[test]
@@ -127,18 +127,13 @@ fn a_gap_outlasts_its_agent_and_a_restart_of_the_controller() {
     );
     let _ = protected.dry_run(&times[2].to_string()).ok();
 
-    let followers = protected.cluster.agent(AGENT).state_dir.join("followers");
-    let dir = fs::read_dir(followers).unwrap().next().unwrap().unwrap().path();
-    fs::remove_file(dir.join("report.json")).unwrap();
+    // An agent without the earlier state knows no more than the catalog.
+    fs::remove_dir_all(protected.cluster.agent(AGENT).state_dir.join("followers")).unwrap();
     protected.cluster.start_agent(AGENT, None);
-    protected.wait_recoverable(&protected.db.now());
+    let resumed = protected.wait_protected().parse().unwrap();
     let journal = protected.journal();
-    let states = times.map(|at| state_at(&journal, at));
-    assert_eq!(
-        states,
-        ["recoverable", "gap", "recoverable"].map(Some),
-        "{journal:#}"
-    );
+    assert_eq!(times.map(|at| state_at(&journal, at)), states, "{journal:#}");
+    assert_eq!(state_at(&journal, resumed), Some("recoverable"), "{journal:#}");
 }
 
 /// Starts the first dump, which takes its snapshot, locks `orders`, and then waits for the returned session.

@@ -44,6 +44,7 @@ const RELEASE_POLLS: (Duration, u32) = (Duration::from_millis(100), 50);
 const WAIT_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout for starting a stream in the journal. The new slot is not watched until then.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(20);
+const LOST_GAPS: &str = "the agent's record of schema changes was lost; `restore --dry-run` checks a time";
 
 pub(super) struct DumpFollower(pub Settings);
 
@@ -85,6 +86,16 @@ impl DumpFollower {
                     })
                 })
         });
+        // Versions that set no `checked_at` left no gaps within a range.
+        if let Some(position) = position.as_ref().filter(|position| position.checked_at > 0)
+            && !saved::exists(&context.dir).await?
+        {
+            context.report_uncertain(Gap {
+                from: 0,
+                to: position.range.vouched_at,
+                reason: LOST_GAPS.into(),
+            });
+        }
         let bases = Arc::new(Bases::new(
             position.as_ref().map_or(0, |position| position.range.dump_ms),
         ));

@@ -35,6 +35,24 @@ pub(super) async fn load(dir: &Path, position: &Position) -> Option<(Schema, Bac
     blocking(load).await.ok()?
 }
 
+/// Whether any version is saved, which shows that this agent has followed the source before.
+pub(super) async fn exists(dir: &Path) -> Result<bool> {
+    let dir = dir.to_owned();
+    blocking(move || Ok(versions(&dir).next().is_some())).await
+}
+
+fn versions(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    entries
+        .filter(|entry| {
+            entry
+                .file_name()
+                .as_encoded_bytes()
+                .starts_with(PREFIX.as_bytes())
+        })
+        .map(|entry| entry.path())
+}
+
 pub(super) async fn save(
     dir: &Path,
     position: &Position,
@@ -57,15 +75,8 @@ pub(super) async fn remove_earlier(dir: &Path, position: &Position) {
         path(dir, position.range.began_at, position.generation),
     );
     let remove = move || {
-        for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-            if entry
-                .file_name()
-                .as_encoded_bytes()
-                .starts_with(PREFIX.as_bytes())
-                && entry.path() < kept
-            {
-                let _ = fs::remove_file(entry.path());
-            }
+        for path in versions(&dir).filter(|path| *path < kept) {
+            let _ = fs::remove_file(path);
         }
         Ok(())
     };
