@@ -118,7 +118,9 @@ fn a_gap_outlasts_its_agent_and_a_restart_of_the_controller() {
     protected.cluster.kill_agent(AGENT);
     protected.cluster.kill_controller();
     protected.cluster.start_controller(None);
-    let journal = protected.journal();
+    let journal = wait::until("the journal", || {
+        Some(protected.journal()).filter(|journal| journal["periods"].is_array())
+    });
     let states = times.map(|at| state_at(&journal, at));
     assert_eq!(
         states,
