@@ -43,9 +43,10 @@ fn server_with_a_password_survives_a_kill_at_each_step() {
     };
     let server = start(&host, &client);
     let line = format!("redis --port {port}");
+    let default_backlog = client.info("repl_backlog_size");
     let assert_clean = || {
         assert_eq!(users(&client), ["default"]);
-        assert_eq!(client.info("repl_backlog_size"), "1048576");
+        assert_eq!(client.info("repl_backlog_size"), default_backlog);
         assert_eq!(fs::read_to_string(host.path("redis.conf")).unwrap(), settings);
         assert!(host.source_files().is_empty());
     };
