@@ -302,7 +302,7 @@ impl Capture {
                     file: tracked.last.as_ref().map(|last| last.file),
                     last_columns: tracked.last.map(|last| last.columns).unwrap_or_default(),
                     is_rewritten: tracked.is_rewritten,
-                    keeps_copies: false,
+                    is_repeat: self.options.is_repeat || self.options.retry.is_some(),
                     sequences: tracked.sequences,
                     path,
                 });

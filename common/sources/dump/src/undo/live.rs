@@ -91,8 +91,8 @@ pub(super) struct Subject {
     pub file: Option<u32>,
     pub last_columns: Vec<Column>,
     pub is_rewritten: bool,
-    /// Whether an earlier undo may have removed the inserted rows, and no transaction ID distinguishes them from later ones.
-    pub keeps_copies: bool,
+    /// Whether an earlier undo may have removed the inserted rows. That includes an earlier retry.
+    pub is_repeat: bool,
     pub sequences: Vec<serde_json::Value>,
     #[serde(skip)]
     pub path: PathBuf,

@@ -265,6 +265,27 @@ fn a_repeated_undo_deletes_no_identical_later_row() {
 }
 
 #[test]
+fn a_repeated_retry_deletes_no_identical_later_row() {
+    let protected = Protected::start(&format!(
+        "{SCHEMA}; CREATE TABLE notes (note text); ALTER TABLE notes REPLICA IDENTITY FULL"
+    ));
+    let db = &protected.db;
+    db.execute(ALLOW_UNDO);
+    db.sql("DELETE FROM orders; INSERT INTO notes VALUES ('cleaned'), ('cleaned')");
+    db.sql("DELETE FROM notes WHERE ctid = '(0,1)'");
+    let id = newest(&protected, "mass-delete public.orders 3000");
+    let undo = |more: &[&str]| protected.undo(&id, &[&["--yes", "--remove-from=*"], more].concat());
+    let first = undo(&["--skip-conflicts", "-o", "json"]).ok().json();
+    let retry = ["--retry", first["conflicts_file"].as_str().unwrap()];
+    let _ = undo(&retry).ok();
+
+    db.sql("DELETE FROM notes");
+    db.sql("INSERT INTO notes VALUES ('cleaned')");
+    assert_reports(undo(&retry), 0, "may be later work");
+    assert_eq!(db.sql("SELECT count(*) FROM notes"), "1");
+}
+
+#[test]
 fn a_rewrite_is_not_taken_for_insertions() {
     let protected = Protected::start(&format!("{SCHEMA}; CREATE TABLE notes AS SELECT 1 AS id"));
     let db = &protected.db;

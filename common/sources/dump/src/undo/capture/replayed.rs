@@ -87,13 +87,11 @@ impl Capture {
             repeat_drops(&replica.keys, &json!(Vec::from_iter(drops)), target)?;
         }
         self.after(&replica.keys, &Blocks::new())?;
-        let is_repeat = self.options.is_repeat && self.options.retry.is_none();
         let mut changes = self.finish()?;
         changes.is_replayed = true;
         changes.lost.iter_mut().for_each(|lost| lost.forget_identities());
         for subject in &mut changes.subjects {
             (subject.oid, subject.file) = (subject.oid.map(|_| 0), None);
-            subject.keeps_copies = is_repeat && subject.key.is_empty();
             for column in subject
                 .columns
                 .iter_mut()

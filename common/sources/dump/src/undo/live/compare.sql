@@ -137,6 +137,13 @@ LANGUAGE sql AS $$
     WHERE tab = t.tab AND is_key;
 $$;
 
+-- Whether xmin identifies the rows that the incident inserted. A logical stream does not record it, and a rewrite or the
+-- filling of a new column may have changed it.
+CREATE FUNCTION pg_temp.undo_has_writers(t undo_tables) RETURNS bool LANGUAGE sql AS $$
+    SELECT (pg_relation_filenode(t.rel) = (t.description->>'file')::oid) IS TRUE
+        AND NOT EXISTS (SELECT FROM undo_columns WHERE tab = t.tab AND role = 'newer')
+$$;
+
 -- Locks the live rows of a table's changes in the order of their keys, and compares the three versions of each.
 CREATE FUNCTION pg_temp.undo_compare(t undo_tables) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
@@ -150,7 +157,7 @@ BEGIN
         INTO matches, is_indexed FROM pg_temp.undo_key(t, 'coalesce(c.new, c.old)', NULL) k;
     ELSE
         -- Identical rows are numbered, and the end of `identity` is the number that a change concerns. An inserted row is
-        -- distinguished from later copies by its xmin instead, unless a rewrite or the filling of a new column may have changed that.
+        -- distinguished from later copies by its xmin instead, if that is known.
         matches := format($sql$
             WITH locked (tid, writer, live) AS MATERIALIZED (
                 SELECT t.ctid, t.xmin::text::int8, %1$s FROM ONLY %2$s t
@@ -164,8 +171,7 @@ BEGIN
             SELECT id, tid, live, false AS is_touched FROM (SELECT *, row_number() OVER (PARTITION BY live[:%3$s], writer) AS copy FROM locked) l
             JOIN (SELECT *, row_number() OVER (PARTITION BY new, new_xmin) AS copy FROM changes WHERE has_xmin) c
                 ON new = live[:%3$s] AND new_xmin = writer AND c.copy = l.copy
-        $sql$, pg_temp.undo_row(t.tab), t.rel, t.width, (pg_relation_filenode(t.rel) = (t.description->>'file')::oid) IS TRUE
-            AND NOT EXISTS (SELECT FROM undo_columns WHERE tab = t.tab AND role = 'newer'), locking);
+        $sql$, pg_temp.undo_row(t.tab), t.rel, t.width, pg_temp.undo_has_writers(t), locking);
     END IF;
     PERFORM set_config('enable_nestloop', is_indexed::text, true);
     EXECUTE 'INSERT INTO undo_found ' || matches USING t.tab;

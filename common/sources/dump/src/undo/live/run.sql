@@ -61,12 +61,12 @@ BEGIN
         UPDATE undo_work SET action = 'done'
         WHERE id IN (SELECT id FROM undo_tokens n WHERE NOT EXISTS (SELECT FROM undo_retried r WHERE r.token = n.token));
     END IF;
-    FOR t IN SELECT * FROM undo_tables WHERE (description->>'keeps_copies')::bool LOOP
+    FOR t IN SELECT * FROM undo_tables u WHERE (description->>'is_repeat')::bool AND NOT has_key AND NOT pg_temp.undo_has_writers(u) LOOP
         UPDATE undo_work w SET action = 'done', tid = NULL, live = NULL
         WHERE tab = t.tab AND action = 'remove' AND NOT EXISTS (SELECT FROM undo_pairs p WHERE p.id = w.id);
         IF FOUND THEN
             INSERT INTO undo_notes VALUES (format('%s has no key, and has rows that equal those that the incident inserted; '
-                'a repeated undo does not delete them, because they may be later work', t.rel));
+                '--again and --retry do not delete them, because they may be later work; delete any unwanted ones with SQL', t.rel));
         END IF;
     END LOOP;
     CREATE UNIQUE INDEX ON undo_work (id);
