@@ -30,7 +30,7 @@ pub(super) struct Period {
 }
 
 /// Periods and gaps, both oldest first.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Coverage {
     pub periods: Vec<Period>,
     pub gaps: Vec<Gap>,
@@ -134,17 +134,24 @@ impl Coverage {
     }
 
     /// The recoverable share of the time from `since`, or from the first period, until `until`; `None` without any
-    /// period. Also returns the reason of the gaps that take the most time.
-    pub fn share(&self, since: UnixMillis, until: UnixMillis) -> Option<(f64, Option<&str>)> {
+    /// period. Uncertain times are not recoverable. Also returns the reason that accounts for most of the rest.
+    pub fn share(
+        &self,
+        uncertain: &[Gap],
+        since: UnixMillis,
+        until: UnixMillis,
+    ) -> Option<(f64, Option<String>)> {
         let since = since.max(self.periods.first()?.from);
+        let mut certain = self.clone();
+        let uncertain = certain.remove_uncertain(uncertain);
         let length = |from: UnixMillis, to: UnixMillis| to.min(until).saturating_sub(from.max(since));
-        let covered: u64 = self
+        let covered: u64 = certain
             .periods
             .iter()
             .map(|period| length(period.from, period.to))
             .sum();
         let mut causes = BTreeMap::<&str, u64>::new();
-        for gap in &self.gaps {
+        for gap in self.gaps.iter().chain(&uncertain) {
             *causes.entry(&gap.reason).or_default() += length(gap.from, gap.to);
         }
         let missing = length(since, until).saturating_sub(covered);
@@ -154,7 +161,7 @@ impl Coverage {
             .filter(|(_, ms)| *ms > 0)
             .max_by_key(|(_, ms)| *ms);
         let share = 1.0 - missing as f64 / length(since, until).max(1) as f64;
-        Some((share, cause.map(|(reason, _)| reason)))
+        Some((share, cause.map(|(reason, _)| reason.into())))
     }
 
     /// Cuts periods with uncertain times out of the recoverable ones, and returns the parts that were cut.
@@ -216,6 +223,21 @@ mod tests {
             position,
             replays_from,
         }
+    }
+
+    #[test]
+    fn uncertain_times_are_not_part_of_the_recoverable_share() {
+        let period = |from, to, reason: &str| Gap {
+            from,
+            to,
+            reason: reason.into(),
+        };
+        let gaps = [period(300, 400, "altered")];
+        let coverage = Coverage::of_delayed(&[span(1, (0, 10), (100, 900))], &[base(1, 0, 100)], &gaps);
+        let share = |uncertain: &[Gap]| coverage.share(uncertain, 0, 900).unwrap();
+        assert_eq!(share(&[]), (0.875, Some("altered".into())));
+        assert_eq!(share(&[period(0, 500, "lost")]), (0.5, Some("lost".into())));
+        assert_eq!(share(&[period(0, 1000, "lost")]), (0.0, Some("lost".into())));
     }
 
     type Times = Vec<(u64, u64)>;

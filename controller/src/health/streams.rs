@@ -470,6 +470,7 @@ fn summary(
     // The delay of a current stream is not a gap.
     let is_current = recording == RecordingState::Current && !streams.coverage.lacks_base;
     let share = streams.coverage.share(
+        &streams.uncertain,
         now.saturating_sub(DAY_MS),
         until.filter(|_| is_current).unwrap_or(now),
     );
@@ -478,7 +479,7 @@ fn summary(
         .unzip();
     v1::SourceStream {
         recoverable_share: share,
-        gap_cause: holdfast_core::escape(cause.flatten().unwrap_or_default()),
+        gap_cause: holdfast_core::escape(&cause.flatten().unwrap_or_default()),
         source: source.source.to_string(),
         kind: source
             .spec
