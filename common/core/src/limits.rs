@@ -262,3 +262,7 @@ pub const PG_SETTINGS_MAX: usize = MIB;
 /// Maximum length of a command that the server runs, after placeholders are expanded. PostgreSQL 15 and earlier
 /// truncate longer commands (`MAXPGPATH` minus the terminating NUL).
 pub const PG_COMMAND_MAX: usize = 1023;
+
+/// Maximum number of gaps that are kept for one source's stream. Beyond that, the oldest are merged, so that no gap
+/// counts as recoverable.
+pub const STREAM_GAPS_MAX: usize = 500;

@@ -2,11 +2,9 @@
 //! controllers, so the catalog keeps what its agent has reported.
 
 use crate::{error::Result, keys, kv::Read};
-use holdfast_core::{SourceRef, UnixMillis};
+use holdfast_core::{SourceRef, UnixMillis, limits::STREAM_GAPS_MAX};
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of gaps of one source. Beyond that, the oldest are merged, so that none counts as recoverable.
-const GAPS_MAX: usize = 500;
 /// How far the stream advances before `known_until` is stored again without a new gap.
 const RENEWAL_INTERVAL_MS: u64 = 5 * 60_000;
 
@@ -83,7 +81,9 @@ fn add_periods(periods: &mut Vec<Gap>, new: impl Iterator<Item = Gap>) {
         }
         overlaps
     });
-    let oldest = periods.drain(..periods.len().saturating_sub(GAPS_MAX)).next();
+    let oldest = periods
+        .drain(..periods.len().saturating_sub(STREAM_GAPS_MAX))
+        .next();
     if let Some((oldest, first)) = oldest.zip(periods.first_mut()) {
         first.from = oldest.from;
     }
@@ -138,11 +138,11 @@ mod tests {
 
     #[test]
     fn no_gap_is_lost_at_the_limit() {
-        let reported = report((0..2 * GAPS_MAX as u64).map(|n| (10 * n, 10 * n + 5)), 1);
+        let reported = report((0..2 * STREAM_GAPS_MAX as u64).map(|n| (10 * n, 10 * n + 5)), 1);
         let mut stored = StreamGaps::default();
         stored.merge(reported.clone());
-        assert_eq!(stored.gaps.len(), GAPS_MAX);
-        assert_eq!(stored.gaps[1..], reported.gaps[GAPS_MAX + 1..]);
+        assert_eq!(stored.gaps.len(), STREAM_GAPS_MAX);
+        assert_eq!(stored.gaps[1..], reported.gaps[STREAM_GAPS_MAX + 1..]);
         assert_eq!(stored.additions(reported), None);
     }
 }

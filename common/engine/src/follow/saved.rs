@@ -2,7 +2,7 @@
 
 use super::report::{Gap, shortened};
 use crate::state::write_json;
-use holdfast_core::UnixMillis;
+use holdfast_core::{UnixMillis, limits::STREAM_GAPS_MAX};
 use holdfast_net::durable;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -11,8 +11,6 @@ use std::path::{Path, PathBuf};
 const FILE: &str = "report.json";
 /// Maximum size of the file that is read.
 const FILE_MAX: usize = 1 << 20;
-/// How many gaps are kept. Beyond that, the two oldest are merged, so that no gap is ever taken for recoverable.
-const GAPS_MAX: usize = 500;
 /// How many of the most recent uncertain periods are kept.
 const UNCERTAIN_MAX: usize = 32;
 
@@ -37,7 +35,7 @@ impl SavedReport {
         self.gaps
             .retain(|known| known.from != gap.from || known.reason != reason);
         self.gaps.push(Gap { reason, ..gap });
-        while self.gaps.len() > GAPS_MAX {
+        while self.gaps.len() > STREAM_GAPS_MAX {
             let oldest = self.gaps.remove(0);
             let next = &mut self.gaps[0];
             (next.from, next.to) = (next.from.min(oldest.from), next.to.max(oldest.to));
@@ -134,7 +132,7 @@ mod tests {
         let gaps = file.get().gaps;
         assert_eq!(
             (gaps.len(), &gaps[0], &gaps[499]),
-            (GAPS_MAX, &gap(0, 2), &gap(500, 600))
+            (STREAM_GAPS_MAX, &gap(0, 2), &gap(500, 600))
         );
         assert!(file.use_generation(1));
         assert!(SavedFile::load(dir.path()).get().gaps.is_empty());

@@ -7,7 +7,10 @@ use crate::{
     raft::Catalog,
     wire::reported_gap,
 };
-use holdfast_core::{Name, SourceRef, limits::PROBLEM_TEXT_MAX};
+use holdfast_core::{
+    Name, SourceRef,
+    limits::{PROBLEM_TEXT_MAX, STREAM_GAPS_MAX},
+};
 use holdfast_proto::v1::{FollowedSources, FollowerReport, controller_message::Body};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -18,8 +21,6 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const GAPS_RETRY_PAUSE: Duration = Duration::from_secs(10);
 /// Maximum number of warnings, and of problems, kept from one report.
 const TEXTS_MAX: usize = 8;
-/// Maximum number of gaps kept from one report. The last ones are kept.
-const GAPS_MAX: usize = 500;
 /// Maximum number of standbys kept from one report.
 const STANDBYS_MAX: usize = 16;
 
@@ -128,7 +129,7 @@ pub(super) fn truncate_report(report: &mut FollowerReport) {
     report.warnings.truncate(TEXTS_MAX);
     report.problems.truncate(TEXTS_MAX);
     for periods in [&mut report.gaps, &mut report.uncertain] {
-        periods.drain(..periods.len().saturating_sub(GAPS_MAX));
+        periods.drain(..periods.len().saturating_sub(STREAM_GAPS_MAX));
     }
     let node_texts = report.node.iter_mut().flat_map(|node| {
         node.standbys.truncate(STANDBYS_MAX);
