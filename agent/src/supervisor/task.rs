@@ -18,10 +18,14 @@ use prometheus_client::metrics::counter::Counter;
 use prost::Message as _;
 use std::{
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, LazyLock},
     time::Duration,
 };
-use tokio::{sync::watch, time::Instant};
+use tokio::{
+    runtime::{Builder, Handle, Runtime},
+    sync::watch,
+    time::Instant,
+};
 use tokio_util::sync::CancellationToken;
 
 /// The source's last settings, as the controllers sent them.
@@ -43,6 +47,20 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) fn saved_settings(dir: &Path) -> Option<FollowedSource> {
     let bytes = durable::read(&dir.join(SETTINGS_FILE), SETTINGS_MAX).ok()?;
     FollowedSource::decode(&bytes[..]).ok()
+}
+
+/// The runtime of the followers for which commits wait. A commit passes through several tasks, and on a single thread
+/// none of them has to wake another thread. The uploads of backups do not delay it either.
+fn commit_runtime() -> Option<Handle> {
+    static RUNTIME: LazyLock<Option<Runtime>> = LazyLock::new(|| {
+        Builder::new_multi_thread()
+            .worker_threads(1)
+            .thread_name("commits")
+            .enable_all()
+            .build()
+            .ok()
+    });
+    RUNTIME.as_ref().map(|runtime| runtime.handle().clone())
 }
 
 pub(super) struct Task {
@@ -180,7 +198,8 @@ impl Task {
         let follower = self.follower()?;
         self.prepare(context.dir.clone()).await?;
         let stop = context.stop.clone();
-        let mut call = tokio::spawn(async move {
+        let runtime = self.is_synchronous().then(commit_runtime).flatten();
+        let mut call = runtime.unwrap_or_else(Handle::current).spawn(async move {
             match step {
                 Step::Follow => follower.run(&context).await,
                 Step::CleanUp => follower.clean_up(&context).await,

@@ -27,6 +27,8 @@ const BLOCK_LEN: u64 = 1 << 20;
 pub(super) struct LastFrame {
     agent: Name,
     range: StreamRange,
+    /// The offset from which the frames up to this one are contiguous.
+    contiguous_from: u64,
     /// The applied Raft log index when the frame was written. Sessions that were opened after it can read the frame.
     index: u64,
 }
@@ -96,7 +98,11 @@ impl SegmentOrder {
         let was_missed = |last: &LastFrame| {
             let frame = last.range;
             let overlaps = |segment: &StreamRange| {
-                segment.stream == frame.stream && frame.start < segment.end && segment.start < frame.end
+                // A synchronous stream continues into the next segment before this one is stored.
+                let start = last
+                    .contiguous_from
+                    .max(frame.start.saturating_sub(segment.len()));
+                segment.stream == frame.stream && start < segment.end && segment.start < frame.end
             };
             let was_streamed_by_submitter = submitter.is_follower && last.agent == *submitter.agent;
             !was_streamed_by_submitter && last.index >= submitter.opened_at && segments.iter().any(overlaps)
@@ -146,9 +152,9 @@ impl FrameCheck {
                 .map(|frame| frame.range)
                 .filter(|range| !range.is_empty())
         };
-        let Some(last) = ranges().next_back() else {
+        if ranges().next().is_none() {
             return Ok(None);
-        };
+        }
         let mut guard = Arc::clone(&self.slot).lock_owned().await;
         let index = view.applied_index();
         for range in ranges() {
@@ -167,11 +173,18 @@ impl FrameCheck {
                 self.last_checked = lookup_at(range.end - 1);
             }
         }
-        *guard = Some(LastFrame {
-            agent: self.agent.clone(),
-            range: last,
-            index,
-        });
+        for range in ranges() {
+            // A frame that is sent again after a reconnection overlaps its predecessor.
+            let continued = guard
+                .take()
+                .filter(|last| last.range.stream == range.stream && range.start <= last.range.end);
+            *guard = Some(LastFrame {
+                agent: self.agent.clone(),
+                range,
+                contiguous_from: continued.map_or(range.start, |last| last.contiguous_from.min(range.start)),
+                index,
+            });
+        }
         Ok(Some(Admitted { guard, view }))
     }
 }
@@ -232,6 +245,7 @@ mod tests {
                 end: 3 * BLOCK_LEN + 100,
                 last_time: 1,
             },
+            contiguous_from: 3 * BLOCK_LEN,
             index: 20,
         });
         assert!(!admits("db2", 20, false, third).await);
@@ -240,5 +254,11 @@ mod tests {
         assert!(admits("db2", 21, false, third).await);
         assert!(admits("db2", 20, false, second).await);
         assert!(admits("db1", 5, true, third).await);
+
+        // The stream has also covered the earlier segments, of which the second may not be stored yet.
+        order.slot(&source).lock().await.as_mut().unwrap().contiguous_from = 0;
+        assert!(!admits("db2", 20, false, second).await);
+        assert!(admits("db1", 20, true, second).await);
+        assert!(admits("db2", 20, false, "000000010000000000000001").await);
     }
 }

@@ -127,7 +127,9 @@ impl Shared {
             options,
             config,
             kind,
-            buffer: Mutex::new(Buffer::new(options.is_wal, interval_ms)),
+            buffer: Mutex::new(
+                Buffer::new(options.is_wal, interval_ms).with_synchronous(options.is_synchronous),
+            ),
             last_entry: Mutex::default(),
             durable: watch::Sender::new(None),
             wake_sender: Notify::new(),

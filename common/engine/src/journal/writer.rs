@@ -71,7 +71,20 @@ impl StreamWriter {
     /// # Errors
     /// If the position is before the current one, or the writer has failed.
     pub async fn switch(&self, position: StreamPosition, cursor: Option<&[u8]>) -> Result<()> {
-        let (time, cursor) = (self.now(), cursor.unwrap_or_default());
+        self.switch_at(self.now(), position, cursor).await
+    }
+
+    /// As [`Self::switch`], for a stream that is complete only up to an earlier time from [`Self::now`].
+    ///
+    /// # Errors
+    /// As [`Self::switch`].
+    pub async fn switch_at(
+        &self,
+        time: UnixMillis,
+        position: StreamPosition,
+        cursor: Option<&[u8]>,
+    ) -> Result<()> {
+        let cursor = cursor.unwrap_or_default();
         let switched = self
             .shared
             .wait_for(|buffer| (!buffer.is_full()).then(|| buffer.switch(position, time, cursor)));

@@ -1,5 +1,7 @@
 //! With synchronous streaming, every acknowledged commit survives the loss of the database host, even together with the leader.
 
+mod segment_ends;
+
 use holdfast_integration::{
     harness::{
         Cluster, Members, Output, Server,
@@ -26,11 +28,7 @@ fn every_acknowledged_commit_survives_the_loss_of_the_host() {
     let programs = Path::new("/usr/lib/postgresql/15/bin");
     let mut server = Server::init_with(base.path(), "main", programs, &["--wal-segsize=1"]);
     server.start();
-    server.execute(&format!(
-        "CREATE TABLE accounts AS SELECT id, 0::bigint AS balance FROM generate_series(1, {ACCOUNTS}) id;
-         ALTER TABLE accounts ADD PRIMARY KEY (id);
-         CREATE TABLE commits (id bigint PRIMARY KEY, filler text)"
-    ));
+    create_tables(&server);
     // A restored server has no replication slot until its new agent connects, so it must retain WAL by itself.
     server.execute("ALTER SYSTEM SET wal_keep_size = '256MB'");
     let _ = archiving::attach(&mut cluster, &server, base.path());
@@ -115,6 +113,14 @@ fn every_acknowledged_commit_survives_the_loss_of_the_host() {
             wait_synchronous(&server);
         }
     }
+}
+
+fn create_tables(server: &Server) {
+    server.execute(&format!(
+        "CREATE TABLE accounts AS SELECT id, 0::bigint AS balance FROM generate_series(1, {ACCOUNTS}) id;
+         ALTER TABLE accounts ADD PRIMARY KEY (id);
+         CREATE TABLE commits (id bigint PRIMARY KEY, filler text)"
+    ));
 }
 
 /// A pgbench command whose clients transfer money and insert a numbered row in each transaction. pgbench logs a

@@ -11,6 +11,7 @@ mod protect;
 pub mod restore;
 mod setup;
 pub mod source;
+mod test_hooks;
 
 pub use holdfast_postgres_spec::KIND;
 pub use protect::PostgresArgs;

@@ -9,8 +9,8 @@ use crate::{
 };
 use holdfast_core::{StreamId, StreamPosition, StreamRange, UnixMillis, coalesce_ranges};
 
-/// Maximum number of segments considered at the end of a span. The agent archives each segment before it streams the
-/// next, so earlier segments should exist as files. If they do not, they count as missing.
+/// Maximum number of segments considered at the end of a span. The agent's archiving is at most two segments
+/// behind, so earlier segments should exist as files. If they do not, they count as missing.
 const SPAN_SEGMENTS_MAX: u64 = 8;
 /// The segment size that `initdb` uses by default.
 const DEFAULT_SEGMENT_SIZE: u64 = 16 << 20;

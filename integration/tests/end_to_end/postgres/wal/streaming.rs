@@ -1,6 +1,7 @@
 //! Tests WAL streaming from the server's point of view: which WAL is confirmed and when, lost slots, failovers, and
 //! servers with a different history.
 
+mod backlog;
 mod full_server;
 mod promotion;
 

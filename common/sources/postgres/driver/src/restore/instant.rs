@@ -25,7 +25,7 @@ use super::{
 use holdfast_restore_core::{
     RestoreError, RestoreOptions, Result, Snapshot, fuse, read::verify::CancelOnDrop,
 };
-use std::{path::Path, process::Command, sync::Arc};
+use std::{process::Command, sync::Arc};
 
 /// Which files a cluster restore leaves to be fetched later.
 #[derive(Debug, Clone)]
@@ -99,10 +99,4 @@ pub async fn restore_and_replay(
     let outcome = restoring.await;
     guard.disarm();
     outcome
-}
-
-/// Whether the file that an environment variable names exists. Always false in release builds.
-pub(super) fn is_paused_by_test(variable: &str) -> bool {
-    let file = std::env::var_os(variable).filter(|_| cfg!(debug_assertions));
-    file.is_some_and(|file| Path::new(&file).exists())
 }

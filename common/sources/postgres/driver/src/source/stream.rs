@@ -4,9 +4,11 @@
 //! `stream/receiver.rs` stores it. A *run* is one attempt to stream, which lasts until an error or a stop. Every run
 //! resumes from the end of the source's journal.
 
+mod archiver;
 mod concerns;
 mod fork;
 mod member;
+mod pacing;
 mod receiver;
 mod segment_file;
 mod slot;

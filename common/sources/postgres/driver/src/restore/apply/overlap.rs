@@ -135,7 +135,7 @@ impl ClusterRestore<'_> {
         for segment in &self.late_segments {
             let (name, is_last) = (segment.to_string(), self.late_segments.last() == Some(segment));
             check()?;
-            while is_last && instant::is_paused_by_test("HOLDFAST_TEST_PAUSE_WAL") {
+            while is_last && crate::test_hooks::is_paused_by_test("HOLDFAST_TEST_PAUSE_WAL") {
                 thread::park_timeout(PAUSE_POLL_INTERVAL);
                 check()?;
             }

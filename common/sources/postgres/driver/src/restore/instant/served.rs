@@ -4,10 +4,12 @@ use super::{
     control::{LiveStatus, Phase, Status},
     deferred,
     gate::WalGate,
-    is_paused_by_test,
     state::{self, State},
 };
-use crate::restore::{files, marker, server::running};
+use crate::{
+    restore::{files, marker, server::running},
+    test_hooks::is_paused_by_test,
+};
 use holdfast_core::ErrorKind;
 use holdfast_net::retry::Backoff;
 use holdfast_restore_core::{

@@ -3,11 +3,17 @@
 //! The source's journal stores WAL in two forms. WAL in the segment that the server is still writing is appended to the
 //! journal's *stream* as records. A finished segment is *archived* as a file before any later WAL is read, so the
 //! journal never has a hole. If the server has already finished a segment when it is received, only the file is stored.
+//! To keep commits from waiting, a synchronous stream appends the end of a segment too, and archives the file while it
+//! receives the next one (`archiver.rs`).
 //!
 //! The controllers *acknowledge* WAL to the agent, which then *confirms* it to the server in a status update. An
 //! asynchronous stream is an observer (`connection/observer.rs`), so its confirmations release no commits.
 
-use super::segment_file::SegmentFile;
+use super::{
+    archiver::Archiver,
+    pacing::{PAUSE, Pacing},
+    segment_file::SegmentFile,
+};
 use crate::source::connection::{ReplicationConnection, failure, server_error, unavailable};
 use holdfast_core::{
     Clock as _, ErrorKind, HasKind as _, SourceRef, StreamId, StreamPosition, SystemClock, UnixMillis,
@@ -40,6 +46,9 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Minimum interval between replies that report no progress. A server that is shutting down requests another reply as
 /// soon as it receives one.
 const REPLY_INTERVAL: Duration = Duration::from_millis(100);
+/// A synchronous stream appends the rest of a finished segment only if it is at most this far behind. With more WAL, such
+/// as the zeros after a segment switch, it catches up sooner by storing only the compressed file.
+const STREAMED_LAG_MAX: u64 = 4 << 20;
 
 /// The start of a segment, up to `end`, that the journal already has. Streaming restarts at the beginning of that
 /// segment, and the server's WAL must match the journal before anything is stored or confirmed.
@@ -105,6 +114,14 @@ pub(super) struct Receiver<'a> {
     pub is_synchronous: bool,
     /// When the stream last started or had no backlog; `None` while it is ending in order to restart.
     pub current_at: Option<Instant>,
+    pub archiver: Archiver,
+    /// The end of the WAL that this connection has appended to the stream.
+    pub streamed_end: Lsn,
+    pub pacing: Pacing,
+    /// No message is read before this time.
+    pub paused_until: Option<Instant>,
+    /// Whether WAL has arrived since the server was last asked for a reply.
+    pub has_wal_since_request: bool,
 }
 
 impl Receiver<'_> {
@@ -112,6 +129,12 @@ impl Receiver<'_> {
     pub async fn run(mut self) -> Result<EndReason> {
         let reason = self.receive().await;
         self.connection.close().await;
+        if reason.is_ok() {
+            self.archiver.finish().await?;
+        } else {
+            // If this fails, the next run archives the segment from the stream.
+            let _ = tokio::time::timeout(STALL_TIMEOUT, self.archiver.finish()).await;
+        }
         if !self.is_synchronous
             && reason
                 .as_ref()
@@ -168,6 +191,7 @@ impl Receiver<'_> {
                         self.send_status(false).await?;
                     }
                 }
+                archived = self.archiver.finish(), if self.archiver.is_busy() => archived?,
                 _ = ticks.tick() => {
                     // With nothing waiting for an acknowledgement, the stream is idle, not stalled.
                     if *self.durable.borrow() >= writer.position() {
@@ -187,7 +211,8 @@ impl Receiver<'_> {
                         self.advance_slot().await?;
                     }
                 }
-                message = self.connection.receive() => {
+                () = pause(self.paused_until) => self.paused_until = None,
+                message = self.connection.receive(), if self.paused_until.is_none() => {
                     let message = message?;
                     let confirmed_before = self.progress.confirmed;
                     if let Some(reason) = self.handle_message(ServerMessage::parse(&message)?).await? {
@@ -223,7 +248,18 @@ impl Receiver<'_> {
                     )));
                 }
                 self.progress.server_end = self.progress.server_end.max(server_end);
-                self.store_wal(bytes, sent_at).await
+                self.has_wal_since_request = true;
+                let segment = self.file.segment();
+                let reason = self.store_wal(bytes, sent_at).await?;
+                if !self.is_synchronous {
+                    // More WAL may have been written while a segment was archived.
+                    let is_current =
+                        self.is_caught_up() && !self.connection.has_input() && segment == self.file.segment();
+                    if self.pacing.should_pause(sent_at, is_current) && self.current_at.is_some() {
+                        self.paused_until = Some(Instant::now() + PAUSE);
+                    }
+                }
+                Ok(reason)
             }
             ServerMessage::Keepalive {
                 sent_end,
@@ -234,8 +270,12 @@ impl Receiver<'_> {
                 // time.
                 if sent_end == self.file.end() && self.is_caught_up() && self.progress.overlap.is_none() {
                     self.align_writer(sent_end).await?;
-                    let time = self.update_complete_time(sent_at);
-                    self.writer.heartbeat_at(time);
+                    // After a pause, the server may instead have been unable to send, because the socket was full.
+                    if !(self.pacing.is_busy() && self.has_wal_since_request) {
+                        let time = self.update_complete_time(sent_at);
+                        self.writer.heartbeat_at(time);
+                        self.pacing.record_idle();
+                    }
                     self.current_at = self.current_at.map(|_| Instant::now());
                     self.advance_slot().await?;
                 }
@@ -263,7 +303,7 @@ impl Receiver<'_> {
     }
 
     /// Adds received WAL to the segment file, in pieces that end at the segment's end and at the overlap's end. A piece
-    /// is also appended to the stream if it is new and the server is still writing its segment.
+    /// that is new may also be appended to the stream.
     async fn store_wal(&mut self, mut bytes: &[u8], sent_at: UnixMillis) -> Result<Option<EndReason>> {
         while !bytes.is_empty() {
             let start = self.file.end();
@@ -277,13 +317,14 @@ impl Receiver<'_> {
             self.file.push(piece);
             if let Some(overlap) = self.progress.overlap {
                 self.check_overlap(overlap).await?;
-            } else if self.file.segment().holds(self.progress.server_end) && self.file.missing_len() > 0 {
+            } else if self.should_append(start) {
                 self.align_writer(start).await?;
                 let (time, cursor) = (self.update_complete_time(sent_at), self.file.digest());
                 let append = self.writer.append_at(time, piece, Some(&cursor));
                 tokio::time::timeout(STALL_TIMEOUT, append)
                     .await
                     .map_err(|_| stalled())??;
+                self.streamed_end = self.file.end();
             }
             self.file.flush_if_due().await?;
             if self.file.missing_len() == 0
@@ -293,6 +334,18 @@ impl Receiver<'_> {
             }
         }
         Ok(None)
+    }
+
+    /// Whether the piece that was just received from `start` on belongs in the stream.
+    fn should_append(&self, start: Lsn) -> bool {
+        let (segment, server_end) = (self.file.segment(), self.progress.server_end);
+        let is_being_written = segment.holds(server_end) && self.file.missing_len() > 0;
+        let completes_stream = self.is_synchronous
+            && self.leg.to.is_none()
+            && self.streamed_end == start
+            && start > segment.start()
+            && server_end.0.saturating_sub(start.0) <= STREAMED_LAG_MAX;
+        is_being_written || completes_stream
     }
 
     /// Once the WAL up to the journal's end has been received again, checks that it matches the journal.
@@ -312,8 +365,17 @@ impl Receiver<'_> {
         self.send_status(false).await
     }
 
-    /// Archives the finished segment, and confirms it.
+    /// Archives the finished segment after the previous one. Unless the stream has all of it, this waits for that, and
+    /// then confirms the segment.
     async fn archive_segment(&mut self) -> Result<Option<EndReason>> {
+        let mut archiver = std::mem::take(&mut self.archiver);
+        let was_connected = !archiver.is_busy() || self.wait_connected(archiver.finish()).await?;
+        if was_connected && self.streamed_end == self.file.end() {
+            let finished = self.file.advance(&self.context.dir)?;
+            self.archiver
+                .start(self.writer.clone(), finished, self.wal_dir.map(Path::to_owned));
+            return Ok(None);
+        }
         let (writer, path, end) = (self.writer, self.file.path().to_owned(), self.file.end());
         let name = WalFile::Segment(self.file.segment());
         match self.wal_dir {
@@ -326,35 +388,37 @@ impl Receiver<'_> {
                     .await?
             }
         }
-        let mut archived = pin!(writer.archive(name, &path));
+        let is_connected = self.wait_connected(writer.archive(name, &path)).await? && was_connected;
+        tracing::debug!(source = %self.context.source, file = %name, "archived streamed WAL");
+        self.progress.confirmed = self.progress.confirmed.max(end);
+        if is_connected {
+            // The reply of an idle server continues the stream after this segment.
+            self.send_status(self.is_caught_up()).await?;
+        }
+        if !is_connected || self.leg.to == Some(end) {
+            return Ok(Some(EndReason::ResumeAt(end)));
+        }
+        self.file.advance(&self.context.dir)?;
+        Ok(None)
+    }
+
+    /// Waits until a segment is archived, and returns whether the connection is still open.
+    async fn wait_connected(&mut self, archived: impl Future<Output = Result<()>>) -> Result<bool> {
+        let mut archived = pin!(archived);
         let limit = if self.is_synchronous {
             STALL_TIMEOUT
         } else {
             ASYNCHRONOUS_ARCHIVE_TIMEOUT
         };
         // If archiving outlasts the limit or the connection, disconnect and let it finish afterwards.
-        let is_connected = tokio::select! {
-            result = &mut archived => {
-                result?;
-                true
-            }
-            _ = tokio::time::timeout(limit, self.keep_alive()) => false,
-        };
-        if !is_connected {
-            self.connection.close().await;
-            archived.await?;
-            self.report();
+        tokio::select! {
+            result = &mut archived => return result.map(|()| true),
+            _ = tokio::time::timeout(limit, self.keep_alive()) => {}
         }
-        tracing::debug!(source = %self.context.source, file = %name, "archived streamed WAL");
-        self.progress.confirmed = self.progress.confirmed.max(end);
-        if is_connected {
-            self.send_status(false).await?;
-        }
-        if !is_connected || self.leg.to == Some(end) {
-            return Ok(Some(EndReason::ResumeAt(end)));
-        }
-        self.file.advance()?;
-        Ok(None)
+        self.connection.close().await;
+        archived.await?;
+        self.report();
+        Ok(false)
     }
 
     /// Keeps sending confirmations of earlier records while a segment is archived. Returns only if the connection
@@ -383,7 +447,8 @@ impl Receiver<'_> {
                 "the WAL stream would have a hole before {at}"
             )));
         }
-        let switch = self.writer.switch(position, None);
+        let time = self.progress.complete_at.unwrap_or_else(|| self.writer.now());
+        let switch = self.writer.switch_at(time, position, None);
         tokio::time::timeout(STALL_TIMEOUT, switch)
             .await
             .map_err(|_| stalled())?
@@ -394,10 +459,11 @@ impl Receiver<'_> {
         let durable = *self.durable.borrow();
         // Accept the acknowledged position only under two conditions. This connection must have received the WAL up to
         // it, so that the journal's old end is not confirmed before the server has sent the same bytes again. It must
-        // also lie inside the current segment, because a segment's end is confirmed only once the segment is archived.
+        // also be inside the current segment or appended by this connection, because a finished segment that is received
+        // again is compared with the journal only when it is archived.
         let received = self.stream_position(self.leg.from)..=self.stream_position(self.file.end());
-        let segment = self.file.segment();
-        match durable.filter(|durable| received.contains(durable) && segment.holds(Lsn(durable.offset))) {
+        let is_verified = |lsn| self.file.segment().holds(lsn) || lsn <= self.streamed_end;
+        match durable.filter(|durable| received.contains(durable) && is_verified(Lsn(durable.offset))) {
             Some(durable) if durable.offset > self.progress.confirmed.0 => {
                 self.progress.confirmed = Lsn(durable.offset);
                 true
@@ -410,6 +476,7 @@ impl Receiver<'_> {
     async fn send_status(&mut self, wants_reply: bool) -> Result<()> {
         let (received, confirmed) = (self.file.end(), self.progress.reportable());
         self.last_reply = Instant::now();
+        self.has_wal_since_request &= !wants_reply;
         match self.current_at {
             None => Ok(()),
             Some(_) if self.is_synchronous => self.connection.confirm(confirmed, wants_reply).await,
@@ -453,6 +520,14 @@ impl Receiver<'_> {
             report.lag_bytes = lag.unwrap_or(0);
             report.detail = format!("timeline {}", self.leg.timeline);
         });
+    }
+}
+
+/// Returns at the end of a pause, and never without one.
+async fn pause(until: Option<Instant>) {
+    match until {
+        Some(until) => tokio::time::sleep_until(until).await,
+        None => std::future::pending().await,
     }
 }
 

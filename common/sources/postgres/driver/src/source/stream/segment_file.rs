@@ -18,6 +18,8 @@ use std::{
 
 /// The number of bytes that are buffered before a write, so that a commit never waits for the local disk.
 const BUFFER_LEN: usize = 1 << 20;
+/// Segments use these names in turn, so that one can be archived while the next is received.
+const NAMES: [&str; 2] = ["segment", "segment.odd"];
 
 /// The received prefix of one segment.
 pub(super) struct SegmentFile {
@@ -30,8 +32,9 @@ pub(super) struct SegmentFile {
 }
 
 impl SegmentFile {
-    /// Creates an empty file for `segment`.
-    pub fn create(path: PathBuf, segment: Segment) -> Result<Self> {
+    /// Creates an empty file for `segment` in `dir`.
+    pub fn create(dir: &Path, segment: Segment) -> Result<Self> {
+        let path = dir.join(NAMES[(segment.number() % 2) as usize]);
         let mut options = File::options();
         options.write(true).create(true).truncate(true).mode(0o600);
         let file = options.open(&path).map_err(AgentError::io("create", &path))?;
@@ -43,6 +46,18 @@ impl SegmentFile {
             buffer: Vec::new(),
             hasher: blake3::Hasher::new(),
         })
+    }
+
+    /// Removes the files that a killed agent has left in `dir`.
+    pub fn remove_leftovers(dir: &Path) {
+        for name in NAMES {
+            let _ = fs::remove_file(dir.join(name));
+        }
+    }
+
+    /// The open file, for writing a whole segment instead of pushing it.
+    pub fn handle(&self) -> Arc<File> {
+        Arc::clone(&self.file)
     }
 
     pub fn path(&self) -> &Path {
@@ -111,29 +126,31 @@ impl SegmentFile {
     /// Sets the modification time to that of the segment's last commit, for a server whose files the agent cannot read.
     /// `complete_at` is a time up to which all commits were received earlier, and applies if it is later.
     pub async fn set_mtime_from_commits(&self, complete_at: Option<UnixMillis>) -> Result<()> {
-        let (file, path, segment) = (Arc::clone(&self.file), self.path.clone(), self.segment);
-        blocking(move || {
+        let (path, segment) = (self.path.clone(), self.segment);
+        let last_commit = blocking(move || {
             let mut survey = WalSurvey::replayed_from(segment.start());
             survey.begin(segment);
             let read = File::open(&path).and_then(|mut file| std::io::copy(&mut file, &mut survey));
             read.map_err(AgentError::io("read", &path))?;
-            let Some(time) = survey.commits().map(|(_, last)| last.at).max(complete_at) else {
-                return Ok(());
-            };
-            file.set_modified(UNIX_EPOCH + Duration::from_millis(time))
-                .map_err(AgentError::io("set the time of", &path))
-        })
-        .await
+            Ok(survey.commits().map(|(_, last)| last.at))
+        });
+        let time = last_commit.await?.max(complete_at);
+        time.map_or(Ok(()), |time| self.set_mtime(time))
     }
 
-    /// Reuses the file for the following segment.
-    pub fn advance(&mut self) -> Result<()> {
-        let next = self.segment.next();
-        self.segment =
-            next.ok_or_else(|| AgentError::Invalid("the WAL has reached its last segment".into()))?;
-        self.written = 0;
-        self.hasher.reset();
-        Ok(())
+    pub fn set_mtime(&self, time: UnixMillis) -> Result<()> {
+        let set = self.file.set_modified(UNIX_EPOCH + Duration::from_millis(time));
+        set.map_err(AgentError::io("set the time of", &self.path))
+    }
+
+    /// Continues with the following segment in a new file in `dir`, and returns the finished file.
+    pub fn advance(&mut self, dir: &Path) -> Result<Self> {
+        let segment = self.segment.next();
+        let segment =
+            segment.ok_or_else(|| AgentError::Invalid("the WAL has reached its last segment".into()))?;
+        let mut next = Self::create(dir, segment)?;
+        next.buffer = std::mem::take(&mut self.buffer);
+        Ok(std::mem::replace(self, next))
     }
 }
 

@@ -5,6 +5,8 @@
 //! journal's stream is the timeline's number, and an offset in the stream is an LSN.
 
 use super::{
+    archiver::{Archiver, BACKLOG_MAX, archive_from_stream},
+    pacing::Pacing,
     receiver::{EndReason, Overlap, Progress, Receiver, diverged},
     segment_file::SegmentFile,
 };
@@ -60,6 +62,8 @@ pub(super) struct Transfer<'a> {
 impl Transfer<'_> {
     /// Streams until an error occurs.
     pub async fn run(&self, mut connection: ReplicationConnection) -> Result<()> {
+        SegmentFile::remove_leftovers(&self.context.dir);
+        self.archive_backlog().await?;
         let (mut from, overlap) = self.start_position()?;
         self.check_current_segment(&mut connection).await?;
         let mut progress = Progress {
@@ -84,12 +88,17 @@ impl Transfer<'_> {
                 progress: &mut progress,
                 connection,
                 leg,
-                file: SegmentFile::create(self.context.dir.join("segment"), self.segment_at(from))?,
+                file: SegmentFile::create(&self.context.dir, self.segment_at(from))?,
                 wal_dir: self.wal_dir.as_deref(),
                 last_reply: Instant::now(),
                 slot: self.slot,
                 is_synchronous: self.is_synchronous,
                 current_at: None,
+                archiver: Archiver::default(),
+                streamed_end: Lsn::ZERO,
+                pacing: Pacing::default(),
+                paused_until: None,
+                has_wal_since_request: false,
             };
             match receiver.run().await? {
                 EndReason::ResumeAt(next) => (from, busy_attempts) = (next, 0),
@@ -113,6 +122,40 @@ impl Transfer<'_> {
             }
             connection = self.reconnect(progress.server_end).await?;
         }
+    }
+
+    /// Archives the finished segments that an earlier run has left only in the stream.
+    async fn archive_backlog(&self) -> Result<()> {
+        let Some(resume) = &self.resume else { return Ok(()) };
+        let Some(timeline) = u32::try_from(resume.position.stream.0)
+            .ok()
+            .and_then(TimelineId::new)
+        else {
+            return Ok(());
+        };
+        let unfinished = self.segment_size.number_at(Lsn(resume.position.offset));
+        let numbers = unfinished.saturating_sub(BACKLOG_MAX as u64)..unfinished;
+        let mut segments =
+            Vec::from_iter(numbers.filter_map(|number| Segment::new(timeline, number, self.segment_size)));
+        let names = Vec::from_iter(segments.iter().copied().map(WalFile::Segment));
+        let found = find_archived(self.context, &names).await?;
+        segments.retain(|segment| !found.contains(&segment.to_string()));
+        for segment in segments {
+            match archive_from_stream(self.context, &self.writer, segment).await {
+                // Damaged data must not stop the protection of all later commits.
+                Err(error) if matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::NotFound) => {
+                    tracing::error!(source = %self.context.source, file = %segment, %error, "cannot read streamed WAL; requesting a backup");
+                    self.context.request_backup();
+                    self.context.report_gap(Gap {
+                        from: resume.time,
+                        to: self.context.now(),
+                        reason: format!("the streamed WAL of segment {segment} is damaged, so replay cannot pass that segment"),
+                    });
+                }
+                archived => archived?,
+            }
+        }
+        Ok(())
     }
 
     /// A warning if the journal ends with WAL that the server's timeline does not include.

@@ -33,7 +33,7 @@ pub(super) enum Lookup {
 }
 
 /// Reads the streamed WAL of one source from the controllers.
-pub(super) struct Streams<'a> {
+pub(crate) struct Streams<'a> {
     pub state: &'a State,
     /// Connections to the controllers; never empty.
     pub connections: Vec<Connection>,
@@ -45,7 +45,7 @@ impl Streams<'_> {
     ///
     /// # Errors
     /// `Corrupt` if WAL is missing or damaged and the result would end WAL replay early, unless `accept_loss` is set.
-    pub async fn find(&self, name: &str, accept_loss: bool) -> Result<Lookup> {
+    pub(super) async fn find(&self, name: &str, accept_loss: bool) -> Result<Lookup> {
         let Ok(timeline) = Segment::parse(name, SegmentSize::MIN).map(Segment::timeline) else {
             return Ok(Lookup::Absent);
         };
@@ -240,7 +240,7 @@ fn segment_of(file: &v1::JournalFile) -> Option<Segment> {
     Segment::parse(&file.name, SegmentSize::new(file.len).ok()?).ok()
 }
 
-pub(super) fn to_agent_error(error: RestoreError) -> AgentError {
+pub(crate) fn to_agent_error(error: RestoreError) -> AgentError {
     AgentError::fault(error.kind(), error.to_string())
 }
 

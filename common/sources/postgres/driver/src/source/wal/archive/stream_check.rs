@@ -85,9 +85,12 @@ impl Archive {
         let journal = self.streams(session).journal(segment.timeline()).await?;
         let (local_file, now) = (Arc::new(local_file), self.state.clock.now());
         let Some(differs_at) = first_difference(&journal.streams(), segment, &local_file).await? else {
-            let stream_end = journal.streamed_wal().end(segment.timeline());
-            let has_writer = stream_end.is_some_and(|(lsn, time)| {
-                Some(lsn) < segment.end() && now.abs_diff(time) < WRITER_SILENCE_MAX_MS
+            let wal = journal.streamed_wal();
+            // A follower that has streamed all of a segment archives it while it streams the next.
+            let is_whole = wal.segment(segment).is_some_and(|streamed| streamed.is_whole());
+            let last = segment.next().filter(|_| is_whole).unwrap_or(segment);
+            let has_writer = wal.end(segment.timeline()).is_some_and(|(lsn, time)| {
+                Some(lsn) < last.end() && now.abs_diff(time) < WRITER_SILENCE_MAX_MS
             });
             return Ok(if has_writer { Verdict::Wait } else { Verdict::Store });
         };

@@ -1,0 +1,75 @@
+//! Tests that commits do not wait for archiving, and that an asynchronous stream keeps up with a busy server.
+
+use super::{CREATE_TABLE, SYNC_NAMES_SETTING, insert_word, restored_words, switch_segment, wait_for};
+use holdfast_integration::{
+    harness::{
+        Archiving, Cluster, Options,
+        archiving::{AGENT, SOURCE},
+        streaming::SLOT,
+        transfers,
+    },
+    wait,
+};
+use std::fs;
+
+const PAUSE_FILE: &str = "pause";
+
+fn wait_for_file(fixture: &Archiving, name: &String) {
+    wait::until(name, || fixture.archived_names().contains(name).then_some(()));
+}
+
+#[test]
+fn a_segment_that_is_only_in_the_stream_restores_and_is_archived_after_a_kill() {
+    let cluster = Cluster::start_with(Options {
+        env: vec![("HOLDFAST_TEST_PAUSE_ARCHIVE".into(), PAUSE_FILE.into())],
+        ..Options::default()
+    });
+    let mut fixture = Archiving::start_streaming(cluster, "sync", "statement_timeout = 100s");
+    let (server, pause) = (&fixture.server, fixture.cluster.dir().join(PAUSE_FILE));
+    server.execute(CREATE_TABLE);
+    server.set(SYNC_NAMES_SETTING, SLOT);
+    let _ = fixture.cluster.backup(SOURCE).ok();
+    wait_for_file(&fixture, &switch_segment(server));
+
+    fs::write(&pause, "").unwrap();
+    insert_word(server, "a");
+    let finished = switch_segment(server);
+    insert_word(server, "b");
+    server.execute("CHECKPOINT");
+    wait_for(
+        server,
+        &format!("NOT EXISTS (SELECT FROM pg_ls_waldir() WHERE name = '{finished}')"),
+    );
+    fixture.cluster.kill_agent(AGENT);
+    assert!(!fixture.archived_names().contains(&finished));
+    assert_eq!(restored_words(&fixture, "first", &[]), "ab");
+
+    fs::remove_file(pause).unwrap();
+    fixture.cluster.start_agent(AGENT, None);
+    insert_word(server, "c");
+    assert!(fixture.archived_names().contains(&finished));
+    wait_for_file(&fixture, &switch_segment(server));
+    assert_eq!(restored_words(&fixture, "second", &[]), "abc");
+}
+
+#[test]
+fn an_asynchronous_stream_stores_commits_and_advances_its_slot_under_load() {
+    let fixture = Archiving::start_streaming(Cluster::start(), "async", "fsync = off");
+    let server = &fixture.server;
+    server.execute(CREATE_TABLE);
+    let _ = fixture.cluster.backup(SOURCE).ok();
+    transfers::create_tables(server, "");
+    let load = fixture.workload(2, 300);
+    for (word, expected) in [("a", "a"), ("b", "ab")] {
+        let position = server.query("SELECT pg_current_wal_lsn()");
+        switch_segment(server);
+        wait_for(
+            server,
+            &format!("restart_lsn > '{position}' FROM pg_replication_slots"),
+        );
+        insert_word(server, word);
+        fixture.wait_streamed();
+        assert_eq!(restored_words(&fixture, word, &[]), expected);
+    }
+    assert!(load.exited().is_none(), "{}", load.tail(10));
+}
