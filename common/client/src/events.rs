@@ -17,8 +17,8 @@ use holdfast_restore::{
     Journal, Snapshot,
     client::Events,
     events::{
-        EventId, Filter, Findings, HISTORY_MS, Incident, Query, Unresolved, WalStop, find_incident,
-        locate_in_wal, scan_files, scan_wal,
+        Cache, EventId, Filter, Findings, HISTORY_MS, Incident, Query, Unresolved, WalStop, find_incident,
+        locate_in_wal, scan_files, scan_wal_cached,
     },
     latest::selection::planner,
     postgres::{Backup, Generation},
@@ -110,7 +110,7 @@ pub async fn search(cluster: &Cluster, source: &SourceRef, query: Query, filter:
         findings.omit("everything: no WAL is archived or streamed".into());
         return Ok(findings);
     };
-    let mut findings = scan_wal(&journal, &snapshots, &backup, findings)
+    let mut findings = scan_wal_cached(&journal, &snapshots, &backup, findings, Cache::of_user())
         .await
         .map_err(lift)?;
     if findings.scanned().is_none_or(|(_, until)| until < query.until) {

@@ -374,6 +374,11 @@ impl VaultKeys {
         self.subkey(epoch, b"root", snapshot)
     }
 
+    /// Derives the key of one file in a client's cache.
+    pub(crate) fn local_key(&self, name: &[u8; 32]) -> Result<Zeroizing<[u8; 32]>, RepoError> {
+        self.subkey(self.current_epoch(), b"local", name)
+    }
+
     /// Derives the key of one stream frame from its random salt.
     pub(crate) fn frame_key(&self, epoch: u32, salt: &[u8; 24]) -> Result<Zeroizing<[u8; 32]>, RepoError> {
         self.subkey(epoch, b"frame", salt)

@@ -1,7 +1,7 @@
 //! The repository engine: chunking, hashing, compression, sealing, packs, trees and roots.
 //!
 //! The crate is pure: it has no I/O, network, clock or threads. `FORMAT.md` in its directory specifies every byte that
-//! it writes.
+//! it writes to a repository.
 
 #![forbid(unsafe_code)]
 
@@ -15,6 +15,7 @@ pub mod delta;
 mod entry;
 mod error;
 mod keys;
+pub mod local;
 mod node;
 pub mod pack;
 pub mod root;

@@ -17,7 +17,9 @@ pub use holdfast_restore_core::*;
 
 /// Finds likely accidents in WAL, Redis streams and file snapshots.
 pub mod events {
-    pub use holdfast_driver_postgres::events::{WalStop, find_incident, locate_in_wal, scan_wal};
+    pub use holdfast_driver_postgres::events::{
+        WalStop, find_incident, locate_in_wal, scan_wal, scan_wal_cached,
+    };
     pub use holdfast_driver_redis::events::{flush_time, scan_stream};
     pub use holdfast_restore_core::events::*;
 }

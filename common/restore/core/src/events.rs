@@ -1,8 +1,9 @@
 //! Finds likely accidents in WAL, the streams of continuous sources, and file snapshots.
 //!
-//! Nothing is stored: each search reads the backups, and an [`EventId`] contains the position at which a restore stops.
+//! No index is stored: a search reads the backups, and an [`EventId`] contains the position at which a restore stops.
 //! Only accidents that a backup precedes are found, because only those can be undone.
 
+mod cache;
 mod files;
 pub mod findings;
 mod id;
@@ -10,6 +11,7 @@ mod listing;
 mod recurring;
 mod undos;
 
+pub use cache::{Cache, CacheEntry};
 pub use files::scan_files;
 pub use findings::{Damage, Event, EventKind, Findings, Query};
 pub use holdfast_postgres::{Incident, Step, Unresolved};

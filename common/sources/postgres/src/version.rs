@@ -1,10 +1,11 @@
 //! The supported PostgreSQL versions, and the numbers that identify them in their files.
 
 use crate::error::{PgError, invalid_text};
+use serde::{Deserialize, Serialize};
 use std::fmt;
 
 /// A major version. The formats that this crate reads do not change within one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum PgVersion {
     /// PostgreSQL 13.
     V13,

@@ -3,6 +3,7 @@
 //! Expected exit codes: 2 is invalid usage, and 10 is not found.
 
 mod bases;
+mod cache;
 mod day;
 mod files;
 mod postgres;

@@ -3,11 +3,13 @@
 //! Each timeline is scanned along its history, from a base backup that supplies the system catalogs. After a gap in the
 //! WAL, the catalogs are unknown, so the scan resumes at the next backup.
 
+mod checkpoint;
 mod incident;
 
 pub use incident::{Found, find_incident, find_selection};
 
 use crate::restore::{Backup, DATA, TABLESPACES, WAL};
+use checkpoint::{Checkpoint, Results};
 use holdfast_core::{UnixMillis, limits::PG_HISTORY_MAX};
 use holdfast_postgres::{
     AccidentScan, BackupFiles, DatabaseFiles, Lsn, Mark, MarkScan, PgVersion, ScanEnd, Segment, SegmentSize,
@@ -18,17 +20,19 @@ use holdfast_restore_core::{
     BlobOpener, Journal, RestoreError, Result, Snapshot,
     error::postgres::PostgresError,
     events::{
-        Findings, HISTORY_MS, Query,
+        Cache, Findings, HISTORY_MS, Query,
         findings::{OVERDUE, as_omission, finished_at},
     },
-    exact_time,
 };
-use std::{collections::BTreeMap, io::Write, sync::Arc};
+use std::{collections::BTreeMap, io::Write, ops::Range, sync::Arc};
 
 /// Maximum number of segments that one record is assumed to span when it is located.
 const RECORD_SEGMENTS_MAX: u64 = 32;
 /// The scan continues this long after the period, to find the rest of an incident that began in it.
 const OVERRUN_MAX_MS: u64 = 3_600_000;
+/// As time passes, the period of a repeated search begins after a later backup. A saved scan from a backup that is at most
+/// this much older is continued instead.
+const CHECKPOINT_LEAD_MAX_MS: u64 = 3_600_000;
 /// What the search does not find.
 const SCOPE: &str = "not searched: rows of unlogged tables, large objects, and sequences; small changes, and \
                      drops of other objects than tables and columns are listed only with --all or --around";
@@ -52,9 +56,24 @@ pub async fn scan_wal(
     journal: &Journal,
     snapshots: &[Snapshot],
     newest: &Backup,
-    mut findings: Findings,
+    findings: Findings,
 ) -> Result<Findings> {
-    let wal = Arc::new(Wal::open(journal, newest.manifest.wal_segment_size).await?);
+    scan_wal_cached(journal, snapshots, newest, findings, None).await
+}
+
+/// Like [`scan_wal`], but continues the scans that are saved in `cache`, and saves its own.
+///
+/// # Errors
+/// As [`scan_wal`].
+pub async fn scan_wal_cached(
+    journal: &Journal,
+    snapshots: &[Snapshot],
+    newest: &Backup,
+    mut findings: Findings,
+    cache: Option<Cache>,
+) -> Result<Findings> {
+    let wal = Wal::open(journal, newest.manifest.wal_segment_size).await?;
+    let wal = Arc::new(Wal { cache, ..wal });
     findings.scope = Some(SCOPE);
     let mut findings = scan_period(journal, &wal, snapshots, findings).await?;
     // An incident may be the only run of a daily job in the period, so the previous day is searched too.
@@ -98,7 +117,16 @@ async fn scan_period(
             }
         }
         let mut last_run: Option<Run> = None;
-        for snapshot in first.into_iter().chain(within) {
+        let saved = first.and_then(|first| {
+            let recent = earlier.iter().rev().take_while(|snapshot| {
+                finished_at(first).saturating_sub(finished_at(snapshot)) <= CHECKPOINT_LEAD_MAX_MS
+            });
+            let mut saved = recent.filter(|snapshot| {
+                Checkpoint::new(wal.cache.as_ref(), snapshot, &history, &findings).exists()
+            });
+            saved.next().filter(|saved| !std::ptr::eq(*saved, first))
+        });
+        for snapshot in saved.into_iter().chain(first).chain(within) {
             let Some(backup) = backup_on(snapshot, &history).await? else {
                 continue;
             };
@@ -113,6 +141,7 @@ async fn scan_period(
                 ),
                 None => {}
             }
+            let is_substitute = saved.is_some_and(|saved| std::ptr::eq(saved, snapshot));
             let (wal, snapshot, history) = (Arc::clone(wal), snapshot.clone(), history.clone());
             let scan = move |opener: &mut BlobOpener| {
                 let run = wal.scan(opener, &snapshot, &backup, &history, |_| {}, &mut findings)?;
@@ -120,6 +149,9 @@ async fn scan_period(
             };
             let run;
             (run, findings) = journal.reader().blocking(scan).await?;
+            if is_substitute && (run.has_degraded || run.failure.is_some()) {
+                continue;
+            }
             let is_finished = run.failure.is_none() || findings.query.is_overdue();
             last_run = Some(run);
             if is_finished {
@@ -194,6 +226,7 @@ struct Run {
     time: UnixMillis,
     /// Why it stopped before the end of the WAL or of the period.
     failure: Option<String>,
+    has_degraded: bool,
     /// The incident that the scan was to collect.
     incident: Result<Selected, Unresolved>,
 }
@@ -214,6 +247,8 @@ struct Wal {
     histories: BTreeMap<TimelineId, TimelineHistory>,
     /// For each timeline with WAL, the number of its last segment and the time at which its newest WAL was stored.
     ends: BTreeMap<TimelineId, (u64, UnixMillis)>,
+    /// Set only for scans that select no transactions.
+    cache: Option<Cache>,
 }
 
 impl Wal {
@@ -240,6 +275,7 @@ impl Wal {
                 size,
                 histories,
                 ends,
+                cache: None,
             })
         };
         reader.blocking(open).await
@@ -266,6 +302,14 @@ impl Wal {
             .find(|name| self.journal.files().contains_key(name))
     }
 
+    /// Whether the journal has all these segments of a history in full.
+    fn has_segments(&self, history: &TimelineHistory, mut numbers: Range<u64>) -> bool {
+        numbers.all(|number| {
+            self.segment(history, number)
+                .is_some_and(|segment| self.journal.files().contains_key(&segment.to_string()))
+        })
+    }
+
     /// Scans from a backup to the end of a timeline, or to the first gap. `select` may choose transactions to collect.
     fn scan(
         &self,
@@ -290,23 +334,44 @@ impl Wal {
             position: manifest.start_lsn,
             time: finished_at(snapshot),
             failure: None,
+            has_degraded: false,
         };
-        if let Err(error) = load_catalogs(snapshot, version, &mut scan) {
+        let last_in_backup = self.size.number_at(Lsn(manifest.stop_lsn.0.saturating_sub(1)));
+        let mut first = self.size.number_at(manifest.start_lsn);
+        let mut checkpoint = Checkpoint::new(self.cache.as_ref(), snapshot, history, findings);
+        // WAL that has expired since must be reported as missing.
+        let first_in_journal = last_in_backup + u64::from(!backup.is_of_standby);
+        if let Some(saved) =
+            checkpoint.resume(|progress| self.has_segments(history, first_in_journal..progress.next_segment))
+        {
+            let progress = &checkpoint.progress;
+            for results in &progress.results {
+                results.clone().report(snapshot, history, findings);
+            }
+            (run.position, run.time) = (saved.position(), progress.time);
+            (scan, first) = (saved, progress.next_segment);
+        } else if let Err(error) = load_catalogs(snapshot, version, &mut scan) {
             run.failure = Some(as_omission(error)?);
             return Ok(run);
         }
-        let last_in_backup = self.size.number_at(Lsn(manifest.stop_lsn.0.saturating_sub(1)));
         let last = self.ends.get(&history.timeline()).map_or(0, |(last, _)| *last);
-        for number in self.size.number_at(manifest.start_lsn)..=last {
+        for number in first..=last {
+            if run.failure.is_some() || is_past(&scan, run.time, findings.query.until) {
+                break;
+            }
             let Some(segment) = self.segment(history, number) else {
                 break;
             };
-            scan.begin(segment);
             // The last segment of a standby's backup may be incomplete.
             let is_in_backup = segment.timeline() == manifest.timeline && number <= last_in_backup;
             let is_whole_in_backup = is_in_backup && !(backup.is_of_standby && number == last_in_backup);
             let name = self.name(segment).filter(|_| !is_whole_in_backup);
             let is_whole = is_whole_in_backup || name == Some(segment.to_string());
+            if !is_whole {
+                checkpoint.save(&scan);
+            }
+            tracing::debug!(%segment, "scanning WAL");
+            scan.begin(segment);
             let written = match &name {
                 Some(name) => self.journal.write(opener, name, &mut scan),
                 None if is_in_backup => snapshot.reader().opener().and_then(|mut opener| {
@@ -320,39 +385,26 @@ impl Wal {
                     break;
                 }
             };
-            collect(&mut scan, history, run.time, findings);
-            for (xid, at) in scan.take_early_commits() {
-                if (findings.query.since..=findings.query.until).contains(&at) {
-                    findings.omit(format!(
-                        "rows that transaction {xid} changed before snapshot {}, although it committed at {}; if an \
-                         older snapshot exists, use an earlier --since",
-                        snapshot.root().clear.snapshot,
-                        exact_time(at)
-                    ));
-                }
-            }
+            let results = Results::take(&mut scan, run.time);
             run.position = scan.position();
             run.time = run.time.max(scan.last_commit_at().unwrap_or(0));
             run.failure = match written {
                 Err(error) => Some(as_omission(error)?),
                 Ok(_) => failure_of(&scan, is_whole),
             };
+            match run.failure {
+                None => checkpoint.advance(number, run.time, &results),
+                Some(_) => checkpoint.abandon(),
+            }
+            results.report(snapshot, history, findings);
             if run.failure.is_none() && number < last && findings.query.is_overdue() {
                 run.failure = Some(OVERDUE.into());
             }
-            let (until, overrun) = (
-                findings.query.until,
-                run.time.saturating_sub(findings.query.until),
-            );
-            if run.failure.is_some()
-                || overrun > OVERRUN_MAX_MS
-                || (overrun > 0 && !scan.is_within_incident(until))
-            {
-                break;
-            }
         }
+        checkpoint.save(&scan);
         scan.finish();
-        collect(&mut scan, history, run.time, findings);
+        Results::take(&mut scan, run.time).report(snapshot, history, findings);
+        run.has_degraded = scan.has_degraded();
         run.incident = scan.take_selected(history.timeline(), manifest.system_id.0);
         findings.cover(finished_at(snapshot), run.time);
         if scan.has_lost_names() {
@@ -377,19 +429,10 @@ fn failure_of(scan: &AccidentScan, is_whole_segment: bool) -> Option<String> {
     })
 }
 
-/// Adds the results of a scan since the last call. `time` is that of the last known commit.
-fn collect(scan: &mut AccidentScan, history: &TimelineHistory, time: UnixMillis, findings: &mut Findings) {
-    for mut summary in scan.take_summaries() {
-        if summary.at == 0 {
-            (summary.at, summary.ended_at) = (time, time);
-        }
-        if summary.at <= findings.query.until
-            && let Some(event) = findings.listing.add(summary, history)
-        {
-            findings.add(event);
-        }
-    }
-    findings.listing.add_undos(scan.take_undos());
+/// Whether a scan that has reached `time` has read the period up to `until`, and the incidents that began in it.
+fn is_past(scan: &AccidentScan, time: UnixMillis, until: UnixMillis) -> bool {
+    let overrun = time.saturating_sub(until);
+    overrun > OVERRUN_MAX_MS || (overrun > 0 && !scan.is_within_incident(until))
 }
 
 /// Loads the catalogs of every database in a backup.

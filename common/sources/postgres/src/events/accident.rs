@@ -2,6 +2,7 @@
 
 use super::mark::Mark;
 use holdfast_core::UnixMillis;
+use serde::{Deserialize, Serialize};
 
 /// A committed transaction, or an interrupted `DROP DATABASE`, that probably destroyed data by mistake.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -17,7 +18,7 @@ pub struct Accident {
 }
 
 /// What one transaction, or an incident of several transactions, did.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Summary {
     /// The first record that must not be replayed.
     pub stop: Mark,
@@ -38,7 +39,7 @@ pub struct Summary {
 }
 
 /// What happened to one table, column or database.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Damage {
     /// The operation.
     pub kind: DamageKind,
@@ -53,7 +54,7 @@ pub struct Damage {
 }
 
 /// An operation, in the order in which it is listed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum DamageKind {
     /// `DROP DATABASE`.
     DropDatabase,

@@ -1,12 +1,13 @@
 //! Remembers the written blocks of a file in bounded memory.
 
+use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
 
 /// Maximum number of block ranges that are kept of one file. Beyond it, the closest ranges are joined.
 const RANGES_MAX: usize = 2048;
 
 /// A superset of the blocks of one file that were written.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Blocks(Vec<RangeInclusive<u32>>);
 
 impl Blocks {

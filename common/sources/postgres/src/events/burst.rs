@@ -5,6 +5,7 @@ use super::{
     selection::Operation,
     versions::Place,
 };
+use serde::{Deserialize, Serialize};
 use std::{
     cmp::Reverse,
     collections::{BTreeSet, VecDeque},
@@ -31,7 +32,7 @@ const WAITING_MAX: usize = 2048;
 const WAITING_ROWS_MAX: u64 = 2_000_000;
 
 /// What a transaction that deletes or updates rows has in common with the other iterations of its loop.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Shape {
     pub(super) operation: Operation,
     /// The table through which the loop iterates. The other deletions follow from foreign keys.
@@ -121,7 +122,7 @@ fn rows_of(operation: Operation, table: &TableChange) -> u64 {
 }
 
 /// Delays commits until the pace after each is known.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Lookahead {
     waiting: VecDeque<(Commit, Option<Shape>)>,
     rows: u64,
@@ -173,7 +174,7 @@ impl Lookahead {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Burst {
     last: Shape,
     /// The first row versions that it wrote, and how many of them it updated again.

@@ -7,6 +7,7 @@ use super::{
     rows::{Constraint, Details, RelationKind, Row, SystemTable},
 };
 use crate::version::{PAGE_LEN, PgVersion};
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The key under which the catalogs that all databases share are stored.
@@ -20,7 +21,7 @@ const ROW_MEMORY: usize = 192;
 const ENTRY_MEMORY: usize = 24;
 
 /// A change of a catalog row by a transaction. An update is a removal followed by an addition.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) enum Change {
     Removed(Row),
     Added(Row),
@@ -36,7 +37,7 @@ impl Change {
 }
 
 /// The catalogs of one database.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Database {
     /// The catalog files by number. A catalog has two while it is rewritten.
     pub(super) heaps: BTreeMap<u32, (SystemTable, Heap)>,
@@ -293,7 +294,7 @@ fn bytes<'b>(blocks: impl Iterator<Item = &'b u32>) -> u64 {
 }
 
 /// The catalogs of all databases.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Catalog {
     pub(super) databases: BTreeMap<u32, Database>,
 }

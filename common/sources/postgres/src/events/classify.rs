@@ -7,10 +7,11 @@ use super::{
     rows::{Persistence, RelationKind, Row, SystemTable},
     versions::Place,
 };
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The rows that a transaction changed in one file.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(super) struct RowCounts {
     pub(super) deleted: u64,
     pub(super) updated: u64,

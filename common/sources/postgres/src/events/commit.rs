@@ -10,6 +10,7 @@ use super::{
     versions::Written,
 };
 use holdfast_core::UnixMillis;
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// By default, this many rows of one table are a mass change.
@@ -30,7 +31,7 @@ pub(super) type Tables = BTreeMap<Vec<u8>, TableChange>;
 /// The tables whose definition changed, by OID. A table that the transaction created has the rows that it inserted.
 pub(super) type Redefined = BTreeMap<u32, Option<RowCounts>>;
 
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct TableChange {
     pub(super) rows: RowCounts,
     /// The approximate number of rows before the change, or zero if unknown.
@@ -48,7 +49,7 @@ pub(super) struct TableChange {
     pub(super) references: BTreeSet<Vec<u8>>,
 }
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Commit {
     pub(super) mark: Mark,
     pub(super) xid: u32,

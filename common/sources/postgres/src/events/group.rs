@@ -15,6 +15,7 @@ use super::{
     selection::Operation,
 };
 use holdfast_core::UnixMillis;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
 /// The longest pause between the destructive statements of a script.
@@ -31,7 +32,7 @@ const OPEN_MAX: usize = 64;
 const TABLES_MAX: usize = 100_000;
 
 /// The groups that may still grow.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Groups {
     /// Oldest first.
     open: Vec<Group>,
@@ -39,7 +40,7 @@ pub(super) struct Groups {
 }
 
 /// The destructive operation with which a group starts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum Family {
     Drop,
     Truncate,
@@ -47,7 +48,7 @@ enum Family {
     Update,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Group {
     pub(super) first: Mark,
     family: Family,

@@ -4,6 +4,7 @@
 //! between the old and the new tuple. Tuples do not move to another address, so pruning and freezing can be ignored.
 
 use super::record::{Block, Body, Reader};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 pub(super) const INSERT: u8 = 0x00;
@@ -21,7 +22,7 @@ const TUPLE_HEADER_LEN: usize = 23;
 const TUPLE_OVERHEAD: usize = 96;
 
 /// Whether a transaction had ended when a page was copied.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Status {
     Committed,
     Aborted,
@@ -29,7 +30,7 @@ pub(super) enum Status {
     Unknown(u32),
 }
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Tuple {
     /// The transactions that inserted and deleted the tuple, as its page image showed them.
     pub(super) inserted: Status,
@@ -44,7 +45,7 @@ pub(super) struct Replaced {
     pub(super) new: Option<Box<[u8]>>,
 }
 
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Heap {
     /// By block number and line pointer.
     tuples: BTreeMap<(u32, u16), Tuple>,

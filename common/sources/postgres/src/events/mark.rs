@@ -10,6 +10,7 @@ use crate::{
     },
 };
 use holdfast_core::UnixMillis;
+use serde::{Deserialize, Serialize};
 use std::io::{self, Write};
 
 /// Number of bytes that are kept of each record. They include the time of a commit.
@@ -17,7 +18,7 @@ const CAPTURED_LEN: usize = 64;
 
 /// The position of a record, and a part of its checksum. The checksum distinguishes it from the record at the same
 /// position in another cluster, and reveals a mistyped position.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Mark {
     /// The start of the record.
     pub lsn: Lsn,

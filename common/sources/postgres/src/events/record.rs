@@ -2,6 +2,7 @@
 
 use super::image::Image;
 use crate::version::{PAGE_LEN, PgVersion};
+use serde::{Deserialize, Serialize};
 
 /// The bits of a heap or transaction record's type that select the operation.
 pub(super) const OPERATION_MASK: u8 = 0x70;
@@ -14,7 +15,7 @@ const HEADER_LEN: usize = 24;
 const BLOCK_ID_MAX: u8 = 32;
 
 /// The identity of a relation's file.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct FileId {
     /// Zero for a relation that all databases share.
     pub(crate) database: u32,

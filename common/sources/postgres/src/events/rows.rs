@@ -4,6 +4,7 @@
 
 use super::record::Reader;
 use crate::version::PgVersion;
+use serde::{Deserialize, Serialize};
 
 /// The lowest OID of an object that `initdb` did not create.
 pub(super) const FIRST_USER_OID: u32 = 16384;
@@ -35,7 +36,7 @@ const CONRELID_OFFSET: usize = 76;
 const CONFRELID_OFFSET: usize = 92;
 
 /// A system catalog whose changes the scan replays. The value is its OID.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum SystemTable {
     Attribute = 1249,
     Class = 1259,
@@ -70,7 +71,7 @@ impl SystemTable {
     }
 }
 
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Row {
     /// The OID of the object; in `pg_inherits`, that of the child; in `pg_attribute`, that of the table.
     pub(super) oid: u32,
@@ -79,7 +80,7 @@ pub(super) struct Row {
     pub(super) details: Details,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub(super) enum Details {
     Class(Class),
     Column(Column),
@@ -94,7 +95,7 @@ pub(super) enum Details {
     Namespace,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub(super) struct Class {
     pub(super) namespace: u32,
     /// Zero for a relation without a file, or with an entry in `pg_filenode.map`.
@@ -111,14 +112,14 @@ pub(super) struct Class {
     pub(super) column_count: u16,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub(super) enum Persistence {
     Permanent,
     Unlogged,
     Temporary,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub(super) enum RelationKind {
     Table,
     PartitionedTable,
@@ -126,7 +127,7 @@ pub(super) enum RelationKind {
     Other(u8),
 }
 
-#[derive(Debug, Clone, Copy, PartialEq)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub(super) struct Column {
     /// Negative for a system column.
     pub(super) number: i16,
@@ -138,7 +139,7 @@ pub(super) struct Column {
     pub(super) checksum: u32,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq)]
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub(super) struct Constraint {
     pub(super) table: u32,
     /// The table that a foreign key references, or zero.

@@ -26,6 +26,7 @@ use crate::{
     },
 };
 use holdfast_core::UnixMillis;
+use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeMap,
     io::{self, Write},
@@ -57,7 +58,7 @@ const CHANGE_MEMORY: usize = 192;
 const PAGES_PER_CHECK: u64 = 128;
 
 /// Why a scan cannot continue.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ScanEnd {
     /// WAL is missing or damaged after [`AccidentScan::position`].
     Broken,
@@ -68,14 +69,17 @@ pub enum ScanEnd {
 }
 
 /// Scans consecutive segments, whose bytes are passed in through `Write`.
-#[derive(Debug)]
+///
+/// Between two segments, it can be serialised for the same build to continue. That omits any selection.
+#[derive(Debug, Serialize, Deserialize)]
 pub struct AccidentScan {
+    #[serde(skip)]
     pages: Pages,
     records: Records,
     state: State,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
 struct State {
     version: PgVersion,
     /// The WAL range of the backup. Replay starts at its start, and the catalog is exact from its end.
@@ -109,6 +113,7 @@ struct State {
     small_tables: BTreeMap<Vec<u8>, u32>,
     lookahead: Lookahead,
     groups: Groups,
+    #[serde(skip)]
     tracker: Option<Tracker>,
     summaries: Vec<Summary>,
     undos: Vec<(String, UnixMillis)>,

@@ -5,6 +5,7 @@ use super::{
     heap,
     record::{Body, Reader},
 };
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of changes that are kept of one transaction in one file.
@@ -16,7 +17,7 @@ const VERSIONS_MAX: usize = 500_000;
 pub(super) type Place = (u32, u16);
 
 /// What a transaction wrote to one file.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Written {
     pub(super) blocks: Blocks,
     /// 1 for each added version, and -1 for each removed one.

@@ -4,6 +4,7 @@
 //! all supported versions.
 
 use crate::version::PgVersion;
+use serde::{Deserialize, Serialize};
 
 /// Page flag: the page starts with the continuation of a record.
 pub(crate) const FLAG_CONTINUATION: u16 = 1;
@@ -47,7 +48,7 @@ pub(crate) struct RecordKind {
 }
 
 /// A record's position and first bytes.
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Record {
     /// The position at which the record starts.
     pub(crate) at: u64,
@@ -160,12 +161,13 @@ fn crc_matches(header: &[u8], body_crc: u32) -> bool {
 }
 
 /// Parses the records of consecutive WAL pages.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Records {
     /// A record that continues on the next page.
     pending: Option<Record>,
     computes_checksums: bool,
     /// The previous record's buffer, for reuse.
+    #[serde(skip)]
     spare_buffer: Vec<u8>,
 }
 
