@@ -43,6 +43,7 @@ Environment: CARGO_TARGET_DIR is honoured. HOLDFAST_SEED replaces the seed, whic
              HOLDFAST_BENCH_PIPELINE (as in level=1,workers=3: the agent's settings) and HOLDFAST_BENCH_DATA
              (tree,image,text; also many, text-image and real, which reads the directories in HOLDFAST_BENCH_FILES; or bucket, copies, daily,
              dump, git, in-place, increments, logical, plan, postgres, postgres-restore, redis, replay, streaming or load alone) configure the benchmark.
+             HOLDFAST_BENCH_POSTGRES names the directory with the programs of another PostgreSQL version for increments.
              The tool holdfast-cluster has three controllers; holdfast-baseline runs the programs in HOLDFAST_BENCH_BASELINE.
              HOLDFAST_SCREENSHOTS names a directory for the screenshots that --long takes of the console in Chromium.
              HOLDFAST_FUZZ_SECONDS (300) per target, HOLDFAST_FUZZ_TARGETS (all; separated by commas or spaces) configure the fuzzing.

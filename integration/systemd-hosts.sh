@@ -38,6 +38,10 @@ boot() {
     sed -i '/^holdfast\(-console\)\?:/d' "$root"/etc/{passwd,group,shadow,gshadow}
     # The test host is an ordinary server, whereas container images forbid packages to restart services.
     rm -f "$root/usr/sbin/policy-rc.d"
+    # The overlay is in memory, so a benchmark can keep directories of /var/lib on the disk, in DIR/disk.
+    for node in "$dir"/disk/*; do
+        if [ -d "$node" ]; then mount --bind --mkdir "$node" "$root/var/lib/${node##*/}"; fi
+    done
     cp -r "$dir/../files" "$root/root/files"
     if [ -n "$bin" ]; then
         install "$bin"/holdfast-{controller,agent} "$bin/holdfastctl" "$root/usr/bin/"

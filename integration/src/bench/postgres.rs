@@ -159,9 +159,17 @@ fn run_rounds(
     Ok(())
 }
 
+/// The directory with the programs of the PostgreSQL version to measure, unless that is the default one.
+fn other_programs() -> Option<PathBuf> {
+    std::env::var_os("HOLDFAST_BENCH_POSTGRES").map(PathBuf::from)
+}
+
 /// Starts a server and fills it with `rows` orders.
 fn start_filled_server(base: &Path, rows: u64) -> anyhow::Result<Server> {
-    let mut server = Server::init(base, "main");
+    let mut server = match other_programs() {
+        Some(programs) => Server::init_with(base, "main", &programs, &[]),
+        None => Server::init(base, "main"),
+    };
     let path = server.data().join("postgresql.conf");
     File::options()
         .append(true)

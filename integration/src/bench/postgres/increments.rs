@@ -1,7 +1,7 @@
 //! Benchmarks increments against pgBackRest. 0.1% of the pages of a large database change, and then as many pages of a
-//! database with a tenth of its size.
+//! database with a tenth of its size. From PostgreSQL 17 on, `pg_basebackup --incremental` is measured too.
 
-use super::{Tool, residents, start_filled_server};
+use super::{Tool, other_programs, residents, start_filled_server};
 use crate::{
     bench::{
         measure,
@@ -13,14 +13,14 @@ use crate::{
     harness::{Cluster, Options, Output, Server, archiving},
     wait,
 };
-use std::{fs, path::Path};
+use std::{fs, path::Path, process::Command};
 
 /// Number of rows in the large database at scale 1: about 10 GB including indexes.
 const LARGE_ROWS: u64 = 30_000_000;
 const BYTES_PER_ROW: u64 = 340;
 /// An update changes a page of the table and one of each of its three indexes.
 const PAGES_PER_UPDATE: u64 = 4;
-const TOOLS: [Tool; 2] = [Tool::Holdfast, Tool::PgBackRest];
+const TOOLS: [Tool; 3] = [Tool::Holdfast, Tool::PgBackRest, Tool::BaseBackup];
 
 /// Runs the benchmark and prints a table.
 ///
@@ -70,18 +70,29 @@ fn measure_database(
     report.sources.insert(data.into(), bytes);
     let _ = cluster.backup(archiving::SOURCE).ok();
     let _ = Output::of(peer.command(&server, &["--type=full", "backup"])).ok();
+    let (mut tools, base_backups) = (TOOLS.to_vec(), base.join("base-backups"));
+    if server.number("SHOW server_version_num") >= 170_000 {
+        server.set("summarize_wal", "on");
+        let _ = Output::of(base_backup(&server, &base_backups, 0)).ok();
+    } else {
+        tools.retain(|tool| *tool != Tool::BaseBackup);
+    }
     for round in 0..plan.rounds {
         server.execute(&format!(
             "UPDATE orders SET amount = amount + 1 WHERE id IN (SELECT 1 + (random() * {rows})::int8 FROM generate_series(1, {updates}))"
         ));
         server.execute("CHECKPOINT");
-        let mut tools = TOOLS;
-        tools.rotate_left(round % TOOLS.len());
-        for tool in tools {
+        tools.rotate_left(1);
+        for &tool in &tools {
             let (command, repository) = if tool == Tool::Holdfast {
                 let mut command = cluster.command(&cluster.binaries().ctl());
                 command.args(["backup", "run", archiving::SOURCE, "--wait", "-o", "json"]);
                 (command, cluster.store_dir())
+            } else if tool == Tool::BaseBackup {
+                (
+                    base_backup(&server, &base_backups, round + 1),
+                    base_backups.clone(),
+                )
             } else {
                 (
                     peer.command(&server, &["--type=incr", "backup"]),
@@ -110,6 +121,25 @@ fn measure_database(
     }
     server.stop_with("immediate");
     Ok(())
+}
+
+/// The command for the backup with this number in `dir`. Each is an increment of the one before it.
+fn base_backup(server: &Server, dir: &Path, number: usize) -> Command {
+    let program = other_programs().unwrap_or_default().join("pg_basebackup");
+    let mut command = server.client(&program.to_string_lossy());
+    command.args([
+        "--format=tar",
+        "--checkpoint=fast",
+        "--wal-method=fetch",
+        "--compress=server-zstd:1",
+    ]);
+    command.arg("--pgdata").arg(dir.join(number.to_string()));
+    if let Some(previous) = number.checked_sub(1) {
+        command
+            .arg("--incremental")
+            .arg(dir.join(format!("{previous}/backup_manifest")));
+    }
+    command
 }
 
 fn wait_until_archived(server: &Server) {

@@ -1,0 +1,215 @@
+#!/usr/bin/env bash
+# Measures what the defaults of `protect` cost a busy PostgreSQL server, on a host with systemd and the shipped units.
+# Three copies of a pgbench database take the load in turn: one without backups, one with pgBackRest, and one with
+# Holdfast. Extra backups and automatic tests start as they would in production.
+#
+#   integration/defaults-benchmark.sh BIN     BIN contains the three programs
+#
+# HOLDFAST_BENCH_GB (5), HOLDFAST_BENCH_ROUNDS (3) and HOLDFAST_BENCH_SECONDS (60) set the size. Needs root, FUSE, jq,
+# PostgreSQL 15, pgBackRest 2.46 or later, and space for nine times the database in TMPDIR.
+set -euo pipefail
+
+readonly GB=${HOLDFAST_BENCH_GB:-5} ROUNDS=${HOLDFAST_BENCH_ROUNDS:-3} LONG_RUN=${HOLDFAST_BENCH_SECONDS:-60}
+readonly SHORT_RUN=$((LONG_RUN / 4)) TOOLS=(none pgbackrest holdfast) SOURCE=db1/postgres
+readonly DISK=/var/lib/postgresql PROGRAMS=/usr/lib/postgresql/15/bin CGROUPS=/sys/fs/cgroup RESULTS=/root/results
+declare -rA PORTS=([holdfast]=5432 [pgbackrest]=5433 [none]=5434 [restored]=5435)
+
+as_postgres() { setpriv --reuid postgres --regid postgres --init-groups "$@"; }
+sql() { as_postgres "$PROGRAMS/psql" -XAtq -p "${PORTS[$1]}" -c "$2"; }
+is_true() { [ "$(sql "$1" "SELECT $2" 2>/dev/null)" = t ]; }
+
+# record NAME EXPRESSION
+record() { printf '%s\t%s\n' "$1" "$(awk "BEGIN { printf \"%.2f\", $2 }")" | tee -a "$RESULTS"; }
+values_of() { awk -F '\t' -v name="$1" '$1 == name { print $2 }' "$RESULTS" | sort -g; }
+percentile() { awk -v share="$1" '{ values[NR] = $1 } END { print values[int(NR * share) + 1] }'; }
+
+wait_until() {
+    local deadline=$((SECONDS + 900))
+    until "$@"; do
+        ((SECONDS < deadline)) || { echo "timed out: $*" >&2 && exit 1; }
+        sleep 0.2
+    done
+}
+
+# count_jobs CONDITION: the condition is in the syntax of jq.
+count_jobs() { holdfastctl get jobs -o json | jq "[.items[] | select($1)] | length"; }
+has_job() { [ "$(count_jobs "$1")" != 0 ]; }
+has_no_job() { [ "$(count_jobs "$1")" = 0 ]; }
+
+# load SERVER SECONDS [OPTION…]: prints the transactions per second.
+load() {
+    as_postgres "$PROGRAMS/pgbench" -p "${PORTS[$1]}" --no-vacuum --client=8 --jobs=2 --time="$2" "${@:3}" |
+        awk '$1 == "tps" { print $3 }'
+}
+
+create_servers() {
+    local tool
+    rm -rf /etc/postgresql/*
+    chown postgres: "$DISK"
+    systemd-tmpfiles --create postgresql-common.conf
+    for tool in "${TOOLS[@]}"; do pg_createcluster 15 "$tool" --port "${PORTS[$tool]}" -- --no-sync >/dev/null; done
+    systemctl start postgresql@15-none
+    as_postgres "$PROGRAMS/pgbench" -p "${PORTS[none]}" --initialize --quiet --scale=$((GB * 64)) 2>/dev/null
+    systemctl stop postgresql@15-none
+    for tool in pgbackrest holdfast; do
+        rm -r "$DISK/15/$tool"
+        cp -a "$DISK/15/none" "$DISK/15/$tool"
+    done
+    # pgBackRest gets a control group of its own, which counts its CPU time.
+    mkdir "$CGROUPS/pgbackrest"
+    chown postgres "$CGROUPS"/{,pgbackrest/}cgroup.procs
+    printf "archive_mode = on\narchive_command = 'echo 0 >%s && %s --stanza=main archive-push %%p'\n" \
+        "$CGROUPS/pgbackrest/cgroup.procs" "$(command -v pgbackrest)" >/etc/postgresql/15/pgbackrest/conf.d/archive.conf
+    systemctl start "${TOOLS[@]/#/postgresql@15-}"
+}
+
+protect_servers() {
+    printf '%s\n' '[global]' "repo1-path=$DISK/repository" repo1-cipher-{type=aes-256-cbc,pass=bench} repo1-{bundle,block}=y \
+        repo1-retention-full=9 compress-{type=zst,level=1} process-max=2 archive-async=y start-fast=y log-level-file=off \
+        "spool-path=$DISK/spool" '[main]' "pg1-path=$DISK/15/pgbackrest" "pg1-port=${PORTS[pgbackrest]}" >/etc/pgbackrest.conf
+    as_postgres pgbackrest --stanza=main stanza-create
+    as_postgres pgbackrest --stanza=main --type=full backup
+    holdfastctl setup --recovery-kit /root/kit.txt
+    holdfast-agent protect postgres --port "${PORTS[holdfast]}" --yes
+    sync
+}
+
+wait_until_stored() {
+    case $1 in
+        pgbackrest)
+            sql "$1" 'SELECT pg_switch_wal()' >/dev/null
+            wait_until is_true "$1" "count(*) = 0 FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready'"
+            ;;
+        holdfast) wait_until is_true "$1" "replay_lsn >= '$(sql "$1" 'SELECT pg_current_wal_flush_lsn()')' FROM pg_stat_replication" ;;
+    esac
+}
+
+# Keeps a server's remaining work out of the next run.
+settle() {
+    wait_until_stored "$1"
+    wait_until has_no_job '.kind == "backup" and .finished_at == null'
+    sql "$1" CHECKPOINT
+    sync
+}
+
+# Prints the counters that are reported for each transaction.
+read_counters() {
+    local -A groups=([PostgreSQL]=system.slice/system-postgresql.slice)
+    local program
+    case $1 in
+        pgbackrest) groups[pgBackRest]=pgbackrest ;;
+        holdfast) groups+=([agent]=system.slice/holdfast-agent.service [controller]=system.slice/holdfast-controller.service) ;;
+    esac
+    for program in "${!groups[@]}"; do
+        sed -n "s/^usage_usec /CPU microseconds of $program\t/p" "$CGROUPS/${groups[$program]}/cpu.stat"
+    done
+    printf 'WAL bytes\t%s\n' "$(sql "$1" 'SELECT wal_bytes FROM pg_stat_wal')"
+}
+
+measure_throughput() {
+    local counters rate name before after
+    counters=$(read_counters "$1")
+    rate=$(load "$1" "$LONG_RUN")
+    record "$1: transactions per second" "$rate"
+    wait_until_stored "$1"
+    while IFS=$'\t' read -r name before _ after; do
+        record "$1: $name per transaction" "($after - $before) / $rate / $LONG_RUN"
+    done < <(paste <(echo "$counters") <(read_counters "$1"))
+    if [ "$1" != none ]; then measure_restore "$1"; fi
+}
+
+# Restores directly after the load, and checks that every transaction is there.
+measure_restore() {
+    local start=$EPOCHREALTIME target=$DISK/restored rows='SELECT count(*) FROM pgbench_history'
+    local options="-p ${PORTS[restored]} -c external_pid_file=$DISK/restored.pid"
+    if [ "$1" = holdfast ]; then
+        holdfastctl restore "$SOURCE" --to "$target" --instant --start --server-options "$options" >/root/restore.log 2>&1 ||
+            { cat /root/restore.log >&2 && exit 1; }
+    else
+        as_postgres pgbackrest --stanza=main --pg1-path="$target" restore
+        as_postgres "$PROGRAMS/pg_ctl" start --silent --timeout=900 -D "$target" --log="$target/log" \
+            -o "$options -c config_file=/etc/postgresql/15/none/postgresql.conf -c data_directory=$target"
+    fi
+    wait_until is_true restored 'NOT pg_is_in_recovery()'
+    sql restored 'SELECT abalance FROM pgbench_accounts WHERE aid = 4242424' >/dev/null
+    record "$1: seconds until a restore answers a query" "$EPOCHREALTIME - $start"
+    [ "$(sql restored "$rows")" = "$(sql "$1" "$rows")" ] || { echo "the restore with $1 lacks transactions" >&2 && exit 1; }
+    if [ "$1" = holdfast ]; then record "$1: transactions per second of an instant restore" "$(load restored "$SHORT_RUN")"; fi
+    as_postgres "$PROGRAMS/pg_ctl" stop --silent --mode=immediate -D "$target"
+    if mountpoint --quiet "$target"; then holdfastctl instant stop "$target" >/dev/null 2>&1 || true; fi
+    rm -r "$target"
+}
+
+measure_latency() {
+    local full_rate
+    full_rate=$(values_of 'none: transactions per second' | percentile 0.5)
+    load "$1" "$SHORT_RUN" --rate=$((${full_rate%.*} / 2)) --log --log-prefix=/dev/shm/latency >/dev/null
+    record "$1: 99th percentile at half load, ms" "$(cut -d ' ' -f 3 /dev/shm/latency.* | sort -n | percentile 0.99) / 1000"
+    rm /dev/shm/latency.*
+}
+
+measure_events() {
+    local run start
+    rm -rf /root/.cache/holdfast
+    for run in first repeated; do
+        start=$EPOCHREALTIME
+        holdfastctl events "$SOURCE" >/dev/null 2>&1
+        record "holdfast: seconds of the $run search for events" "$EPOCHREALTIME - $start"
+    done
+}
+
+# Compares the protected server beside a running test with the unprotected one, for which the test is suspended.
+measure_beside_test() {
+    systemctl kill --signal="$([ "$1" = none ] && echo STOP || echo CONT)" 'holdfast-restore@*'
+    local rate
+    rate=$(load "$1" "$SHORT_RUN")
+    if has_job '.kind == "test-restore" and .finished_at == null'; then
+        record "$1: transactions per second after a test has begun" "$rate"
+        systemctl kill --signal=STOP 'holdfast-restore@*'
+    fi
+}
+
+# in_turn FUNCTION TOOL…: each round starts with another tool.
+in_turn() {
+    local tools=("${@:2}") tool
+    for _ in $(seq "$ROUNDS"); do
+        for tool in "${tools[@]}"; do
+            "$1" "$tool"
+            settle "$tool"
+        done
+        tools=("${tools[@]:1}" "${tools[0]}")
+    done
+}
+
+run_on_host() {
+    local name
+    create_servers
+    protect_servers
+    in_turn measure_throughput "${TOOLS[@]}"
+    record 'holdfast: extra backups under full load' "$(count_jobs '.kind == "backup"') - 1"
+    in_turn measure_latency "${TOOLS[@]}"
+    record 'holdfast: tests that began under load' "$(count_jobs '.kind == "test-restore"')"
+    in_turn measure_events holdfast
+    wait_until has_job '.kind == "test-restore" and .started_at != null'
+    in_turn measure_beside_test holdfast none
+    record 'holdfast: peak memory of the agent, MiB' \
+        "$(awk '$1 == "VmHWM:" { print $2 }' "/proc/$(systemctl show -P MainPID holdfast-agent)/status") / 1024"
+    printf '\n| Measurement | Median | All runs |\n| --- | --- | --- |\n'
+    cut -f1 "$RESULTS" | sort -u | while read -r name; do
+        echo "| $name | $(values_of "$name" | percentile 0.5) | $(values_of "$name" | paste -sd ' ') |"
+    done
+}
+
+if [ "${1:-}" = --on-host ]; then
+    run_on_host
+    exit
+fi
+bin=$(realpath -e "${1:?usage: integration/defaults-benchmark.sh BIN}")
+# shellcheck source=integration/systemd-hosts.sh
+. "$(dirname "$0")/systemd-hosts.sh"
+cp "$0" "$dir/files/benchmark.sh"
+mkdir -p "$dir"/db1/disk/{postgresql,holdfast-{controller,agent,agent-scratch}}
+build_packages "$bin"
+start_host db1 ""
+on db1 sh -c 'mknod -m 666 /dev/fuse c 10 229 && dpkg -i /root/files/*.deb >/dev/null'
+on db1 env -C / HOME=/root /root/files/benchmark.sh --on-host
