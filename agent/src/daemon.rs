@@ -307,6 +307,7 @@ async fn run_control_stream(
     let mut backup_request_ticks = tokio::time::interval(on_change::REQUEST_INTERVAL);
     backup_request_ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     reachability_reports.mark_changed();
+    let mut pressure = crate::resources::pressure::Watch::default();
     loop {
         let message = tokio::select! {
             () = stop.cancelled() => return Ok(()),
@@ -340,6 +341,9 @@ async fn run_control_stream(
             _ = backup_request_ticks.tick() => {
                 request_backups(jobs, &outbox);
                 report_unchanged(components, &outbox);
+                if outbox.capacity() > OUTBOX_LEN / 2 && let Some(is_high) = pressure.poll(&settings.borrow()) {
+                    try_send(&outbox, agent_message::Body::IsUnderPressure(is_high));
+                }
                 continue;
             }
             message = stream.message() => message?,

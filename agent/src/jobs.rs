@@ -2,6 +2,8 @@
 //! and the agent reports its progress and result.
 
 pub mod backup;
+mod dispatch;
+mod low_priority;
 pub mod restore_process;
 mod slots;
 
@@ -9,28 +11,23 @@ pub use holdfast_engine::job_context::{JobContext, Phase};
 
 use crate::{
     actions,
-    jobs::backup::Work,
     on_change::Watches,
-    restore::{
-        by_kind, history, host,
-        job::{self, cluster},
-        service::RestoreService,
-        test_restore,
-    },
+    restore::{history, service::RestoreService, test_restore},
     sources,
 };
+use dispatch::{execute, source_of};
 use holdfast_core::{ErrorKind, JobId, SourceRef};
 use holdfast_engine::{
     blocking::blocking,
     config::Config,
-    error::{AgentError, Result},
+    error::AgentError,
     job_context::{PROGRESS_INTERVAL, failed},
     limits::JobLimits,
     state::State,
 };
 use holdfast_net::{client::ClientTls, host_limits, metrics::Metrics};
 use holdfast_proto::v1::{
-    AgentMessage, BackupWork, JobOffer, JobResult, JobUpdate, SetLimits, agent_message, job_offer, job_update,
+    AgentMessage, JobOffer, JobResult, JobUpdate, SetLimits, agent_message, job_offer, job_update,
 };
 use parking_lot::Mutex;
 use prometheus_client::metrics::{counter::Counter, family::Family};
@@ -55,7 +52,7 @@ const RECENT_RESULTS_MAX: usize = 64;
 
 struct RunningJob {
     attempt: u32,
-    is_background: bool,
+    class: slots::Class,
     cancel: Arc<AtomicBool>,
     limits: Arc<JobLimits>,
 }
@@ -270,15 +267,16 @@ impl Jobs {
         context.setups = holdfast_drivers::setups();
         let running = RunningJob {
             attempt,
-            is_background: slots::is_background(&offer),
+            class: slots::Class::of(&offer),
             cancel: Arc::clone(&context.cancel),
             limits: Arc::clone(&context.limits),
         };
         if table.running.insert(job, running).is_some() {
             return;
         }
+        slots::displace_automatic_test(&mut table, &offer);
         drop(table);
-        tokio::spawn(self.clone().run_job(context, offer));
+        tokio::spawn(self.clone().run_job(Arc::new(context), offer));
     }
 
     /// Discards an accepted offer, because another agent got the job or the job is finished.
@@ -356,7 +354,7 @@ impl Jobs {
     }
 
     /// Runs a job to completion, and reports its progress and result.
-    async fn run_job(self, context: JobContext, offer: JobOffer) {
+    async fn run_job(self, context: Arc<JobContext>, offer: JobOffer) {
         let span = tracing::info_span!("job", job = %context.job, attempt = context.attempt);
         context.begin_trace(&span, &offer);
         let result = async {
@@ -423,7 +421,7 @@ impl Jobs {
     }
 
     /// Checks that a job may run, then runs it in the restore service or in this process.
-    async fn execute(&self, context: &JobContext, offer: &JobOffer) -> JobResult {
+    async fn execute(&self, context: &Arc<JobContext>, offer: &JobOffer) -> JobResult {
         if let Err(reason) = host_limits::from_wire(offer.limits.clone()) {
             return JobResult {
                 limits: Some(context.limits.in_force()),
@@ -499,102 +497,4 @@ fn update_message(job: JobId, attempt: u32, content: job_update::What) -> AgentM
     AgentMessage {
         body: Some(agent_message::Body::Update(update)),
     }
-}
-
-/// Runs a job in this process. A backup holds `source_lock` while it runs.
-pub(crate) async fn execute(
-    context: &JobContext,
-    offer: &JobOffer,
-    source_lock: Arc<tokio::sync::Mutex<()>>,
-) -> JobResult {
-    match dispatch(context, offer, &source_lock).await {
-        Ok(result) => {
-            let stats = result.stats.as_ref();
-            tracing::info!(
-                state = result.state,
-                files = stats.map(|stats| stats.files),
-                bytes = stats.map(|stats| stats.bytes),
-                bytes_read = stats.map(|stats| stats.bytes_read),
-                bytes_stored = stats.map(|stats| stats.bytes_stored),
-                unreadable = stats.map(|stats| stats.unreadable),
-                "job done"
-            );
-            result
-        }
-        Err(error) => {
-            tracing::warn!(%error, "job failed");
-            JobResult {
-                stats: Some(context.stats.snapshot()),
-                ..failed(&error)
-            }
-        }
-    }
-}
-
-/// Calls the implementation for the offer's kind of work.
-async fn dispatch(
-    context: &JobContext,
-    offer: &JobOffer,
-    source_lock: &tokio::sync::Mutex<()>,
-) -> Result<JobResult> {
-    use job_offer::Work as Kind;
-    if let Some(result) = Box::pin(host::run(context, offer, source_of(offer).ok())).await? {
-        return Ok(result);
-    }
-    match &offer.work {
-        Some(Kind::Backup(work)) => {
-            let (source, work) = (source_of(offer)?, backup_work(work)?);
-            let _guard = source_lock.lock().await;
-            tracing::info!(%source, "backup started");
-            let outcome = backup::run(context, &source, work).await;
-            outcome.map(backup_result).map_err(AgentError::or_interruption)
-        }
-        Some(Kind::Restore(spec) | Kind::RestoreWithOptions(spec)) => {
-            job::run(context, &source_of(offer)?, spec).await
-        }
-        Some(Kind::ClusterRestore(spec)) => {
-            cluster::run(context, &source_of(offer)?, spec, offer.may_start_privately).await
-        }
-        Some(Kind::SourceRestore(spec)) => by_kind::run(context, &source_of(offer)?, spec).await,
-        Some(Kind::DrillRestore(work)) => test_restore::drill::run(context, &source_of(offer)?, work).await,
-        Some(Kind::DrillCleanup(plan)) => test_restore::drill::clean_up(context, plan).await,
-        Some(Kind::Action(work)) => actions::run(context, work).await,
-        Some(Kind::Check(work)) => backup::check(context, &source_of(offer)?, work).await,
-        Some(Kind::TestRestore(work) | Kind::SourceTestRestore(work)) => {
-            test_restore::run(context, &source_of(offer)?, work).await
-        }
-        None => Err(AgentError::Invalid(
-            "this agent does not support that kind of job; upgrade it".into(),
-        )),
-    }
-}
-
-fn backup_result(outcome: backup::BackupOutcome) -> JobResult {
-    JobResult {
-        state: if outcome.partial { "partial" } else { "succeeded" }.into(),
-        snapshot: outcome.snapshot.as_bytes().to_vec().into(),
-        stats: Some(outcome.stats),
-        findings: sources::findings("warning", outcome.warnings)
-            .chain(sources::findings("note", outcome.notes))
-            .collect(),
-        ..JobResult::default()
-    }
-}
-
-fn backup_work(work: &BackupWork) -> Result<Work> {
-    let BackupWork {
-        files,
-        postgres,
-        spec,
-    } = work.clone();
-    Work::from_wire(files, postgres, spec)
-}
-
-fn source_of(offer: &JobOffer) -> Result<SourceRef> {
-    let source = offer.source.clone().unwrap_or_default();
-    let parse = |text: &str| text.parse().map_err(AgentError::invalid);
-    Ok(SourceRef {
-        agent: parse(&source.agent)?,
-        source: parse(&source.source)?,
-    })
 }

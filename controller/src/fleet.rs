@@ -37,6 +37,10 @@ pub trait Fleet: Send + Sync {
     fn has_automatic_tests(&self, _agent: &Name) -> bool {
         false
     }
+    /// Whether an agent's host is too busy for an automatic test restore.
+    fn is_under_pressure(&self, _agent: &Name) -> bool {
+        false
+    }
     /// The controller addresses that each connected agent has tested; empty for one that has not reported any.
     fn address_probes(&self) -> Vec<(Name, Arc<[AddressProbe]>)> {
         Vec::new()

@@ -28,6 +28,7 @@ mod sources;
 mod span_cache;
 mod standbys;
 mod streams;
+pub(crate) mod testers;
 mod unlisted;
 mod withdrawn;
 

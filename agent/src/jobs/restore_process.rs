@@ -2,7 +2,7 @@
 //! input.
 
 use crate::{
-    jobs,
+    jobs::{dispatch, low_priority, slots::Class},
     restore::{
         service::{
             protocol::{JobRequest, Request, receive, send},
@@ -147,17 +147,20 @@ async fn run_job(
     let Some(offer) = job_request.offer else {
         return clear_scratch(&config).await;
     };
-    let context = job_context(config, state, &offer)?;
+    let context = Arc::new(job_context(config, state, &offer)?);
     if target_of(&context, &offer).is_none() {
         return Err(AgentError::Invalid(
             "the restore service runs only restores; test restores need `scratch` in agent.toml".into(),
         ));
     }
+    if Class::of(&offer) == Class::AutomaticTest {
+        low_priority::yield_to_other_services();
+    }
     let span = tracing::info_span!("restore", job = %context.job, attempt = context.attempt);
     context.begin_trace(&span, &offer);
     let restoring = async {
         tokio::select! {
-            result = jobs::execute(&context, &offer, Arc::default()) => result,
+            result = dispatch::execute(&context, &offer, Arc::default()) => result,
             never = receive_requests(input, &context, stop) => match never {},
             never = report_progress(&context, updates) => match never {},
         }

@@ -75,6 +75,8 @@ pub struct Config {
     pub scratch: Option<PathBuf>,
     /// Whether test restores start automatically or only on request.
     pub test_restores: Option<TestRestores>,
+    /// The pressure on this host, in percent, from which automatic test restores wait. With 100, they never do.
+    pub test_pressure_limit: Option<u8>,
     /// Whether the controllers may list this host's servers and file systems. On by default.
     pub discovery: Option<bool>,
     /// Remote Git repositories that may be backed up, by name.
@@ -251,6 +253,9 @@ impl Config {
         }
         for address in &self.controllers {
             with_port(address).map_err(|error| format!("`controllers`: {error}"))?;
+        }
+        if self.test_pressure_limit > Some(100) {
+            return Err("`test_pressure_limit` must be a percentage from 0 to 100".into());
         }
         check_each("git", &self.git, git::RemoteConfig::check)?;
         let dirs = self

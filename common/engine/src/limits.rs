@@ -17,6 +17,18 @@ use priority::{io_classes_of, nice_of, set_io_class, set_nice};
 use rustix::thread::{Pid, gettid};
 use tokio::sync::Notify;
 
+/// The nice value with the lowest priority.
+const NICE_MAX: i32 = 19;
+
+/// Gives the calling thread the lowest CPU and I/O priority.
+///
+/// # Errors
+/// The reason why one of them could not be set.
+pub fn lower_thread_priority() -> Result<(), String> {
+    let io = set_io_class(&[gettid()], IoClass::Idle);
+    set_nice(gettid(), NICE_MAX).and(io.map(drop))
+}
+
 /// The limits of one job.
 #[derive(Debug, Default)]
 pub struct JobLimits {

@@ -72,6 +72,9 @@ pub struct Policy {
     /// syntax of `schedule`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub test_restore: Option<String>,
+    /// The agent that runs automatic and scheduled test restores, instead of each source's own. It must have their keys.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub test_agent: Option<Name>,
     /// The channels that receive alerts. The default is all channels.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub notify: Option<Vec<Name>>,
@@ -175,6 +178,7 @@ impl Policy {
             max_lag: None,
             ignore_anomalies: false,
             test_restore: None,
+            test_agent: None,
             schedule: Some("0 1 * * *".into()),
             spread: Some("2h".into()),
             keep: Some(Keep {

@@ -63,6 +63,8 @@ pub const KNOWN_DAMAGE: u8 = 12;
 pub const STATE_TIMES: u8 = 13;
 /// The level that records the gaps within delayed streams, and accepts a state's time from a clock that is ahead.
 pub const STREAM_GAPS: u8 = 14;
+/// The level that adds `test_agent` to policies.
+pub const TEST_AGENTS: u8 = 15;
 
 /// Returns the level at which entries are applied. A single controller always uses the highest level that its version
 /// supports.
@@ -159,6 +161,11 @@ impl Command {
             | Self::Settings(SettingsChange::PutStore { document, .. }) => {
                 let level = serde_json::from_str(document).map_or(FIRST, |store| of_store(&store));
                 self.field_level().max(level)
+            }
+            Self::PutPolicy { document, .. }
+                if Policy::from_json(document).is_ok_and(|policy| policy.test_agent.is_some()) =>
+            {
+                TEST_AGENTS
             }
             Self::PutPolicy { document, .. }
                 if Policy::from_json(document).is_ok_and(|policy| policy.ignore_anomalies) =>
@@ -345,5 +352,6 @@ mod tests {
             (policy_level(""), policy_level(r#","ignore_anomalies":true"#)),
             (FIRST, 3)
         );
+        assert_eq!(policy_level(r#","test_agent":"spare""#), 15);
     }
 }

@@ -424,6 +424,7 @@ impl Agents {
                         scanner.record(report, self.catalog.now());
                     }
                 }
+                Some(agent_message::Body::IsUnderPressure(is_high)) => self.hub.set_pressure(agent, is_high),
                 Some(agent_message::Body::Reach(report)) => self.hub.set_probes(agent, report.probes),
                 Some(agent_message::Body::Hello(_)) | None => {}
             }

@@ -11,7 +11,10 @@ use crate::{
     duty::{Duty, LeaderTerm, Next},
     error::{Error, Result},
     fleet::Fleet,
-    health::proof::{automatic_tester, is_test_due, recent_tests},
+    health::{
+        proof::{is_test_due, recent_tests},
+        testers::{Obstacle, Testers},
+    },
     policies::Policies,
     selection::snapshot_to_test,
 };
@@ -52,13 +55,18 @@ impl AutomaticTests {
             let policy = view
                 .source_plan(&source.source)?
                 .and_then(|plan| policies.get(&plan.policy));
-            let Ok(agent) = automatic_tester(&source, policy, &*self.fleet).cloned() else {
-                continue;
+            let agent = match Testers::of(view, &source, policy, &*self.fleet)?.automatic() {
+                Ok(agent) => Some(agent.clone()),
+                Err(Obstacle::Pressure) => None,
+                Err(_) => continue,
             };
             let since = self.due_since.get(&source.source).copied().unwrap_or(boot);
             due_since.insert(source.source.clone(), since);
             let is_in_window = policy.is_none_or(|policy| policy.timetable.opens(now) <= now);
-            if is_in_window && boot.saturating_sub(since) >= START_DELAY {
+            if is_in_window
+                && boot.saturating_sub(since) >= START_DELAY
+                && let Some(agent) = agent
+            {
                 ready.push((source, agent));
             }
         }

@@ -10,8 +10,8 @@ use crate::{
     duty::{Duty, LeaderTerm, Next},
     error::{Error, Result},
     fleet::Fleet,
+    health::testers::Testers,
     policies::Policies,
-    scheduling::connected_agent,
     selection::snapshot_to_test,
 };
 use holdfast_core::{ErrorKind, JobId};
@@ -65,7 +65,7 @@ impl Duty for TestRestores {
             let since = if since > now { 0 } else { since };
             let Some((due, agent)) = schedule
                 .due(since, now)
-                .zip(connected_agent(source, &*self.fleet))
+                .zip(Testers::of(&view, source, Some(policy), &*self.fleet)?.scheduled())
             else {
                 continue;
             };

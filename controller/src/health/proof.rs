@@ -1,22 +1,26 @@
 //! Evidence that a source's backups are restorable: whether they passed a test restore (and if not, why), and whether
 //! they exist on more than one disk.
 
-use super::{Concern, DAY_MS, Health, Protection, Report, for_jobs_of_last_day, kinds, replicas::Storage};
+use super::{
+    Concern, DAY_MS, Health, Protection, Report, for_jobs_of_last_day, kinds,
+    replicas::Storage,
+    testers::{Obstacle, Testers},
+};
 use crate::{
     catalog::{
         CatalogView, Queries as _,
         model::{Job, JobState, JobWork, Source, TestSummary, Verdict},
     },
     error::Result,
-    fleet::Fleet,
-    policies::{CompiledPolicy, Policies},
-    scheduling::connected_agent,
+    policies::Policies,
 };
-use holdfast_core::{Name, SourceRef, UnixMillis};
+use holdfast_core::{SourceRef, UnixMillis};
 use std::collections::BTreeMap;
 
 /// Time between two automatic test restores of a source.
 const TEST_INTERVAL_MS: u64 = 7 * DAY_MS;
+/// A test that has been due for this long is reported. By then, the host's quietest hour has passed.
+const WAIT_MAX_MS: u64 = DAY_MS;
 
 /// The test and redundancy evidence for one source.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,22 +37,6 @@ pub(crate) enum TestState {
     Untested(&'static str),
     /// The source takes no snapshots.
     NotApplicable,
-}
-
-/// The agent that tests a source automatically, or the reason why none does.
-pub(crate) fn automatic_tester<'s>(
-    source: &'s Source,
-    policy: Option<&CompiledPolicy>,
-    fleet: &dyn Fleet,
-) -> std::result::Result<&'s Name, &'static str> {
-    if policy.is_some_and(|policy| policy.policy.test_restore.is_some()) {
-        return Err("waiting for the `test_restore` schedule of the policy");
-    }
-    if connected_agent(source, fleet).is_none() {
-        return Err("the agent is not connected");
-    }
-    let agent = source.agents().find(|agent| fleet.has_automatic_tests(agent));
-    agent.ok_or("no test restore is scheduled; set `test_restores = \"automatic\"` in agent.toml")
 }
 
 /// Whether a source needs an automatic test: it has never been tested, its last test is a week old, or that test failed
@@ -139,6 +127,14 @@ impl Health {
             report
                 .concerns
                 .extend(attempt.and_then(inconclusive_test_concern));
+            let obstacle = Testers::of(view, &source, policy, &*self.fleet)?
+                .automatic()
+                .err();
+            if attempt.is_none() {
+                report
+                    .concerns
+                    .extend(obstacle.and_then(|obstacle| waiting_test_concern(&source, obstacle, now)));
+            }
             let is_restorable = match &source.last_test {
                 Some(test) => source.newer_failed_test.is_none() && found_only_schema_flaws(view, test)?,
                 None => false,
@@ -150,17 +146,46 @@ impl Health {
                 Some(job) if !job.state.is_over() => TestState::Untested("a test restore is in progress"),
                 _ if has_failed => TestState::Untested("the last test restore did not pass"),
                 Some(_) => TestState::Untested("the last test restore was skipped or could not run"),
-                None => TestState::Untested(
-                    automatic_tester(&source, policy, &*self.fleet)
-                        .err()
-                        .unwrap_or("an automatic test restore starts when the agent is idle"),
-                ),
+                None => TestState::Untested(obstacle.map_or(
+                    "an automatic test restore starts when the agent is idle",
+                    Obstacle::reason,
+                )),
             };
             let is_on_one_disk = storage.is_on_one_disk(view, &source)?;
             report.proofs.insert(name.clone(), Proof { test, is_on_one_disk });
         }
         Ok(())
     }
+}
+
+/// Reports a test that keeps waiting. A `test_agent` that can never run it is reported at once.
+fn waiting_test_concern(source: &Source, obstacle: Obstacle, now: UnixMillis) -> Option<Concern> {
+    let due_at = source.last_test.as_ref().map_or(source.created_at, |test| {
+        // A test that did not pass is repeated on the next day.
+        let interval = if is_test_due(source, test.at) {
+            DAY_MS
+        } else {
+            TEST_INTERVAL_MS
+        };
+        test.at.saturating_add(interval)
+    });
+    let is_permanent = matches!(
+        obstacle,
+        Obstacle::TestAgentLacksKeys | Obstacle::TestAgentNotEnabled
+    );
+    let is_reported = source.latest.is_some() && (is_permanent || now.saturating_sub(due_at) >= WAIT_MAX_MS);
+    let (name, remedy) = (&source.source, obstacle.remedy().filter(|_| is_reported)?);
+    let text = format!("its test restore is waiting: {}", obstacle.reason());
+    let concern = Concern::new(
+        kinds::test_waiting(),
+        format!("waiting test {name}"),
+        name.to_string(),
+        text,
+    );
+    Some(Concern {
+        source: Some(name.clone()),
+        ..concern.with_remedy(remedy)
+    })
 }
 
 /// Explains an automatic test that the agent skipped or could not finish.

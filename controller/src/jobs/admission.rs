@@ -1,4 +1,4 @@
-//! Decides by priority which backups and test restores get an agent's slots. Other jobs never wait for these slots.
+//! Decides by priority which backups and requested test restores get an agent's slots. Other jobs do not use them.
 
 use crate::{
     catalog::{
@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) fn held_back(view: &CatalogView, active: &[Job], now: UnixMillis) -> Result<BTreeSet<JobId>> {
     let mut by_agent: BTreeMap<&Name, Vec<&Job>> = BTreeMap::new();
     for job in active {
-        if matches!(job.work, JobWork::Backup | JobWork::TestRestore(_)) {
+        if matches!(job.work, JobWork::Backup | JobWork::TestRestore(_)) && !job.is_automatic_test() {
             by_agent.entry(&job.agent).or_default().push(job);
         }
     }

@@ -49,6 +49,7 @@ struct Stream {
     /// The names of the agent's hook sections.
     hooks: Vec<String>,
     has_automatic_tests: bool,
+    is_under_pressure: bool,
     scanner: Option<Arc<Scanner>>,
     /// The agent's latest test of the controller addresses.
     probes: Arc<[AddressProbe]>,
@@ -149,6 +150,7 @@ impl Hub {
             queues: None,
             hooks: Vec::new(),
             has_automatic_tests: false,
+            is_under_pressure: false,
             scanner: None,
             probes: Arc::default(),
             replaced: replaced.clone(),
@@ -209,6 +211,13 @@ impl Hub {
     pub fn set_automatic_tests(&self, agent: &Name, is_enabled: bool) {
         if let Some(stream) = self.state.lock().streams.get_mut(agent) {
             stream.has_automatic_tests = is_enabled;
+        }
+    }
+
+    /// Records whether the host of a connected agent is too busy for an automatic test restore.
+    pub(crate) fn set_pressure(&self, agent: &Name, is_high: bool) {
+        if let Some(stream) = self.state.lock().streams.get_mut(agent) {
+            stream.is_under_pressure = is_high;
         }
     }
 
@@ -378,6 +387,14 @@ impl Fleet for Hub {
             .streams
             .get(agent)
             .is_some_and(|stream| stream.has_automatic_tests)
+    }
+
+    fn is_under_pressure(&self, agent: &Name) -> bool {
+        let state = self.state.lock();
+        state
+            .streams
+            .get(agent)
+            .is_some_and(|stream| stream.is_under_pressure)
     }
 
     fn address_probes(&self) -> Vec<(Name, Arc<[AddressProbe]>)> {

@@ -111,6 +111,8 @@ kinds! {
     schema_flaws(job): "Database has schema flaws", "see `holdfastctl describe jobs {job}`";
     scheduled_test_not_run(source): "Backup was not tested",
         "run `holdfastctl verify {source} --test-restore --wait` to see the cause";
+    test_waiting(): "Test restore is waiting",
+        "set `test_agent` in the policy to an idle host that is in the source's vault and has automatic tests";
     automatic_test_not_run(source): "Backup was not tested",
         "to test it now, run `holdfastctl verify {source} --test-restore --wait`";
 

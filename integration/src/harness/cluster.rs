@@ -235,6 +235,7 @@ impl Cluster {
         command
             .current_dir(self.dir.path())
             .env("HOLDFAST_CONFIG_DIR", self.config_dir())
+            .env("XDG_CACHE_HOME", self.dir().join("cache"))
             .env(
                 "HOLDFAST_LOG",
                 self.options
@@ -393,7 +394,10 @@ impl Cluster {
         let mut table: toml::Table = fs::read_to_string(config).unwrap().parse().unwrap();
         let telemetry: toml::Table = self.telemetry_toml().parse().unwrap();
         table.extend(telemetry);
-        if !self.options.automatic_tests {
+        if self.options.automatic_tests {
+            // Other tests keep the machine busy.
+            table.insert("test_pressure_limit".into(), 100.into());
+        } else {
             table.remove("test_restores");
         }
         // An earlier release may not know the setting.

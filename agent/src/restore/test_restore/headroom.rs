@@ -4,14 +4,14 @@
 //! when they are loaded, so [`supervise`] also monitors the remaining resources.
 
 use super::scratch::Scratch;
-use crate::sources;
+use crate::{resources::cgroup::Groups, sources};
 use holdfast_core::ErrorKind;
 use holdfast_engine::error::{AgentError, Result};
 use holdfast_repo::EntryKind;
 use holdfast_restore_core::Snapshot;
 use std::{
     sync::atomic::{AtomicBool, Ordering},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 /// An automatic test may use at most a third of the free space, because a loaded dump is larger than its snapshot, and
@@ -20,6 +20,8 @@ const FREE_SPACE_DIVISOR: u64 = 3;
 /// Maximum size of an automatic test. A larger test keeps the disk and the network busy for hours, so it runs only on
 /// request.
 const AUTOMATIC_BYTES_MAX: u64 = 100 << 30;
+/// Maximum duration of an automatic test, which makes little progress once its host has become busy.
+const AUTOMATIC_HOURS_MAX: u64 = 12;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Upper bound of the disk space that a requested test or a drill must leave free.
@@ -80,7 +82,22 @@ pub(super) async fn supervise<T>(
     work: impl Future<Output = Result<T>>,
 ) -> Result<T> {
     let reserve = Headroom::of(scratch).reserve(scratch.is_automatic);
-    cancel_on(|| Headroom::of(scratch).shortfall(reserve), cancel, work).await
+    let (groups, started) = (Groups::of_this_process(), Instant::now());
+    let oom_kills = groups.oom_kills();
+    let shortfall = || {
+        if scratch.is_automatic && started.elapsed() > Duration::from_secs(AUTOMATIC_HOURS_MAX * 3600) {
+            return Some(format!(
+                "it did not finish within {AUTOMATIC_HOURS_MAX} hours at the lowest priority. Set `test_agent` or `test_restore` in the policy"
+            ));
+        }
+        Headroom::of(scratch).shortfall(reserve)
+    };
+    let outcome = cancel_on(shortfall, cancel, work).await;
+    // The checks would take a killed process for damage in the snapshot.
+    if groups.oom_kills() > oom_kills {
+        return Err(no_space_error("the kernel killed a process for lack of memory during the restore. Add more, or use another agent".into()));
+    }
+    outcome
 }
 
 /// Runs `work` and polls `shortfall`. Once that returns a message, cancels the work and fails with the message.
@@ -159,8 +176,11 @@ pub(super) fn check_memory(snapshot: &Snapshot) -> Result<()> {
     )))
 }
 
+/// The memory that is available both on the host and within this process's control groups.
 fn read_available_memory() -> Option<u64> {
-    parse_available_memory(&std::fs::read_to_string("/proc/meminfo").ok()?)
+    let on_host = parse_available_memory(&std::fs::read_to_string("/proc/meminfo").ok()?)?;
+    let in_groups = Groups::of_this_process().available_memory();
+    Some(on_host.min(in_groups.unwrap_or(u64::MAX)))
 }
 
 fn parse_available_memory(meminfo: &str) -> Option<u64> {

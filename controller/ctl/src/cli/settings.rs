@@ -6,7 +6,7 @@ use holdfast_core::{Name, SourceRef};
 use std::path::PathBuf;
 
 /// The optional fields of a policy document.
-const POLICY_FIELDS: [&str; 26] = [
+const POLICY_FIELDS: [&str; 27] = [
     "schedule",
     "run_after",
     "adaptive",
@@ -16,6 +16,7 @@ const POLICY_FIELDS: [&str; 26] = [
     "window",
     "missed",
     "test_restore",
+    "test_agent",
     "notify",
     "sites",
     "after",
@@ -254,6 +255,9 @@ pub(crate) struct SetPolicyArgs {
     /// Schedule of test restores.
     #[arg(long, value_name = "SCHEDULE")]
     pub(crate) test_restore: Option<String>,
+    /// Agent that runs automatic and scheduled test restores. It must be in the vault of the sources.
+    #[arg(long, value_name = "AGENT")]
+    pub(crate) test_agent: Option<Name>,
     /// All sites that receive copies, separated by commas.
     #[arg(long, value_name = "SITE", value_delimiter = ',')]
     pub(crate) sites: Option<Vec<Name>>,

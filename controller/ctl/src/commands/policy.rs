@@ -139,6 +139,7 @@ fn given_fields(args: &SetPolicyArgs) -> Value {
         "window": args.window,
         "spread": args.spread,
         "test_restore": args.test_restore,
+        "test_agent": args.test_agent,
         "sites": args.sites,
         "max_lag": args.max_lag,
         "notify": args.notify,

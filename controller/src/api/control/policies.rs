@@ -116,7 +116,15 @@ impl Control {
         }
         // `health.sites` manages the secondary stores.
         self.health.sites.check_policy(&policy, planned_sites)?;
-        check_day_fields(&self.catalog.read().await?, &policy)?;
+        let view = self.catalog.read().await?;
+        check_day_fields(&view, &policy)?;
+        if let Some(agent) = &policy.test_agent
+            && view.agent(agent)?.is_none()
+        {
+            return Err(invalid(format!(
+                "policy {name}: test_agent: there is no agent {agent}; see `holdfastctl get agents`"
+            )));
+        }
         Ok(policy)
     }
 

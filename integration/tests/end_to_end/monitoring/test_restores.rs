@@ -1,6 +1,8 @@
 //! Tests that a newly joined host runs test restores automatically, that `status` reports untested sources, and that
 //! notification channels filter by severity.
 
+mod yielding;
+
 use holdfast_integration::{
     harness::{Cluster, Options, Receiver, source_document},
     wait,

@@ -15,6 +15,7 @@ const POLICY: &[(&str, Input)] = &[
     ("spread", Text),
     ("window", Text),
     ("test_restore", Text),
+    ("test_agent", Text),
     ("sites", Words),
     ("keep.last", Number),
     ("keep.hourly", Number),

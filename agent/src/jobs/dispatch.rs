@@ -1,0 +1,126 @@
+//! Calls the implementation of a job's kind of work, in the agent or in a restore process.
+
+use super::{
+    JobContext,
+    backup::{self, Work},
+    low_priority,
+};
+use crate::{
+    actions,
+    restore::{
+        by_kind, host,
+        job::{self, cluster},
+        test_restore,
+    },
+    sources,
+};
+use holdfast_core::SourceRef;
+use holdfast_engine::{
+    error::{AgentError, Result},
+    job_context::failed,
+};
+use holdfast_proto::v1::{BackupWork, JobOffer, JobResult, job_offer};
+use std::sync::Arc;
+
+/// Runs a job in this process. A backup holds `source_lock` while it runs.
+pub(super) async fn execute(
+    context: &Arc<JobContext>,
+    offer: &JobOffer,
+    source_lock: Arc<tokio::sync::Mutex<()>>,
+) -> JobResult {
+    match dispatch(context, offer, &source_lock).await {
+        Ok(result) => {
+            let stats = result.stats.as_ref();
+            tracing::info!(
+                state = result.state,
+                files = stats.map(|stats| stats.files),
+                bytes = stats.map(|stats| stats.bytes),
+                bytes_read = stats.map(|stats| stats.bytes_read),
+                bytes_stored = stats.map(|stats| stats.bytes_stored),
+                unreadable = stats.map(|stats| stats.unreadable),
+                "job done"
+            );
+            result
+        }
+        Err(error) => {
+            tracing::warn!(%error, "job failed");
+            JobResult {
+                stats: Some(context.stats.snapshot()),
+                ..failed(&error)
+            }
+        }
+    }
+}
+
+/// Calls the implementation for the offer's kind of work.
+async fn dispatch(
+    context: &Arc<JobContext>,
+    offer: &JobOffer,
+    source_lock: &tokio::sync::Mutex<()>,
+) -> Result<JobResult> {
+    use job_offer::Work as Kind;
+    if let Some(result) = Box::pin(host::run(context, offer, source_of(offer).ok())).await? {
+        return Ok(result);
+    }
+    match &offer.work {
+        Some(Kind::Backup(work)) => {
+            let (source, work) = (source_of(offer)?, backup_work(work)?);
+            let _guard = source_lock.lock().await;
+            tracing::info!(%source, "backup started");
+            let outcome = backup::run(context, &source, work).await;
+            outcome.map(backup_result).map_err(AgentError::or_interruption)
+        }
+        Some(Kind::Restore(spec) | Kind::RestoreWithOptions(spec)) => {
+            job::run(context, &source_of(offer)?, spec).await
+        }
+        Some(Kind::ClusterRestore(spec)) => {
+            cluster::run(context, &source_of(offer)?, spec, offer.may_start_privately).await
+        }
+        Some(Kind::SourceRestore(spec)) => by_kind::run(context, &source_of(offer)?, spec).await,
+        Some(Kind::DrillRestore(work)) => test_restore::drill::run(context, &source_of(offer)?, work).await,
+        Some(Kind::DrillCleanup(plan)) => test_restore::drill::clean_up(context, plan).await,
+        Some(Kind::Action(work)) => actions::run(context, work).await,
+        Some(Kind::Check(work)) => backup::check(context, &source_of(offer)?, work).await,
+        Some(Kind::TestRestore(work) | Kind::SourceTestRestore(work)) if work.is_automatic => {
+            let (context, source, work) = (Arc::clone(context), source_of(offer)?, work.clone());
+            let test = async move { Box::pin(test_restore::run(&context, &source, &work)).await };
+            low_priority::run(test).await
+        }
+        Some(Kind::TestRestore(work) | Kind::SourceTestRestore(work)) => {
+            test_restore::run(context, &source_of(offer)?, work).await
+        }
+        None => Err(AgentError::Invalid(
+            "this agent does not support that kind of job; upgrade it".into(),
+        )),
+    }
+}
+
+fn backup_result(outcome: backup::BackupOutcome) -> JobResult {
+    JobResult {
+        state: if outcome.partial { "partial" } else { "succeeded" }.into(),
+        snapshot: outcome.snapshot.as_bytes().to_vec().into(),
+        stats: Some(outcome.stats),
+        findings: sources::findings("warning", outcome.warnings)
+            .chain(sources::findings("note", outcome.notes))
+            .collect(),
+        ..JobResult::default()
+    }
+}
+
+fn backup_work(work: &BackupWork) -> Result<Work> {
+    let BackupWork {
+        files,
+        postgres,
+        spec,
+    } = work.clone();
+    Work::from_wire(files, postgres, spec)
+}
+
+pub(super) fn source_of(offer: &JobOffer) -> Result<SourceRef> {
+    let source = offer.source.clone().unwrap_or_default();
+    let parse = |text: &str| text.parse().map_err(AgentError::invalid);
+    Ok(SourceRef {
+        agent: parse(&source.agent)?,
+        source: parse(&source.source)?,
+    })
+}
