@@ -210,6 +210,13 @@ bin=$(realpath -e "${1:?usage: integration/defaults-benchmark.sh BIN}")
 cp "$0" "$dir/files/benchmark.sh"
 mkdir -p "$dir"/db1/disk/{postgresql,holdfast-{controller,agent,agent-scratch}}
 build_packages "$bin"
+# If the CPU controller is in a version 1 hierarchy, the host's units have no weights, and only nice values apply. In the
+# root group, the kernel would group processes by session, and apply those values only within each session.
+if [ -d "$CGROUPS/cpu" ]; then
+    mkdir "$CGROUPS/cpu/holdfast-$$"
+    trap 'cleanup; echo $$ >"$CGROUPS/cpu/cgroup.procs"; rmdir "$CGROUPS/cpu/holdfast-$$"' EXIT
+    echo $$ >"$CGROUPS/cpu/holdfast-$$/cgroup.procs"
+fi
 start_host db1 ""
 on db1 sh -c 'mknod -m 666 /dev/fuse c 10 229 && dpkg -i /root/files/*.deb >/dev/null'
 on db1 env -C / HOME=/root /root/files/benchmark.sh --on-host
