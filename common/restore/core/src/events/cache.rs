@@ -72,12 +72,6 @@ impl Cache {
 }
 
 impl CacheEntry {
-    /// Whether a value was stored.
-    #[must_use]
-    pub fn exists(&self) -> bool {
-        self.path().exists()
-    }
-
     /// Returns the stored value, if it is intact.
     #[must_use]
     pub fn load<T: DeserializeOwned>(&self) -> Option<T> {
@@ -175,7 +169,7 @@ mod tests {
         let (_dir, cache, keys) = new_cache();
         let large = cache.entry(&keys, "large");
         large.store(&"x".repeat(ENTRY_BYTES_MAX));
-        assert!(!large.exists());
+        assert!(!large.path().exists());
 
         large.store(&0);
         let file = File::create(large.path()).unwrap();
@@ -183,7 +177,7 @@ mod tests {
         file.set_modified(UNIX_EPOCH).unwrap();
         for number in 0..=ENTRIES_MAX {
             cache.entry(&keys, &number.to_string()).store(&number);
-            assert!(!large.exists());
+            assert!(!large.path().exists());
         }
         assert_eq!(fs::read_dir(&cache.dir).unwrap().count(), ENTRIES_MAX);
     }

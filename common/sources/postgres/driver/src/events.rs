@@ -30,9 +30,6 @@ use std::{collections::BTreeMap, io::Write, ops::Range, sync::Arc};
 const RECORD_SEGMENTS_MAX: u64 = 32;
 /// The scan continues this long after the period, to find the rest of an incident that began in it.
 const OVERRUN_MAX_MS: u64 = 3_600_000;
-/// As time passes, the period of a repeated search begins after a later backup. A saved scan from a backup that is at most
-/// this much older is continued instead.
-const CHECKPOINT_LEAD_MAX_MS: u64 = 3_600_000;
 /// What the search does not find.
 const SCOPE: &str = "not searched: rows of unlogged tables, large objects, and sequences; small changes, and \
                      drops of other objects than tables and columns are listed only with --all or --around";
@@ -117,16 +114,7 @@ async fn scan_period(
             }
         }
         let mut last_run: Option<Run> = None;
-        let saved = first.and_then(|first| {
-            let recent = earlier.iter().rev().take_while(|snapshot| {
-                finished_at(first).saturating_sub(finished_at(snapshot)) <= CHECKPOINT_LEAD_MAX_MS
-            });
-            let mut saved = recent.filter(|snapshot| {
-                Checkpoint::new(wal.cache.as_ref(), snapshot, &history, &findings).exists()
-            });
-            saved.next().filter(|saved| !std::ptr::eq(*saved, first))
-        });
-        for snapshot in saved.into_iter().chain(first).chain(within) {
+        for snapshot in first.into_iter().chain(within) {
             let Some(backup) = backup_on(snapshot, &history).await? else {
                 continue;
             };
@@ -141,7 +129,6 @@ async fn scan_period(
                 ),
                 None => {}
             }
-            let is_substitute = saved.is_some_and(|saved| std::ptr::eq(saved, snapshot));
             let (wal, snapshot, history) = (Arc::clone(wal), snapshot.clone(), history.clone());
             let scan = move |opener: &mut BlobOpener| {
                 let run = wal.scan(opener, &snapshot, &backup, &history, |_| {}, &mut findings)?;
@@ -149,9 +136,6 @@ async fn scan_period(
             };
             let run;
             (run, findings) = journal.reader().blocking(scan).await?;
-            if is_substitute && (run.has_degraded || run.failure.is_some()) {
-                continue;
-            }
             let is_finished = run.failure.is_none() || findings.query.is_overdue();
             last_run = Some(run);
             if is_finished {
@@ -226,7 +210,6 @@ struct Run {
     time: UnixMillis,
     /// Why it stopped before the end of the WAL or of the period.
     failure: Option<String>,
-    has_degraded: bool,
     /// The incident that the scan was to collect.
     incident: Result<Selected, Unresolved>,
 }
@@ -334,7 +317,6 @@ impl Wal {
             position: manifest.start_lsn,
             time: finished_at(snapshot),
             failure: None,
-            has_degraded: false,
         };
         let last_in_backup = self.size.number_at(Lsn(manifest.stop_lsn.0.saturating_sub(1)));
         let mut first = self.size.number_at(manifest.start_lsn);
@@ -404,7 +386,6 @@ impl Wal {
         checkpoint.save(&scan);
         scan.finish();
         Results::take(&mut scan, run.time).report(snapshot, history, findings);
-        run.has_degraded = scan.has_degraded();
         run.incident = scan.take_selected(history.timeline(), manifest.system_id.0);
         findings.cover(finished_at(snapshot), run.time);
         if scan.has_lost_names() {

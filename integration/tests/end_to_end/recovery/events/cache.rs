@@ -67,6 +67,14 @@ fn a_repeated_search_reads_only_new_wal() {
         assert_agrees_with_a_full_scan(&world, options);
     }
 
+    // A period after a newer backup is scanned from that backup, and not from the saved position.
+    run("CREATE TABLE filler AS SELECT generate_series(1, 60000) id");
+    let _ = world.cluster.backup(SOURCE).ok();
+    let since = world.server.query("SELECT to_json(now()) #>> '{}'");
+    run("INSERT INTO clients VALUES (2)");
+    let [cached, full] = ["cache", "other"].map(|cache| search(&world, cache, &["--since", &since]).1);
+    assert_eq!(cached, full);
+
     for path in entries(&world.cluster.dir().join("cache/holdfast/events")) {
         let bytes = fs::read(&path).unwrap();
         fs::write(&path, &bytes[1..]).unwrap();

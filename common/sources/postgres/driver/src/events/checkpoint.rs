@@ -1,7 +1,8 @@
 //! Saves a scan after its last complete segment, so that a later search continues there.
 //!
 //! Finished segments never change. A checkpoint therefore depends only on the backup, the timeline's history and the
-//! options of the scan, and holds its results before any filter of the search is applied.
+//! options of the scan, and holds its results before any filter of the search is applied. A scan from an older
+//! backup is no substitute: it knows other table sizes, and can group transactions differently.
 
 use holdfast_core::{UnixMillis, now, unix_millis};
 use holdfast_postgres::{AccidentScan, Summary, TimelineHistory};
@@ -117,10 +118,6 @@ impl Checkpoint {
             progress: Progress::default(),
             has_advanced: false,
         }
-    }
-
-    pub fn exists(&self) -> bool {
-        self.entry.as_ref().is_some_and(CacheEntry::exists)
     }
 
     /// Loads the saved scan, if `is_usable` accepts its progress.

@@ -65,17 +65,6 @@ impl AccidentScan {
         waiting.is_some_and(|at| at <= begun_at) || self.state.groups.is_active(begun_at, now)
     }
 
-    /// Whether a scan from a later backup may find more, because this one has lost names or no longer reports a table.
-    #[must_use]
-    pub fn has_degraded(&self) -> bool {
-        self.state.has_lost_names
-            || self
-                .state
-                .small_tables
-                .values()
-                .any(|count| *count >= SMALL_TABLE_REPORTS_MAX)
-    }
-
     /// Ends the open incidents. Call this after the last segment.
     pub fn finish(&mut self) {
         self.state.report_waiting(true);
