@@ -8,6 +8,7 @@ mod day;
 mod files;
 mod postgres;
 mod redis;
+mod sizes;
 
 use holdfast_integration::harness::Cluster;
 use serde_json::Value;

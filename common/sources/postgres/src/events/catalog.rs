@@ -113,11 +113,8 @@ impl Database {
         if updated.is_invalid_database() {
             self.apply(Change::Added(updated.clone()));
         }
-        if let Some(row) = self.rows.get_mut(&(SystemTable::Class, updated.oid))
-            && let (Details::Class(class), Some(new)) = (&mut row.details, updated.class())
-            && class.file == new.file
-        {
-            class.estimated_rows = new.estimated_rows;
+        if let Some(row) = self.rows.get_mut(&(SystemTable::Class, updated.oid)) {
+            row.adopt_estimate(updated);
         }
     }
 

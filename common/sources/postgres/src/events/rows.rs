@@ -149,6 +149,17 @@ pub(super) struct Constraint {
 }
 
 impl Row {
+    /// Takes the estimated number of rows from `updated`, and returns true, if that describes the same relation and file.
+    pub(super) fn adopt_estimate(&mut self, updated: &Self) -> bool {
+        match (&mut self.details, updated.class()) {
+            (Details::Class(class), Some(new)) if self.oid == updated.oid && class.file == new.file => {
+                class.estimated_rows = new.estimated_rows;
+                true
+            }
+            _ => false,
+        }
+    }
+
     /// Whether this is a database that `DROP DATABASE` has begun to destroy.
     pub(super) fn is_invalid_database(&self) -> bool {
         self.details == Details::Database { is_invalid: true }

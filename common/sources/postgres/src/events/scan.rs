@@ -54,6 +54,8 @@ const MEMORY_MAX: usize = 512 << 20;
 /// The approximate memory of an entry in `counts` and in `changes`.
 const COUNT_MEMORY: usize = 128;
 const CHANGE_MEMORY: usize = 192;
+/// Maximum number of a transaction's catalog changes that are searched for the row of new statistics.
+const RECENT_CHANGES_MAX: usize = 4096;
 /// The memory is checked once in this many WAL pages, and whenever a database is created.
 const PAGES_PER_CHECK: u64 = 128;
 
@@ -547,7 +549,18 @@ impl State {
             _ => {}
         }
         if operation == heap::IN_PLACE {
-            self.catalog.database(file.database).update_in_place(&new?);
+            let new = new?;
+            self.catalog.database(file.database).update_in_place(&new);
+            // The row may be uncommitted, as when one transaction fills and indexes a new table. A later `ANALYZE` that
+            // finds the same numbers writes no WAL.
+            let own = self.changes.range_mut((xid, 0)..=(xid, u64::MAX)).rev();
+            for (_, (_, change)) in own.take(RECENT_CHANGES_MAX) {
+                if let Change::Added(row) = change
+                    && row.adopt_estimate(&new)
+                {
+                    break;
+                }
+            }
             return Some(());
         }
         let changes = old.map(Change::Removed).into_iter().chain(new.map(Change::Added));
