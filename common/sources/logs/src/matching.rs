@@ -302,6 +302,8 @@ impl<'a> Matcher<'a> {
         let (known, listed) = (self.known, self.listed);
         // Only the start of the content can be compared, so entries and copies are paired in order of age.
         let mut unmatched = self.unmatched_by_read_state(was_read);
+        // A copy is not copied again, so it could only match a later file with the same first lines.
+        unmatched.retain(|entry_index| !known[*entry_index].is_copy);
         unmatched.sort_unstable();
         for entry_index in unmatched {
             let entry = &known[entry_index];
@@ -451,8 +453,9 @@ impl<'a> Matcher<'a> {
                 Some(Role::Detached) => {
                     has_known_file |= duplicates.iter().any(|copy| Some(copy.original) == file_index)
                 }
-                // An entry without a file is no loss if it was read completely, or was known to be empty.
-                None if entry.is_complete || (is_watched && entry.is_idle) => {}
+                // An entry without a file is no loss if it was read completely, only repeated stored data, or was known to
+                // be empty.
+                None if entry.is_complete || entry.is_copy || (is_watched && entry.is_idle) => {}
                 None if self.has_complete_compressed_copy(entry) => {}
                 None if is_empty && (!entry.is_current || new_file_count > 0) => {}
                 None => {

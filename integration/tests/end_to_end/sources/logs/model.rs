@@ -121,6 +121,9 @@ fn regression_seeds_store_every_line_once() {
     }
     // Here, a later file reuses the inode of a partial copy.
     run(92_740_607_824_274);
+    // Here, a stalled copy is completed just after the listing.
+    run(74_805_020_365_611);
+    run(74_805_020_367_578);
 }
 
 /// Runs one seeded case. Returns the number of rotations, and whether lines were lost.
