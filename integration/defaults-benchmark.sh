@@ -201,6 +201,8 @@ run_on_host() {
 }
 
 if [ "${1:-}" = --on-host ]; then
+    # This replaces all PostgreSQL clusters, so it must not run on a real host.
+    grep -qzx container=holdfast-test /proc/1/environ || { echo "--on-host is only for the test host" >&2 && exit 2; }
     run_on_host
     exit
 fi
