@@ -10,7 +10,6 @@ use holdfast_engine::{
     job_context::JobContext,
 };
 use holdfast_net::durable;
-use holdfast_redis::topology::Topology;
 use holdfast_restore_core::read::verify::CancelOnDrop;
 use reqwest::{Certificate, Url, redirect};
 use std::{
@@ -118,9 +117,7 @@ async fn attempt(section: &CheckConfig, target: &Target) -> Attempt<()> {
         Target::Postgres(server, query) => {
             run_blocking(move || query_postgres(&server, &query, flag)).await?
         }
-        Target::Redis(instance, words) => {
-            with_attempt_timeout(run_blocking(move || query_redis(&instance, &words, flag))).await?
-        }
+        other => with_attempt_timeout(run_blocking(move || other.send_command(flag))).await?,
     };
     match value {
         None => Err("the result is empty or null".into()),
@@ -216,24 +213,6 @@ fn query_postgres(
          SELECT pg_catalog.to_json(ARRAY(SELECT holdfast_value::text FROM (\n{query}\n) AS q(holdfast_value) LIMIT 1))"
     ))?;
     Ok(values.into_iter().next().flatten())
-}
-
-/// Sends a command, given as its name and arguments, to the primary of the first shard.
-fn query_redis(
-    instance: &holdfast_redis::InstanceConfig,
-    words: &[String],
-    cancel: Arc<AtomicBool>,
-) -> Result<Option<String>> {
-    let client = holdfast_redis::Client::new(instance, cancel)?;
-    let topology = Topology::discover(&client)?;
-    let (Some(shard), Some((name, arguments))) = (topology.shards.first(), words.split_first()) else {
-        return Ok(None);
-    };
-    let mut command = holdfast_redis::cmd(name);
-    for argument in arguments {
-        command.arg(argument.as_str());
-    }
-    Ok(client.connect(&shard.primary)?.query(&command)?)
 }
 
 async fn with_attempt_timeout<T>(work: impl Future<Output = Attempt<T>>) -> Attempt<T> {

@@ -1,7 +1,7 @@
 //! Lets a command find the running agent, reload it, and see which configuration is in effect.
 
 use crate::{
-    config::Config,
+    config::{Config, drop_in::fingerprint},
     error::{AgentError, Result},
     state::Layout,
 };
@@ -120,27 +120,4 @@ impl RunningAgent {
         let groups = fs::read_to_string(format!("/proc/{}/cgroup", self.pid)).unwrap_or_default();
         groups.lines().any(|line| line.rsplit('/').next() == Some(unit))
     }
-}
-
-/// A hash of the settings that drop-in files can change.
-fn fingerprint(config: &Config) -> String {
-    let settings = (
-        &config.allow,
-        &config.restore_targets,
-        config.test_restores,
-        &config.postgres,
-        &config.redis,
-    );
-    let mut text = format!("{settings:?}");
-    // Without these sections, the result stays that of a running agent of an older version.
-    if !config.volumes.is_empty() {
-        text += &format!("{:?}", config.volumes);
-    }
-    if !config.postgres_dump.is_empty() {
-        text += &format!("{:?}", config.postgres_dump);
-    }
-    if !config.sections.is_empty() {
-        text += &format!("{:?}", config.sections);
-    }
-    blake3::hash(text.as_bytes()).to_string()
 }

@@ -241,7 +241,7 @@ impl History {
                 let preexisting_bytes = now.bytes.total.saturating_sub(now.new_bytes);
                 // A surge replaces data: at most two thirds of the previous bytes and files may remain.
                 !now.may_compact
-                    && now.kind != DataKind::Redis
+                    && !now.kind.is_rewritten()
                     && preexisting_bytes <= before.bytes.total / 3 * 2
                     && now.files.kept <= before.files.total / 3 * 2
             }
@@ -405,7 +405,7 @@ fn detect_zeros(good: &Profile, now: &Profile) -> Option<Anomaly> {
 fn detect_encryption(good: &Profile, now: &Profile) -> Option<Anomaly> {
     // Compaction also makes a database denser, but shrinks it, whereas ciphertext is not smaller than its plaintext. A
     // database that has lost more than a quarter of its size is therefore taken to be compacted.
-    let is_database = matches!(now.kind, DataKind::Postgres | DataKind::Redis | DataKind::Dump);
+    let is_database = now.kind.is_database();
     if !now.is_comparable_to(good) || (is_database && now.bytes.total < good.bytes.total / 4 * 3) {
         return None;
     }

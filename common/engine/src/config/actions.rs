@@ -17,7 +17,12 @@ use holdfast_redis::InstanceConfig;
 use holdfast_restore_core::command::{CommandLine, Environment};
 use reqwest::Url;
 use serde::Deserialize;
-use std::{collections::BTreeMap, fmt, path::PathBuf};
+use std::{
+    collections::BTreeMap,
+    fmt,
+    path::PathBuf,
+    sync::{Arc, atomic::AtomicBool},
+};
 
 /// Placeholder for the drill's directory in the address of a check.
 const DRILL_DIR: &str = "{drill_dir}";
@@ -87,6 +92,18 @@ pub enum Target {
     Postgres(Box<Server>, String),
     /// The instance and the command.
     Redis(Box<InstanceConfig>, Vec<String>),
+}
+
+impl Target {
+    /// Sends the command of a check that has one, and returns the reply unless it is null. Blocks.
+    pub fn send_command(&self, cancel: Arc<AtomicBool>) -> Result<Option<String>> {
+        match self {
+            Self::Redis(instance, words) => {
+                Ok(holdfast_redis::topology::query_primary(instance, words, cancel)?)
+            }
+            Self::Tcp(_) | Self::Http(..) | Self::Postgres(..) => Ok(None),
+        }
+    }
 }
 
 impl CheckConfig {

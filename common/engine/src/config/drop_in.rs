@@ -144,6 +144,29 @@ fn add(config: &mut Config, WithSections(drop_in, sections): WithSections<DropIn
     config.check()
 }
 
+/// A hash of the settings that drop-in files can change.
+pub(crate) fn fingerprint(config: &Config) -> String {
+    let settings = (
+        &config.allow,
+        &config.restore_targets,
+        config.test_restores,
+        &config.postgres,
+        &config.redis,
+    );
+    let mut text = format!("{settings:?}");
+    // Without these sections, the result stays that of a running agent of an older version.
+    if !config.volumes.is_empty() {
+        text += &format!("{:?}", config.volumes);
+    }
+    if !config.postgres_dump.is_empty() {
+        text += &format!("{:?}", config.postgres_dump);
+    }
+    if !config.sections.is_empty() {
+        text += &format!("{:?}", config.sections);
+    }
+    blake3::hash(text.as_bytes()).to_string()
+}
+
 fn add_items<T: PartialEq>(list: &mut Vec<T>, items: Vec<T>) {
     for item in items {
         if !list.contains(&item) {

@@ -117,6 +117,15 @@ impl Zeroed {
 }
 
 impl DataKind {
+    pub(super) fn is_database(self) -> bool {
+        matches!(self, Self::Postgres | Self::Dump | Self::Redis)
+    }
+
+    /// Whether any backup may consist of new data only, because the server rewrites all of it.
+    pub(super) fn is_rewritten(self) -> bool {
+        self == Self::Redis
+    }
+
     /// The units that are compared, in order.
     pub(super) fn units(self) -> &'static [Unit] {
         match self {

@@ -1,7 +1,7 @@
 //! Discovers the servers behind a URL and selects the ones to read from.
 
 use crate::{
-    Address, Client, Connection, Info, ReadFrom, RedisError, Result,
+    Address, Client, Connection, Info, InstanceConfig, ReadFrom, RedisError, Result,
     cluster::{self, Node, SlotRange},
     migration::Migrations,
     sentinel::{Fields, address},
@@ -9,7 +9,10 @@ use crate::{
 use holdfast_core::{ErrorKind, HasKind as _};
 use redis::cmd;
 use serde::{Deserialize, Serialize};
-use std::time::{Duration, Instant};
+use std::{
+    sync::{Arc, atomic::AtomicBool},
+    time::{Duration, Instant},
+};
 
 /// Maximum number of shards in a Redis cluster. Each takes up to four of a snapshot's 1024 trees.
 pub const SHARDS_MAX: usize = 250;
@@ -57,6 +60,27 @@ pub struct Topology {
     pub mode: Mode,
     /// At least one shard, ordered by slot.
     pub shards: Vec<Shard>,
+}
+
+/// Sends a command, given as its name and arguments, to the primary of the first shard.
+///
+/// # Errors
+/// If the server cannot be reached, or rejects the command.
+pub fn query_primary(
+    instance: &InstanceConfig,
+    words: &[String],
+    cancel: Arc<AtomicBool>,
+) -> Result<Option<String>> {
+    let client = Client::new(instance, cancel)?;
+    let topology = Topology::discover(&client)?;
+    let (Some(shard), Some((name, arguments))) = (topology.shards.first(), words.split_first()) else {
+        return Ok(None);
+    };
+    let mut command = cmd(name);
+    for argument in arguments {
+        command.arg(argument.as_str());
+    }
+    client.connect(&shard.primary)?.query(&command)
 }
 
 impl Topology {

@@ -289,7 +289,7 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, args: &EventsArgs) -> Resul
         message!("not scanned: {omission}");
     }
     if let Some(row) = suggested(&rows).filter(|_| format != Format::Name && !args.transactions) {
-        if matches!(row.id, EventId::Redis(_)) && rows.last().is_some_and(|last| last.id != row.id) {
+        if row.id.is_flush() && rows.last().is_some_and(|last| last.id != row.id) {
             message!(
                 "note: the flush was repeated within minutes, so the next command goes back to the first one"
             );
@@ -320,7 +320,7 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, args: &EventsArgs) -> Resul
                 repeats.len()
             );
         }
-        if candidates > repeats.len().max(1) && !matches!(row.id, EventId::Redis(_)) {
+        if candidates > repeats.len().max(1) && !row.id.is_flush() {
             message!(
                 "note: {candidates} entries are likely accidents, and the advice is only for {} {}; check \
                  that this is the one that you mean",
@@ -415,9 +415,11 @@ fn suggested(rows: &[EventRow]) -> Option<&EventRow> {
     {
         return Some(largest);
     }
+    let stream_of = |row: &EventRow| row.id.stream_position().map(|position| position.stream);
     let is_same_flush = |row: &&EventRow| {
         // A restored server starts a new stream.
-        matches!((row.id, last.id), (EventId::Redis(one), EventId::Redis(other)) if one.stream == other.stream)
+        row.id.is_flush()
+            && stream_of(row) == stream_of(last)
             && row.first.name == last.first.name
             && last.millis.saturating_sub(row.millis) <= REPEATED_FLUSH_MS
     };

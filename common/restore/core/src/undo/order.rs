@@ -129,7 +129,7 @@ impl Order {
                 "the IDs do not belong to the same kind of source",
             ),
             (
-                matches!(self.events[..], [EventId::Redis(_), _, ..]),
+                self.events.len() > 1 && self.events[0].is_flush(),
                 "undo one flush at a time, the newest first",
             ),
             (

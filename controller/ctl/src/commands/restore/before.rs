@@ -30,7 +30,6 @@ pub(super) async fn resolve(cluster: &Cluster, address: &mut Address, args: &mut
                 "--path and --layout files replay no changes, so they cannot be used with this event",
             ));
         }
-        EventId::Redis(_) | EventId::Transaction(_) => return Ok(()),
         EventId::Postgres(_, mark) => {
             let stop = wal_stop(cluster, &address.source, event).await?;
             if let Some(at) = stop.committed_at {
@@ -54,6 +53,7 @@ pub(super) async fn resolve(cluster: &Cluster, address: &mut Address, args: &mut
                 );
             }
         }
+        _ => return Ok(()),
     }
     args.before = None;
     Ok(())

@@ -21,10 +21,7 @@ pub(super) fn from_args(address: Address, args: &RestoreArgs) -> RestoreRequest 
         files: file_options(&args.files, &args.target),
         scope: scope(args),
         recovery: RecoveryOptions {
-            before: match args.before {
-                Some(EventId::Redis(position) | EventId::Transaction(position)) => Some(position),
-                _ => None,
-            },
+            before: args.before.and_then(EventId::stream_position),
             ..recovery_options(&args.target)
         },
     }

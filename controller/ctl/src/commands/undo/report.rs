@@ -165,7 +165,7 @@ fn summary(args: &UndoArgs, outcome: &Outcome) -> String {
         return "nothing was changed\n".into();
     }
     let unit = match args.events.first() {
-        Some(EventId::Redis(_)) => "key",
+        Some(event) if event.is_flush() => "key",
         Some(EventId::Files(_)) => "file",
         _ => "row",
     };

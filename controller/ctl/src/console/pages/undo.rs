@@ -95,8 +95,8 @@ impl Fields {
     fn view(&self) -> Result<Value> {
         let kind = match self.operands()?.1 {
             EventId::Postgres(..) => "postgres",
-            EventId::Redis(_) | EventId::Transaction(_) => "stream",
             EventId::Files(_) => "files",
+            _ => "stream",
         };
         // The ID of an event in a stream does not identify the source's kind.
         let addresses: Vec<&str> = holdfast_specs::all()

@@ -51,7 +51,7 @@ pub(super) struct Fields {
     /// The port of a PostgreSQL server that is started.
     port: String,
     /// The port of any other server that is started, which receives it as `--port`.
-    redis_port: String,
+    server_port: String,
     /// This field and the next four hold one value per line.
     tablespaces: String,
     patterns: String,
@@ -219,7 +219,7 @@ impl Fields {
     }
 
     fn server_options(&self) -> Result<String> {
-        let (option, port) = match (self.port.trim(), self.redis_port.trim()) {
+        let (option, port) = match (self.port.trim(), self.server_port.trim()) {
             ("", "") => return Ok(String::new()),
             ("", port) => ("--port ", port),
             (port, _) => ("-c port=", port),
