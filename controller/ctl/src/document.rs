@@ -6,7 +6,8 @@ mod input;
 mod kinds;
 mod limits;
 mod mistakes;
-mod postgres;
+#[cfg(test)]
+mod postgres_tests;
 
 pub(crate) use input::load;
 pub use kinds::{Document, parse};
@@ -87,7 +88,9 @@ impl SourceDocument {
                 cross_mounts: files.cross_mounts,
                 on_change: files.on_change.clone().unwrap_or_default(),
             }),
-            Settings::Postgres(settings) => SourceSpec::Postgres(postgres::spec(settings, &self.name)),
+            Settings::Postgres(settings) => {
+                SourceSpec::Postgres(holdfast_driver_postgres::wire_spec(settings, &self.name))
+            }
             settings => SourceSpec::Other(v1::SourceSpec {
                 kind: settings.kind().into(),
                 settings: serde_json::to_string(settings).map_err(lift_display)?,

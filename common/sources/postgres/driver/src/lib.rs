@@ -12,9 +12,11 @@ pub mod restore;
 mod setup;
 pub mod source;
 mod test_hooks;
+mod wire;
 
 pub use holdfast_postgres_spec::KIND;
 pub use protect::PostgresArgs;
+pub use wire::wire_spec;
 
 /// The driver of the kind.
 pub struct Driver;
