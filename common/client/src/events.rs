@@ -22,7 +22,7 @@ use holdfast_restore::{
     },
     latest::selection::planner,
     postgres::{Backup, Generation},
-    undo::postgres::Backups,
+    undo::driver::Backups,
 };
 
 /// Maximum number of snapshots within the period that are opened. Older ones are omitted.

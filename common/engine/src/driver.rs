@@ -4,6 +4,7 @@ use crate::{
     config::Config,
     error::{AgentError, Result},
     job_context::JobContext,
+    setup::protect::record::AdminLogin,
     sources::{SourceKind, Work},
 };
 use async_trait::async_trait;
@@ -14,7 +15,9 @@ use holdfast_restore_core::{
     RestoreError, RestoreOptions, Snapshot, StreamReader,
     replay::StreamReplay,
     restorer::{Report, RestoreJob, Restorer},
+    undo::driver::{Prepared, Request, Undoer},
 };
+use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 
 /// The counter that a test restore adds to its report if it did not compare the source's stream with the snapshot.
@@ -119,6 +122,53 @@ pub trait AgentDriver: Sync {
     /// The prefix of the trees with applications' files, which a test restores and checks after the restorer's test.
     fn tested_trees(&self) -> Option<String> {
         None
+    }
+
+    /// Set if an agent can undo the events of the kind in a running server.
+    fn undo(&self) -> Option<&dyn AgentUndoer> {
+        None
+    }
+}
+
+/// The undos of a source kind on an agent. Their reports must contain no data, because the controllers store them.
+#[async_trait]
+pub trait AgentUndoer: Undoer {
+    /// Whether `agent.toml` has a section with this name in whose server events can be undone.
+    fn has_server(&self, config: &Config, section: &Name) -> bool;
+
+    /// Logs in as an undo does. Blocks.
+    ///
+    /// # Errors
+    /// If the login fails or lacks privileges.
+    fn try_login(&self, config: &Config, login: &UndoLogin) -> Result<()>;
+
+    /// Prepares an undo without changing the server. The agent removes `job_dir` after the job.
+    async fn prepare_job(
+        &self,
+        request: Request<'_>,
+        config: &Config,
+        login: &UndoLogin,
+        job_dir: PathBuf,
+    ) -> Result<Box<dyn Prepared>>;
+}
+
+/// The server and the login that the host's owner has allowed for undos. This is the format of the permission file.
+#[derive(Serialize, Deserialize)]
+pub struct UndoLogin {
+    /// The name of the server's section in `agent.toml`.
+    pub section: Name,
+    /// The user that may write.
+    pub login: AdminLogin,
+}
+
+impl UndoLogin {
+    /// The error for a section that does not exist.
+    #[must_use]
+    pub fn no_section(&self) -> AgentError {
+        AgentError::Invalid(format!(
+            "this host has no such PostgreSQL or Redis source: {}",
+            self.section
+        ))
     }
 }
 

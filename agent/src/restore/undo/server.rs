@@ -5,7 +5,7 @@
 use super::{permission::Permission, report};
 use crate::restore::{job, test_restore::Scratch};
 use holdfast_core::{ErrorKind, HasKind as _, SnapshotId, SourceRef, StreamPosition, UnixMillis};
-use holdfast_driver_dump::undo::{Backups, Prepared, Setting};
+use holdfast_driver_dump::undo::{Prepared, Setting};
 use holdfast_driver_postgres::{events::scan_wal, restore::Backup};
 use holdfast_driver_redis::restore::undo as flushes;
 use holdfast_engine::{
@@ -23,7 +23,10 @@ use holdfast_proto::{
 use holdfast_restore_core::{
     Journal, Snapshot,
     events::{EventId, Filter, Findings, HISTORY_MS, Query, findings::finished_at},
-    undo::order::{Order, Report},
+    undo::{
+        driver::Backups,
+        order::{Order, Report},
+    },
 };
 use serde::{Deserialize, de::DeserializeOwned};
 use std::{

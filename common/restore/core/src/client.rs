@@ -14,6 +14,7 @@ use crate::{
     fault::{Result, invalid, io, lift_display, unsupported},
     replay::{Replay, StreamReplay},
     restorer::Restorer,
+    undo::driver::Undoer,
 };
 use async_trait::async_trait;
 use holdfast_core::{StreamPosition, UnixMillis};
@@ -37,6 +38,11 @@ pub trait ClientDriver: Sync {
 
     /// Where accidents are searched for; `None` if the kind has no events.
     fn events(&self) -> Option<Events<'_>> {
+        None
+    }
+
+    /// Set if the events of the kind can be undone in a running server.
+    fn undo(&self) -> Option<&dyn Undoer> {
         None
     }
 

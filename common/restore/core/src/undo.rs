@@ -1,5 +1,6 @@
 //! Undoes an event in live data, and keeps the changes that were made since.
 
+pub mod driver;
 pub mod files;
 pub mod order;
 

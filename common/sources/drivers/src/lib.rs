@@ -5,10 +5,10 @@
 #![forbid(unsafe_code)]
 
 use holdfast_engine::{
-    driver::AgentDriver,
+    driver::{AgentDriver, AgentUndoer},
     setup::{SetupDriver, Setups},
 };
-use holdfast_restore_core::{Snapshot, client::ClientDriver, replay::Position};
+use holdfast_restore_core::{Snapshot, client::ClientDriver, replay::Position, undo::driver::Undoer};
 
 macro_rules! drivers {
     ($($(#[$cfg:meta])? $driver:ident,)*) => {
@@ -63,6 +63,16 @@ pub fn setup(kind: &str) -> Option<&'static dyn SetupDriver> {
 #[must_use]
 pub fn setups() -> Setups {
     SETUP
+}
+
+/// The undos that `holdfastctl` can run in a server.
+pub fn undoers() -> impl Iterator<Item = &'static dyn Undoer> {
+    CLIENT.iter().filter_map(|(_, driver)| driver.undo())
+}
+
+/// The undos that an agent can run in a server.
+pub fn agent_undoers() -> impl Iterator<Item = &'static dyn AgentUndoer> {
+    AGENT.iter().filter_map(|(_, driver)| driver.undo())
 }
 
 /// Reads a snapshot's position in its source's stream. Only the snapshots of continuous sources have one.

@@ -14,7 +14,6 @@ mod workspace;
 
 pub use logical::has_undo_record;
 pub use operation::Prepared;
-pub use search::Backups;
 pub use setting::Setting;
 pub use target::{Target, connect};
 

@@ -1,6 +1,5 @@
 //! Resolves the selection of an order to transactions, and describes its edges.
 
-use async_trait::async_trait;
 use holdfast_core::{ErrorKind, HasKind as _, SourceRef};
 use holdfast_driver_postgres::{
     events::{Found, find_selection, locate_in_wal},
@@ -15,6 +14,7 @@ use holdfast_restore_core::{
     exact_time, shown,
     undo::{
         Phase,
+        driver::Backups,
         order::{Bound, Extent, Omitted, Order, Report},
     },
 };
@@ -25,24 +25,6 @@ const LEFT_OUT_MAX: usize = 8;
 /// Maximum number of transactions that an advised command includes by their IDs.
 const INCLUDED_MAX: usize = 10;
 const INCLUDED_BESIDE_RANGE_MAX: usize = 60;
-
-/// The snapshots of a source from which a recovery can start, the preferred one first.
-#[async_trait]
-pub trait Backups: Sync {
-    /// Opens the snapshot at this index; `None` after the last one.
-    async fn open(&self, index: usize) -> Option<Result<Snapshot, Fault>>;
-
-    /// Opens the next snapshot from `index` on that is neither damaged nor gone, and advances `index` past it.
-    async fn next(&self, index: &mut usize) -> Result<Option<Snapshot>, Fault> {
-        loop {
-            *index += 1;
-            match self.open(*index - 1).await {
-                Some(Err(fault)) if matches!(fault.kind, ErrorKind::Corrupt | ErrorKind::NotFound) => {}
-                other => return other.transpose(),
-            }
-        }
-    }
-}
 
 pub(super) struct Search {
     pub found: Found,

@@ -1,9 +1,8 @@
 //! The surroundings of an undo.
 
-use super::search::Backups;
 use holdfast_core::SourceRef;
 use holdfast_dump::Server;
-use holdfast_restore_core::Journal;
+use holdfast_restore_core::{Journal, undo::driver::Backups};
 use std::{
     path::PathBuf,
     sync::{Arc, atomic::AtomicBool},
