@@ -215,7 +215,7 @@ pub async fn incident(
 }
 
 /// The snapshots from which an undo can recover.
-pub struct Bases<'c> {
+pub(crate) struct Bases<'c> {
     opener: Opener<'c>,
     rows: Vec<SnapshotRow>,
 }

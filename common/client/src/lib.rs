@@ -21,6 +21,7 @@ pub mod restore;
 pub mod rows;
 pub mod search;
 mod streams;
+pub mod undo;
 
 pub use holdfast_restore::fault as error;
 pub use notice::{Notice, Notices};

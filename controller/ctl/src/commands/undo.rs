@@ -2,9 +2,7 @@
 
 mod agent;
 mod files;
-mod postgres;
 mod recreated;
-mod redis;
 pub(crate) mod report;
 
 use super::logs::parse_time_or_age;
@@ -16,12 +14,17 @@ use crate::{
     output::Format,
     prompt,
 };
-use holdfast_client::data::report_local_restore;
+use holdfast_client::{data::report_local_restore, undo::ClusterHistory};
 use holdfast_core::{ErrorKind, SourceRef};
 use holdfast_net::{Fault, trace::in_phase};
 use holdfast_restore::{
+    RestoreOptions,
+    client::{absolute, temporary_dir},
     events::EventId,
-    undo::order::{Bound, Order, Report},
+    undo::{
+        driver::{self, Destination, Request},
+        order::{Bound, Order, Report},
+    },
 };
 use std::{
     path::PathBuf,
@@ -49,8 +52,7 @@ pub(crate) struct Prepared {
 
 enum Kind {
     Agent(Box<agent::Prepared>),
-    Postgres(Box<postgres::Prepared>),
-    Redis(Box<redis::Prepared>),
+    Local(Box<dyn driver::Prepared>),
     Files(Vec<files::Prepared>),
 }
 
@@ -112,8 +114,8 @@ async fn prepare_with(
         .as_ref()
         .map(|_| format!("undo of {} in {}", order.selection(), args.source));
     on_start(args)?;
-    let kind = match args.events.first() {
-        Some(EventId::Transaction(_)) if args.into.is_none() => {
+    let kind = match (args.events.first(), &args.into) {
+        (Some(EventId::Transaction(_)), None) => {
             return Err(
                 unsupported("the agent of a dump source has no role that may change its rows").with_hint(
                     format!(
@@ -123,13 +125,9 @@ async fn prepare_with(
                 ),
             );
         }
-        Some(EventId::Files(_)) => files::prepare_all(cluster, args).await.map(Kind::Files),
-        _ if args.into.is_none() => agent::prepare(args, order).map(Box::new).map(Kind::Agent),
-        Some(&EventId::Redis(flush)) => redis::prepare(args, flush).map(Box::new).map(Kind::Redis),
-        _ => Box::pin(postgres::prepare(cluster, args, order))
-            .await
-            .map(Box::new)
-            .map(Kind::Postgres),
+        (Some(EventId::Files(_)), _) => files::prepare_all(cluster, args).await.map(Kind::Files),
+        (_, None) => agent::prepare(args, order).map(Box::new).map(Kind::Agent),
+        (_, Some(url)) => prepare_local(cluster, args, order, url).await.map(Kind::Local),
     };
     Ok(Prepared {
         // A signal can also make a child process fail.
@@ -145,6 +143,34 @@ async fn prepare_with(
         conflicts,
         is_preview_final: args.conflicts.is_some() && (args.dry_run || args.stops_at_conflicts()),
     })
+}
+
+/// Prepares an undo from this machine, in the server that `--into` names.
+async fn prepare_local(
+    cluster: &Cluster,
+    args: &UndoArgs,
+    order: Order,
+    url: &str,
+) -> Result<Box<dyn driver::Prepared>> {
+    let undoer = holdfast_drivers::undoers()
+        .find(|undoer| undoer.accepts(&order))
+        .ok_or_else(|| unsupported("this event cannot be undone in a server"))?;
+    let into = Destination {
+        url: url.into(),
+        password_file: absolute(&args.password_file)?,
+        tls_ca_file: absolute(&args.tls_ca_file)?,
+    };
+    let source = &args.source;
+    let request = Request {
+        order,
+        history: &ClusterHistory { cluster, source },
+        temporary_dir: temporary_dir(),
+        options: RestoreOptions {
+            cancel: Arc::clone(&args.cancel),
+            ..RestoreOptions::default()
+        },
+    };
+    undoer.prepare(request, into).await
 }
 
 impl Prepared {
@@ -164,12 +190,12 @@ impl Prepared {
             .filter(|_| commit || self.is_preview_final);
         let mut report = match &self.kind {
             Kind::Agent(prepared) => prepared.run(cluster, commit).await?,
-            Kind::Postgres(prepared) => {
-                let mut report = prepared.run(commit, conflicts).await?;
-                Box::pin(postgres::await_record(cluster, &self.source, &mut report)).await;
-                report
+            Kind::Local(prepared) => {
+                let source = &self.source;
+                prepared
+                    .run(&ClusterHistory { cluster, source }, commit, conflicts)
+                    .await?
             }
-            Kind::Redis(prepared) => prepared.run(cluster, commit, conflicts).await?.into(),
             Kind::Files(all) => files::run_all(all, cluster, commit, conflicts).await?.into(),
         };
         if let Some(path) = self.conflicts.as_ref().filter(|path| path.exists()) {

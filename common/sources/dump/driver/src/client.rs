@@ -15,6 +15,7 @@ use holdfast_restore_core::{
     client::{ClientDriver, DumpArgs, Events, Prepared, Request, ServerArgs, absolute, to_json},
     fault::{Result, invalid, lift},
     replay::{Position, Replay, ReplayOptions},
+    undo::driver::Undoer,
 };
 use serde::Serialize;
 use std::sync::Arc;
@@ -30,6 +31,10 @@ impl ClientDriver for Driver {
 
     fn events(&self) -> Option<Events<'_>> {
         Some(Events::Stream(self))
+    }
+
+    fn undo(&self) -> Option<&dyn Undoer> {
+        Some(self)
     }
 }
 

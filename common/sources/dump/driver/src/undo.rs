@@ -4,6 +4,7 @@
 //! files, and can then be applied to the target any number of times.
 
 mod advice;
+mod driver;
 mod logical;
 mod operation;
 mod search;
@@ -12,7 +13,6 @@ mod states;
 mod target;
 mod workspace;
 
-pub use logical::has_undo_record;
 pub use operation::Prepared;
 pub use setting::Setting;
 pub use target::{Target, connect};

@@ -18,6 +18,7 @@ use holdfast_restore_core::{
     events::Findings,
     fault::{Result, invalid},
     replay::{Position, Replay},
+    undo::driver::Undoer,
 };
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -75,6 +76,10 @@ impl ClientDriver for Driver {
 
     fn events(&self) -> Option<Events<'_>> {
         Some(Events::Stream(self))
+    }
+
+    fn undo(&self) -> Option<&dyn Undoer> {
+        Some(self)
     }
 
     fn place(&self, snapshot: &Snapshot, opener: &mut BlobOpener) -> Result<Place, RestoreError> {

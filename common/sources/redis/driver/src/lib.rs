@@ -11,6 +11,7 @@ mod protect;
 pub mod restore;
 mod setup;
 pub mod source;
+mod undo;
 
 pub use holdfast_redis_spec::KIND;
 

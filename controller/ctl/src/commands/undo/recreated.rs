@@ -1,4 +1,4 @@
-//! The conflicts file for recreated keys and files. It has only names, because the old values remain in the backups.
+//! The conflicts file for recreated files. It has only names, because the old values remain in the backups.
 
 use crate::error::{Result, io};
 use serde_json::Value;

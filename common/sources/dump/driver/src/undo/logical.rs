@@ -226,7 +226,7 @@ fn later_streams(streams: &StreamReader, event: StreamPosition) -> Vec<StreamPos
 ///
 /// # Errors
 /// If the streams cannot be read.
-pub async fn has_undo_record(streams: &StreamReader, event: StreamPosition) -> Result<bool> {
+pub(super) async fn has_undo_record(streams: &StreamReader, event: StreamPosition) -> Result<bool> {
     let mut search = IncidentSearch::new(event.offset, EventId::Transaction(event).to_string());
     for start in [vec![event], later_streams(streams, event)].concat() {
         let (mut records, mut decoder) = (streams.read(start), Decoder::new());

@@ -1,0 +1,109 @@
+//! Finds the server of an undo, for physical backups and for dumps.
+
+use super::{logical::has_undo_record, operation, setting::Setting};
+use crate::Driver;
+use async_trait::async_trait;
+use holdfast_core::StreamPosition;
+use holdfast_dump::{Server, ServerConfig};
+use holdfast_restore_core::{
+    events::EventId,
+    fault::{Result, invalid, lift},
+    undo::{
+        driver::{Destination, History, Prepared, Request, Undoer},
+        order::{Order, Report},
+    },
+};
+use std::{path::Path, time::Duration};
+
+/// How long the record of an undo may take to reach a logical stream, and the pause before each check.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(20);
+const RECORD_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+#[async_trait]
+impl Undoer for Driver {
+    fn accepts(&self, order: &Order) -> bool {
+        order.is_in_wal() || matches!(order.events[..], [EventId::Transaction(_), ..])
+    }
+
+    async fn prepare(&self, request: Request<'_>, into: Destination) -> Result<Box<dyn Prepared>> {
+        // An empty `--into`, for example from an unset shell variable, must not select the local server.
+        if into.url.trim().is_empty() {
+            return Err(invalid("a PostgreSQL event is undone in a running server")
+                .with_hint("specify --into postgresql://USER@HOST:PORT/DATABASE"));
+        }
+        let options = into.options();
+        let server = Server::new(&ServerConfig {
+            connection: into.url,
+            password_file: into.password_file,
+            tls_ca_file: into.tls_ca_file,
+            ..ServerConfig::default()
+        });
+        prepare(request, server.map_err(lift)?, options).await
+    }
+}
+
+/// `into` is as in [`Setting`].
+async fn prepare(request: Request<'_>, server: Server, into: String) -> Result<Box<dyn Prepared>> {
+    let (bases, journal) = request.history.bases().await?;
+    let setting = Setting {
+        source: request.history.source(),
+        backups: &*bases,
+        journal,
+        server,
+        into,
+        temporary_dir: request.temporary_dir,
+        cancel: request.options.cancel,
+    };
+    Ok(Box::new(PostgresUndo {
+        operation: operation::Prepared::new(&setting, request.order).await?,
+        is_on_agent: setting.into.is_empty(),
+    }))
+}
+
+struct PostgresUndo {
+    operation: operation::Prepared,
+    /// An agent reads the journal only once, so it cannot wait for the record of the undo.
+    is_on_agent: bool,
+}
+
+#[async_trait]
+impl Prepared for PostgresUndo {
+    async fn run(&self, history: &dyn History, commit: bool, conflicts: Option<&Path>) -> Result<Report> {
+        let mut report = self.operation.run(commit, conflicts).await?;
+        if !self.is_on_agent {
+            await_record(history, &mut report).await;
+        }
+        Ok(report)
+    }
+}
+
+/// After an undo in a logical stream, waits until a repetition would recognise it. Adds a note if that is not certain.
+async fn await_record(history: &dyn History, report: &mut Report) {
+    let Some(EventId::Transaction(event)) = report.selected.as_ref().map(|extent| extent.first) else {
+        return;
+    };
+    let outcome = &mut report.outcome;
+    if !outcome.is_committed || (outcome.changed() == 0 && outcome.objects.is_empty()) {
+        return;
+    }
+    let reason = match tokio::time::timeout(RECORD_TIMEOUT, poll_record(history, event)).await {
+        Ok(Ok(())) => return,
+        Ok(Err(fault)) => fault.message,
+        Err(_) => format!("it was not found within {} seconds", RECORD_TIMEOUT.as_secs()),
+    };
+    let source = history.source();
+    outcome.notes.push(format!(
+        "the record of this undo may not be stored yet ({reason}); do not repeat the command until `holdfastctl events {source}` \
+         shows the event as undone"
+    ));
+}
+
+async fn poll_record(history: &dyn History, event: StreamPosition) -> Result<()> {
+    loop {
+        tokio::time::sleep(RECORD_POLL_INTERVAL).await;
+        let (_, journal) = history.bases().await?;
+        if has_undo_record(&journal.streams(), event).await.map_err(lift)? {
+            return Ok(());
+        }
+    }
+}

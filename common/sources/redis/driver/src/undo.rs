@@ -1,0 +1,154 @@
+//! Finds the server and the base for the undo of a flush, and reports the result.
+
+use crate::{
+    Driver,
+    restore::{
+        installed_programs,
+        undo::{self, Recreated},
+    },
+};
+use async_trait::async_trait;
+use holdfast_core::{ErrorKind, SourceRef, StreamPosition, shell};
+use holdfast_net::durable;
+use holdfast_redis::InstanceConfig;
+use holdfast_restore_core::{
+    RestoreOptions,
+    events::EventId,
+    fault::{Result, invalid, io, lift},
+    shown,
+    undo::{
+        driver::{Destination, History, Prepared, Request, Undoer},
+        order::{Order, Report},
+    },
+};
+use std::path::{Path, PathBuf};
+
+#[async_trait]
+impl Undoer for Driver {
+    fn accepts(&self, order: &Order) -> bool {
+        matches!(order.events[..], [EventId::Redis(_), ..])
+    }
+
+    async fn prepare(&self, request: Request<'_>, into: Destination) -> Result<Box<dyn Prepared>> {
+        let server_options = Some(into.options());
+        let into = InstanceConfig {
+            url: into.url,
+            password_file: into.password_file,
+            tls_ca_file: into.tls_ca_file,
+            ..InstanceConfig::default()
+        };
+        into.check().map_err(lift)?;
+        Ok(Box::new(FlushUndo {
+            order: request.order,
+            options: request.options,
+            temporary_dir: request.temporary_dir,
+            into,
+            programs: installed_programs(),
+            server_options,
+        }))
+    }
+}
+
+/// The validated arguments. Each run reads the backups again, so that it knows which keys were deleted meanwhile.
+struct FlushUndo {
+    order: Order,
+    options: RestoreOptions,
+    /// The directory of an agent's job, or else the parent of a new directory for each run.
+    temporary_dir: PathBuf,
+    into: InstanceConfig,
+    programs: Vec<PathBuf>,
+    /// See [`Destination::options`]. `None` on an agent, whose reports must not name keys.
+    server_options: Option<String>,
+}
+
+#[async_trait]
+impl Prepared for FlushUndo {
+    async fn run(&self, history: &dyn History, commit: bool, conflicts: Option<&Path>) -> Result<Report> {
+        let [EventId::Redis(flush)] = self.order.events[..] else {
+            return Err(invalid("the order does not select one flush"));
+        };
+        let (source, server) = (history.source(), self.server_options.as_deref());
+        let (base, streams) = history.base_before(flush).await?;
+        let temporary = server
+            .map(|_| tempfile::TempDir::with_prefix_in("holdfast-", &self.temporary_dir))
+            .transpose()
+            .map_err(io("create a temporary directory in TMPDIR or /var/tmp"))?;
+        let dir = temporary
+            .as_ref()
+            .map_or(self.temporary_dir.as_path(), |dir| dir.path());
+        let options = RestoreOptions {
+            dry_run: !commit,
+            ..self.options.clone()
+        };
+        let request = undo::Request {
+            flush,
+            streams,
+            into: self.into.clone(),
+            programs: self.programs.clone(),
+            single: self.order.single,
+            again: self.order.again,
+        };
+        let undone = undo::run_checked(&base, dir.into(), options, request, self.order.skip_conflicts).await;
+        let undone = undone.map_err(lift).map_err(|fault| match (fault.kind, server) {
+            (ErrorKind::Conflict, Some(server)) => fault.with_hint(format!(
+                "to copy the missing keys of all databases into this server anyway: {} --keys '*'{server}",
+                restore_before(source, flush)
+            )),
+            _ => fault,
+        })?;
+        let mut report = Report::from(undone.outcome);
+        report.base = Some(base.root().clear.snapshot);
+        let notes = &mut report.outcome.notes;
+        if let Some(later) = undone.later_flush {
+            let (later, server) = (EventId::Redis(later), server.unwrap_or_default());
+            notes.push(format!(
+                "a later flush is not included; to undo it: holdfastctl undo {source} {later}{server}"
+            ));
+        }
+        if let Some(server) = server {
+            notes.extend(remedies(source, server, &undone.recreated));
+        }
+        let lines = String::from_iter(undone.recreated.iter().map(|key| format!("{}\n", key.to_json())));
+        if let Some(path) = conflicts.filter(|_| !lines.is_empty())
+            && let Err(error) = durable::create(path, lines.as_bytes(), durable::PRIVATE_FILE)
+        {
+            if server.is_some() {
+                return Err(lift(error));
+            }
+            notes.push(format!("the conflicts could not be listed: {error}"));
+        }
+        Ok(report)
+    }
+}
+
+/// The commands that get the old values of recreated keys.
+fn remedies(source: &SourceRef, server: &str, recreated: &[Recreated]) -> Vec<String> {
+    let inspect = recreated.last().map(|key| {
+        let restore = restore_before(source, key.flush);
+        format!("to read the old values of recreated keys from a separate server: {restore} --start --to DIR")
+    });
+    let printable = recreated
+        .iter()
+        .find(|key| !key.name.is_empty() && shown(&key.name).as_bytes() == key.name);
+    let replace = printable.map(|key| {
+        let escape = |character: char| {
+            "*?[]\\"
+                .contains(character)
+                .then_some('\\')
+                .into_iter()
+                .chain([character])
+        };
+        let pattern: String = shown(&key.name).chars().flat_map(escape).collect();
+        format!(
+            "to overwrite one with its old value: {} --database {} --keys={} --replace{server}",
+            restore_before(source, key.flush),
+            key.database,
+            shell::word(&pattern),
+        )
+    });
+    inspect.into_iter().chain(replace).collect()
+}
+
+fn restore_before(source: &SourceRef, flush: StreamPosition) -> String {
+    format!("holdfastctl restore {source} --before {}", EventId::Redis(flush))
+}
