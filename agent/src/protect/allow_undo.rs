@@ -1,6 +1,6 @@
 //! Lets `protect` grant and withdraw the permission for `holdfastctl undo`. `--yes` does not grant it.
 
-use crate::restore::undo::permission::{CONSEQUENCE, Permission, source_of};
+use crate::restore::undo::permission::{self, CONSEQUENCE, source_of, undoer_of};
 use holdfast_engine::{
     config::Config,
     error::{AgentError, Result},
@@ -30,10 +30,9 @@ pub(super) fn offer(options: &Options, kind: &str, earlier: &[Record], is_reques
                 is_requested && options.name.as_ref().is_none_or(|name| *name == record.name)
             }
     });
-    let found = records.first().filter(|record| {
-        records.len() == 1
-            && (config.postgres.contains_key(&record.name) || config.redis.contains_key(&record.name))
-    });
+    let found = records
+        .first()
+        .filter(|record| records.len() == 1 && undoer_of(&config, &record.name).is_some());
     let Some((record, source)) = found.and_then(|record| Some((record, source_of(record)?))) else {
         let text = "the data is protected, but --allow-undo needs one PostgreSQL server with physical backups, or \
          one Redis server; select it with --name";
@@ -50,7 +49,7 @@ pub(super) fn offer(options: &Options, kind: &str, earlier: &[Record], is_reques
         || (record.is_streamed && !record.declines_restores && options.may_ask() && ask(&question))
     {
         print(
-            Permission::grant(
+            permission::grant(
                 &config,
                 &source,
                 &record.name,
@@ -70,5 +69,5 @@ pub(super) fn withdraw(options: &Options, config: &Config, earlier: &[Record]) -
         .filter(|record| remaining.iter().all(|other| other.name != record.name));
     removed
         .filter_map(source_of)
-        .try_for_each(|source| Permission::revoke(config, &source))
+        .try_for_each(|source| permission::revoke(config, &source))
 }

@@ -1,10 +1,9 @@
 //! The permission of this host's owner to undo the accidents of a source in its live server, and the login for that.
 
 use holdfast_core::{Name, SourceRef};
-use holdfast_driver_dump::undo::connect;
-use holdfast_dump::{Server, ServerConfig};
 use holdfast_engine::{
     config::Config,
+    driver::{AgentUndoer, UndoLogin},
     error::{AgentError, Result},
     setup::protect::{
         host::remove_file,
@@ -12,12 +11,7 @@ use holdfast_engine::{
     },
 };
 use holdfast_net::durable;
-use holdfast_redis::InstanceConfig;
-use serde::{Deserialize, Serialize};
-use std::{
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::path::PathBuf;
 
 const FILE_MAX: usize = 64 << 10;
 /// What the permission means.
@@ -57,9 +51,9 @@ impl AllowUndoArgs {
     pub fn run(self) -> Result<String> {
         let (config, source) = (Config::load(&self.config)?, &self.source);
         if self.revoke {
-            Permission::read(&config, source)
+            read(&config, source)
                 .map_err(|_| AgentError::Invalid(format!("this host does not allow undos in {source}")))?;
-            return Permission::revoke(&config, source)
+            return revoke(&config, source)
                 .map(|()| format!("this host no longer allows undos in {source}\n"));
         }
         let bound = config
@@ -82,7 +76,7 @@ impl AllowUndoArgs {
             self.password_file.as_deref(),
             record.as_ref(),
         );
-        Permission::grant(&config, source, section, logins)
+        grant(&config, source, section, logins)
     }
 }
 
@@ -96,155 +90,67 @@ pub(crate) fn source_of(record: &Record) -> Option<SourceRef> {
     })
 }
 
-#[derive(Serialize, Deserialize)]
-pub(crate) struct Permission {
-    section: Name,
-    login: AdminLogin,
+/// The private directory of a source's permission and conflict files.
+pub(crate) fn dir(config: &Config, source: &SourceRef) -> PathBuf {
+    config
+        .state_dir
+        .join(format!("undo@{}@{}", source.agent, source.source))
 }
 
-impl Permission {
-    /// The private directory of a source's permission and conflict files.
-    pub fn dir(config: &Config, source: &SourceRef) -> PathBuf {
-        config
-            .state_dir
-            .join(format!("undo@{}@{}", source.agent, source.source))
-    }
+fn file(config: &Config, source: &SourceRef) -> PathBuf {
+    dir(config, source).join("permission.json")
+}
 
-    fn file(config: &Config, source: &SourceRef) -> PathBuf {
-        Self::dir(config, source).join("permission.json")
+pub(crate) fn read(config: &Config, source: &SourceRef) -> Result<UndoLogin> {
+    let path = file(config, source);
+    if !path.exists() {
+        return Err(AgentError::NotAllowed(format!(
+            "the host does not allow undos in {source}; use --into, or run there as root: holdfast-agent allow-undo {source}"
+        )));
     }
+    serde_json::from_slice(&durable::read(&path, FILE_MAX)?)
+        .map_err(|error| AgentError::Invalid(format!("{}: {error}", path.display())))
+}
 
-    pub fn read(config: &Config, source: &SourceRef) -> Result<Self> {
-        let file = Self::file(config, source);
-        if !file.exists() {
-            return Err(AgentError::NotAllowed(format!(
-                "the host does not allow undos in {source}; use --into, or run there as root: holdfast-agent allow-undo {source}"
-            )));
-        }
-        serde_json::from_slice(&durable::read(&file, FILE_MAX)?)
-            .map_err(|error| AgentError::Invalid(format!("{}: {error}", file.display())))
-    }
-
-    /// Saves the first of the logins that works, and returns the message for the user.
-    pub fn grant(
-        config: &Config,
-        source: &SourceRef,
-        section: &Name,
-        logins: Vec<AdminLogin>,
-    ) -> Result<String> {
-        let mut problem = String::new();
-        for login in logins {
-            let this = Self {
-                section: section.clone(),
-                login,
-            };
-            match this.try_login(config) {
-                Err(error) => problem = error.to_string(),
-                Ok(()) => {
-                    durable::create_private_dir(&Self::dir(config, source))?;
-                    durable::write(
-                        &Self::file(config, source),
-                        &serde_json::to_vec(&this).map_err(AgentError::internal)?,
-                        durable::PRIVATE_FILE,
-                    )?;
-                    return Ok(format!("This host allows `holdfastctl undo {source}`.\n"));
-                }
+/// Saves the first of the logins that works, and returns the message for the user.
+pub(crate) fn grant(
+    config: &Config,
+    source: &SourceRef,
+    section: &Name,
+    logins: Vec<AdminLogin>,
+) -> Result<String> {
+    let mut problem = String::new();
+    for login in logins {
+        let login = UndoLogin {
+            section: section.clone(),
+            login,
+        };
+        let undoer = undoer_of(config, section).ok_or_else(|| login.no_section());
+        match undoer.and_then(|undoer| undoer.try_login(config, &login)) {
+            Err(error) => problem = error.to_string(),
+            Ok(()) => {
+                durable::create_private_dir(&dir(config, source))?;
+                durable::write(
+                    &file(config, source),
+                    &serde_json::to_vec(&login).map_err(AgentError::internal)?,
+                    durable::PRIVATE_FILE,
+                )?;
+                return Ok(format!("This host allows `holdfastctl undo {source}`.\n"));
             }
         }
-        Err(AgentError::NotAllowed(format!(
-            "{problem}; see the options of: holdfast-agent allow-undo --help"
-        )))
     }
+    Err(AgentError::NotAllowed(format!(
+        "{problem}; see the options of: holdfast-agent allow-undo --help"
+    )))
+}
 
-    pub fn revoke(config: &Config, source: &SourceRef) -> Result<()> {
-        remove_file(&Self::file(config, source))
-    }
+pub(crate) fn revoke(config: &Config, source: &SourceRef) -> Result<()> {
+    remove_file(&file(config, source))
+}
 
-    fn try_login(&self, config: &Config) -> Result<()> {
-        if config.redis.contains_key(&self.section) {
-            return Ok(holdfast_driver_redis::restore::undo::try_login(
-                &self.instance(config)?,
-            )?);
-        }
-        let server = self.server(config)?;
-        if !connect(&server, Arc::default())?
-            .query::<bool>("SELECT to_json(current_setting('is_superuser')::bool)")?
-        {
-            return Err(AgentError::NotAllowed(format!(
-                "the role {} is not a superuser",
-                server.user
-            )));
-        }
-        Ok(())
-    }
-
-    fn no_section(&self) -> AgentError {
-        AgentError::Invalid(format!(
-            "this host has no such PostgreSQL or Redis source: {}",
-            self.section
-        ))
-    }
-
-    /// The PostgreSQL server. A local one is reached through its socket, where its own account needs no password.
-    pub fn server(&self, config: &Config) -> Result<Server> {
-        let section = config
-            .postgres
-            .get(&self.section)
-            .ok_or_else(|| self.no_section())?;
-        let mut settings = ServerConfig {
-            connection: section.connection.clone(),
-            password_file: self.login.password_file.clone(),
-            tls_ca_file: section.tls_ca_file.clone(),
-            tls_cert_file: section.tls_cert_file.clone(),
-            tls_key_file: section.tls_key_file.clone(),
-            ..ServerConfig::default()
-        };
-        let configured = Server::new(&settings)?;
-        let (host, port) = configured.host_and_port();
-        let is_loopback = ["localhost", "127.0.0.1", "::1"].contains(&host.as_str());
-        let local = holdfast_driver_postgres::detect::postgres()
-            .found
-            .into_iter()
-            .find(|local| is_loopback && local.port == port && !local.addresses.is_empty());
-        if let Some(dir) = local
-            .as_ref()
-            .and_then(|local| local.socket_dir.as_deref())
-            .and_then(Path::to_str)
-        {
-            (
-                settings.tls_ca_file,
-                settings.tls_cert_file,
-                settings.tls_key_file,
-            ) = (None, None, None);
-            settings.connection = format!(
-                "host='{}' port={port}",
-                dir.replace('\\', r"\\").replace('\'', r"\'")
-            );
-        }
-        let mut server = Server::new(&settings)?;
-        let account = section.user.as_ref().filter(|name| name.parse::<u32>().is_err());
-        server.user = self
-            .login
-            .user
-            .as_ref()
-            .or(account)
-            .map_or("postgres", String::as_str)
-            .into();
-        server.database = configured.database;
-        Ok(server)
-    }
-
-    /// The Redis server. The user of its backups may not write, so only the password of the default user is reused.
-    pub fn instance(&self, config: &Config) -> Result<InstanceConfig> {
-        let mut instance = config
-            .redis
-            .get(&self.section)
-            .ok_or_else(|| self.no_section())?
-            .clone();
-        if instance.user.is_some() || self.login != AdminLogin::default() {
-            (instance.user, instance.password_file) =
-                (self.login.user.clone(), self.login.password_file.clone());
-        }
-        Ok(instance)
-    }
+/// The kind that has a section with this name. If several have one, the last in the list of drivers applies.
+pub(crate) fn undoer_of(config: &Config, section: &Name) -> Option<&'static dyn AgentUndoer> {
+    holdfast_drivers::agent_undoers()
+        .filter(|undoer| undoer.has_server(config, section))
+        .last()
 }

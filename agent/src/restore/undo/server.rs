@@ -2,29 +2,30 @@
 //!
 //! The job only selects changes in the source's signed backups. Rows and keys stay on this host.
 
-use super::{permission::Permission, report};
+use super::{permission, report};
 use crate::restore::{job, test_restore::Scratch};
 use holdfast_core::{ErrorKind, HasKind as _, SnapshotId, SourceRef, StreamPosition, UnixMillis};
-use holdfast_driver_dump::undo::{Prepared, Setting};
 use holdfast_driver_postgres::{events::scan_wal, restore::Backup};
-use holdfast_driver_redis::restore::undo as flushes;
 use holdfast_engine::{
     blocking::blocking,
     config::{Config, default_scratch},
+    driver::UndoLogin,
     error::{AgentError, Result, error_with_hint},
     job_context::JobContext,
     setup::protect::host::remove_file,
 };
-use holdfast_net::{Fault, durable};
+use holdfast_net::Fault;
 use holdfast_proto::{
     undo::REPORT_FINDING,
     v1::{CheckFinding, JobResult, SourceRestoreSpec},
 };
 use holdfast_restore_core::{
-    Journal, Snapshot,
-    events::{EventId, Filter, Findings, HISTORY_MS, Query, findings::finished_at},
+    Journal, Snapshot, StreamReader,
+    client::Events,
+    events::{Filter, Findings, HISTORY_MS, Query, findings::finished_at},
+    fault::{lift, not_found, unsupported},
     undo::{
-        driver::Backups,
+        driver::{Backups, History, Request},
         order::{Order, Report},
     },
 };
@@ -61,16 +62,41 @@ struct Job<'j> {
     source: &'j SourceRef,
     bases: Vec<SnapshotId>,
     journal: Journal,
-    permission: Permission,
+    login: UndoLogin,
     commit: bool,
 }
 
 #[async_trait::async_trait]
-impl Backups for Job<'_> {
+impl Backups for &Job<'_> {
     async fn open(&self, index: usize) -> Option<Result<Snapshot, Fault>> {
         let opened = job::open(self.context, *self.bases.get(index)?).await;
         let checked = opened.and_then(|opened| opened.check_source(self.source).map(|()| opened.snapshot));
         Some(checked.map_err(|error| Fault::new(error.kind(), error.to_string())))
+    }
+}
+
+#[async_trait::async_trait]
+impl History for Job<'_> {
+    fn source(&self) -> &SourceRef {
+        self.source
+    }
+
+    async fn bases(&self) -> Result<(Box<dyn Backups + Send + '_>, Journal), Fault> {
+        Ok((Box::new(self), self.journal.clone()))
+    }
+
+    async fn base_before(&self, position: StreamPosition) -> Result<(Snapshot, StreamReader), Fault> {
+        let (streams, mut index) = (self.journal.streams(), 0);
+        let precedes = |start| start <= position && streams.span_at(start) == streams.span_at(position);
+        while let Some(snapshot) = self.next(&mut index).await? {
+            let start = holdfast_drivers::position_of(&snapshot).await.map_err(lift)?;
+            if start.and_then(|start| start.in_journal).is_some_and(precedes) {
+                return Ok((snapshot, streams));
+            }
+        }
+        Err(not_found(
+            "no snapshot precedes the event in the stored replication stream",
+        ))
     }
 }
 
@@ -95,13 +121,13 @@ pub(crate) async fn run(
     options: &str,
 ) -> Result<JobResult> {
     let (
-        permission,
+        login,
         Spec {
             bases,
             list,
             is_overdue,
         },
-    ) = (Permission::read(&context.config, source)?, parse(&spec.options)?);
+    ) = (permission::read(&context.config, source)?, parse(&spec.options)?);
     if is_overdue {
         return Err(AgentError::timeout(
             "nothing was changed, because the job waited too long for this agent; repeat the command",
@@ -118,7 +144,7 @@ pub(crate) async fn run(
         source,
         bases,
         journal,
-        permission,
+        login,
         commit: !spec.dry_run,
     };
     let report = if list {
@@ -161,10 +187,17 @@ impl Job<'_> {
             snapshots.push(snapshot);
         }
         snapshots.sort_by_key(finished_at);
-        let scanned = match Backup::find(newest).await.map_err(error_with_hint)? {
-            Some(backup) => scan_wal(&self.journal, &snapshots, &backup, findings).await,
-            None => {
-                holdfast_driver_redis::events::scan_stream(&self.journal.streams(), snapshots, findings).await
+        let kind = newest.root().sealed.source_kind();
+        let events = kind.and_then(|kind| holdfast_drivers::client(kind.as_str())?.events());
+        let scanned = match (Backup::find(newest).await.map_err(error_with_hint)?, events) {
+            (Some(backup), _) => scan_wal(&self.journal, &snapshots, &backup, findings).await,
+            (None, Some(Events::Stream(search))) => {
+                search.scan(&self.journal.streams(), snapshots, findings).await
+            }
+            _ => {
+                return Err(AgentError::unsupported(
+                    "an agent cannot list the events of this source",
+                ));
             }
         };
         scanned.map_err(error_with_hint)
@@ -175,7 +208,7 @@ impl Job<'_> {
             .check()
             .map_err(|reason| AgentError::Invalid(reason.into()))?;
         let (dir, id) = (
-            Permission::dir(&self.context.config, self.source),
+            permission::dir(&self.context.config, self.source),
             self.context.job,
         );
         if let Some(path) = &mut order.retry {
@@ -187,17 +220,11 @@ impl Job<'_> {
         let mut conflicts = dir.join(format!("conflicts-{id}.jsonl"));
         let root = scratch_root(&self.context.config);
         let scratch = blocking(move || Scratch::make(&root, id)).await?;
-        let result = match order.events.first() {
-            Some(&EventId::Redis(flush)) => {
-                self.undo_flush(flush, &order, scratch.fd_path(), &conflicts)
-                    .await
-            }
-            _ => self.undo_transactions(order, &dir, &conflicts).await,
-        };
+        let result = self.run_undoer(order, scratch.fd_path(), &conflicts).await;
         if let Err(error) = blocking(move || scratch.remove()).await {
             tracing::error!(%error, "cannot remove the scratch directory; the agent retries at its next start");
         }
-        let mut report = result?;
+        let mut report = result.map_err(|fault| report::without_values(fault, &dir.join("error.txt")))?;
         if conflicts.exists() {
             // The file of a committed undo is kept. Any other is replaced by the next attempt.
             if !report.outcome.is_committed {
@@ -212,86 +239,21 @@ impl Job<'_> {
         Ok(report)
     }
 
-    async fn undo_transactions(&self, order: Order, dir: &Path, conflicts: &Path) -> Result<Report> {
-        let mut server = self.permission.server(&self.context.config)?;
-        server.database = None;
-        // The path of the job's own directory would be too long for the scratch server's socket.
-        let temporary_dir = scratch_root(&self.context.config);
-        let setting = Setting {
-            source: self.source,
-            backups: self,
-            journal: self.journal.clone(),
-            server,
-            into: String::new(),
-            temporary_dir,
-            cancel: Arc::clone(&self.context.cancel),
+    async fn run_undoer(&self, order: Order, job_dir: PathBuf, conflicts: &Path) -> Result<Report, Fault> {
+        let undoer = holdfast_drivers::agent_undoers()
+            .find(|undoer| undoer.accepts(&order))
+            .ok_or_else(|| unsupported("this event cannot be undone in a server"))?;
+        let config = &self.context.config;
+        let request = Request {
+            order,
+            history: self,
+            temporary_dir: scratch_root(config),
+            options: job::options(self.context, &Arc::default(), !self.commit),
         };
-        let result = async {
-            Prepared::new(&setting, order)
-                .await?
-                .run(self.commit, Some(conflicts))
-                .await
-        };
-        result
+        let prepared = undoer.prepare_job(request, config, &self.login, job_dir).await;
+        prepared
+            .map_err(lift)?
+            .run(self, self.commit, Some(conflicts))
             .await
-            .map_err(|fault| report::without_values(fault, &dir.join("error.txt")))
-    }
-
-    async fn undo_flush(
-        &self,
-        flush: StreamPosition,
-        order: &Order,
-        scratch: PathBuf,
-        conflicts: &Path,
-    ) -> Result<Report> {
-        let (config, streams, mut index) = (&self.context.config, self.journal.streams(), 0);
-        let into = self.permission.instance(config)?;
-        let base = loop {
-            let missing = || {
-                AgentError::fault(
-                    ErrorKind::NotFound,
-                    "no snapshot precedes the event in the stored replication stream",
-                )
-            };
-            let snapshot = self.next(&mut index).await?.ok_or_else(missing)?;
-            let start = holdfast_drivers::position_of(&snapshot)
-                .await
-                .map_err(error_with_hint)?
-                .and_then(|start| start.in_journal);
-            if start.is_some_and(|start| start <= flush && streams.span_at(start) == streams.span_at(flush)) {
-                break snapshot;
-            }
-        };
-        let request = flushes::Request {
-            flush,
-            streams,
-            into,
-            programs: holdfast_driver_redis::source::programs(config),
-            single: order.single,
-            again: order.again,
-        };
-        let options = job::options(self.context, &Arc::default(), !self.commit);
-        let undone = flushes::run_checked(&base, scratch, options, request, order.skip_conflicts)
-            .await
-            .map_err(error_with_hint)?;
-        let mut report = Report::from(undone.outcome);
-        let lines = String::from_iter(undone.recreated.iter().map(|key| format!("{}\n", key.to_json())));
-        if !lines.is_empty()
-            && let Err(error) = durable::write(conflicts, lines.as_bytes(), durable::PRIVATE_FILE)
-        {
-            report
-                .outcome
-                .notes
-                .push(format!("the conflicts could not be listed: {error}"));
-        }
-        report.outcome.notes.extend(undone.later_flush.map(|later| {
-            format!(
-                "a later flush is not included; to undo it: holdfastctl undo {} {}",
-                self.source,
-                EventId::Redis(later)
-            )
-        }));
-        report.base = Some(base.root().clear.snapshot);
-        Ok(report)
     }
 }

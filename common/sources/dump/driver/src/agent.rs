@@ -8,7 +8,7 @@ use crate::{
 use async_trait::async_trait;
 use holdfast_core::{ErrorKind, HasKind as _, SnapshotId};
 use holdfast_engine::{
-    driver::{AgentDriver, DrillTarget, RestoreRequest, scratch_name},
+    driver::{AgentDriver, AgentUndoer, DrillTarget, RestoreRequest, scratch_name},
     error::{AgentError, Result, error_with_hint},
     job_context::JobContext,
     sources::{SourceKind, Work, parse},
@@ -55,6 +55,10 @@ impl AgentDriver for Driver {
             continuous,
             ..restorer.into()
         })))
+    }
+
+    fn undo(&self) -> Option<&dyn AgentUndoer> {
+        Some(self)
     }
 
     async fn may_replay(&self, snapshot: &Snapshot) -> Result<bool> {

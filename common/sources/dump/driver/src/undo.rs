@@ -4,6 +4,7 @@
 //! files, and can then be applied to the target any number of times.
 
 mod advice;
+mod agent;
 mod driver;
 mod logical;
 mod operation;
@@ -13,9 +14,7 @@ mod states;
 mod target;
 mod workspace;
 
-pub use operation::Prepared;
-pub use setting::Setting;
-pub use target::{Target, connect};
+pub use target::Target;
 
 use holdfast_driver_postgres::restore::{Backup, RecoverTo, RecoveryTarget, Stop};
 use holdfast_dump::{

@@ -4,7 +4,7 @@ use crate::{Driver, restore, source};
 use async_trait::async_trait;
 use holdfast_core::{ErrorKind, HasKind as _};
 use holdfast_engine::{
-    driver::{AgentDriver, DrillTarget, RestoreRequest},
+    driver::{AgentDriver, AgentUndoer, DrillTarget, RestoreRequest},
     error::{Result, error_with_hint, to_agent_error},
     job_context::JobContext,
     sources::{SourceKind, Work, parse},
@@ -23,6 +23,10 @@ impl AgentDriver for Driver {
             source::restorer(&request.context.config, request.server, parse(request.options)?)?;
         restorer.streams = request.streams;
         Ok(Some(Box::new(restorer)))
+    }
+
+    fn undo(&self) -> Option<&dyn AgentUndoer> {
+        Some(self)
     }
 
     async fn may_replay(&self, snapshot: &Snapshot) -> Result<bool> {

@@ -8,7 +8,13 @@ use crate::{
     },
 };
 use async_trait::async_trait;
-use holdfast_core::{ErrorKind, SourceRef, StreamPosition, shell};
+use holdfast_core::{ErrorKind, Name, SourceRef, StreamPosition, shell};
+use holdfast_engine::{
+    config::Config,
+    driver::{AgentUndoer, UndoLogin},
+    error::AgentError,
+    setup::protect::record::AdminLogin,
+};
 use holdfast_net::durable;
 use holdfast_redis::InstanceConfig;
 use holdfast_restore_core::{
@@ -47,6 +53,44 @@ impl Undoer for Driver {
             server_options,
         }))
     }
+}
+
+#[async_trait]
+impl AgentUndoer for Driver {
+    fn has_server(&self, config: &Config, section: &Name) -> bool {
+        config.redis.contains_key(section)
+    }
+
+    fn try_login(&self, config: &Config, login: &UndoLogin) -> Result<(), AgentError> {
+        Ok(undo::try_login(&instance(config, login)?)?)
+    }
+
+    async fn prepare_job(
+        &self,
+        request: Request<'_>,
+        config: &Config,
+        login: &UndoLogin,
+        job_dir: PathBuf,
+    ) -> Result<Box<dyn Prepared>, AgentError> {
+        Ok(Box::new(FlushUndo {
+            order: request.order,
+            options: request.options,
+            temporary_dir: job_dir,
+            into: instance(config, login)?,
+            programs: crate::source::programs(config),
+            server_options: None,
+        }))
+    }
+}
+
+/// The server of an agent. The user of its backups may not write, so only the password of the default user is reused.
+fn instance(config: &Config, allowed: &UndoLogin) -> Result<InstanceConfig, AgentError> {
+    let (section, login) = (config.redis.get(&allowed.section), &allowed.login);
+    let mut instance = section.ok_or_else(|| allowed.no_section())?.clone();
+    if instance.user.is_some() || *login != AdminLogin::default() {
+        (instance.user, instance.password_file) = (login.user.clone(), login.password_file.clone());
+    }
+    Ok(instance)
 }
 
 /// The validated arguments. Each run reads the backups again, so that it knows which keys were deleted meanwhile.

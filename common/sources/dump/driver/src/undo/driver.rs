@@ -1,4 +1,4 @@
-//! Finds the server of an undo, for physical backups and for dumps.
+//! Implements the undo traits, for physical backups and for dumps.
 
 use super::{logical::has_undo_record, operation, setting::Setting};
 use crate::Driver;
@@ -43,7 +43,7 @@ impl Undoer for Driver {
 }
 
 /// `into` is as in [`Setting`].
-async fn prepare(request: Request<'_>, server: Server, into: String) -> Result<Box<dyn Prepared>> {
+pub(super) async fn prepare(request: Request<'_>, server: Server, into: String) -> Result<Box<dyn Prepared>> {
     let (bases, journal) = request.history.bases().await?;
     let setting = Setting {
         source: request.history.source(),

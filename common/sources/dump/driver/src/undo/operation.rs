@@ -29,7 +29,7 @@ use std::{
 const DEFAULT_LOCK_TIMEOUT_MS: u64 = 5000;
 
 /// An order whose changes are known.
-pub struct Prepared {
+pub(super) struct Prepared {
     order: Order,
     /// The parts that do not depend on the live data.
     report: Report,

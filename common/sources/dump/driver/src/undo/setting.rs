@@ -9,7 +9,7 @@ use std::{
 };
 
 /// Where an undo runs.
-pub struct Setting<'s> {
+pub(super) struct Setting<'s> {
     /// The source of the events.
     pub source: &'s SourceRef,
     /// Its snapshots.

@@ -39,7 +39,7 @@ struct Identity {
 ///
 /// # Errors
 /// Those of [`Client::connect`].
-pub fn connect(server: &Server, cancel: Arc<AtomicBool>) -> holdfast_dump::Result<Client> {
+pub(super) fn connect(server: &Server, cancel: Arc<AtomicBool>) -> holdfast_dump::Result<Client> {
     Client::connect(server, &bin_dirs(), Arc::clone(&cancel)).or_else(|error| {
         match server
             .through_owner()

@@ -140,7 +140,7 @@ pub async fn run(base: &Snapshot, dir: PathBuf, options: RestoreOptions, request
 ///
 /// # Errors
 /// Those of [`run`].
-pub async fn run_checked(
+pub(crate) async fn run_checked(
     base: &Snapshot,
     dir: PathBuf,
     options: RestoreOptions,
@@ -169,7 +169,7 @@ pub async fn run_checked(
 ///
 /// # Errors
 /// If that fails.
-pub fn try_login(into: &InstanceConfig) -> Result<(), RedisError> {
+pub(crate) fn try_login(into: &InstanceConfig) -> Result<(), RedisError> {
     Target::connect(&Client::new(into, Arc::default())?).map(drop)
 }
 
