@@ -134,6 +134,9 @@ test_signature() {
     refused sbom.json "$repo/deploy/sign.sh" sbom.json complete
     verify new.pub
     refused "Could not verify" verify old.pub
+    touch complete/holdfast-added.deb
+    refused holdfast-added.deb verify new.pub
+    rm complete/holdfast-added.deb
     echo changed >>complete/holdfast-1.2.3.cdx.json
     refused FAILED verify new.pub
     refused FAILED "$repo/deploy/sign.sh" new complete
