@@ -148,14 +148,18 @@ TEXT
 
 # shellcheck disable=SC2016 # The package manager sets $1.
 build_rpm() {
-    local name=$1 spec=$work/$1.spec
+    local name=$1 spec=$work/$1.spec root=$work/rpm-files/$1
+    mkdir -p "$root"
+    cp -al "$work/$name/usr" "$root/"
+    # Only Debian's zsh searches vendor-completions.
+    if [ -d "$root/usr/share/zsh" ]; then mv "$root/usr/share/zsh"/{vendor-completions,site-functions}; fi
     {
         printf '%s\n' "Name: $name" "Version: $version" "Release: 1" "Summary: ${SUMMARY[$name]}" "License: Apache-2.0"
         if [ "$name" = holdfast-controller ]; then echo "Requires(post): /usr/bin/systemd-sysusers"; fi
         recommends "$name" openssh-clients
-        printf '%s\n' %description "$DESCRIPTION" %install "cp -a '$work/$name/usr' '%{buildroot}/'" %files
-        find "$work/$name/usr/share/doc" -mindepth 1 -type d -printf '%%dir "/usr/share/doc/%P"\n'
-        find "$work/$name" -type f -printf '"/%P"\n' | sed -E '\,/copyright"|/third-party/,s/^/%license /'
+        printf '%s\n' %description "$DESCRIPTION" %install "cp -a '$root/usr' '%{buildroot}/'" %files
+        find "$root/usr/share/doc" -mindepth 1 -type d -printf '%%dir "/usr/share/doc/%P"\n'
+        find "$root" -type f -printf '"/%P"\n' | sed -E '\,/copyright"|/third-party/,s/^/%license /'
         echo %post && script "$name" after_install true
         echo %preun && script "$name" before_remove '[ "$1" = 0 ]'
         echo %postun && script "$name" after_remove '[ "$1" = 0 ]'

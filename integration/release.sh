@@ -68,6 +68,8 @@ test_packages() {
             rpm -qp --licensefiles packages/"$name"-*.rpm | contains "$file"
         done
     done
+    rpm -qpl packages/holdfastctl-*.rpm | contains zsh/site-functions/_holdfastctl
+    dpkg-deb --contents packages/holdfastctl_*.deb | contains zsh/vendor-completions/_holdfastctl
     rpm -qp --recommends packages/holdfastctl-*.rpm | xargs | contains 'ca-certificates fuse3 openssh-clients'
     rpm -qp --recommends packages/holdfast-controller-*.rpm | contains openssh-clients
     dpkg-deb --field packages/holdfastctl_*.deb Recommends | contains 'ca-certificates, openssh-client, fuse3'
