@@ -99,6 +99,11 @@ volumeClaimTemplates:
 {{ .Release.Name }}-controller.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end }}
 
+{{/* Helm reads numbers as floats, and `quote` alone would turn 10000000 into "1e+07". */}}
+{{- define "holdfast.envValue" -}}
+{{ kindIs "float64" . | ternary (toJson .) . | quote }}
+{{- end }}
+
 {{- define "holdfast.addressEnv" -}}
 - {name: HOLDFAST_RELEASE, value: {{ quote .Release.Name }}}
 - {name: HOLDFAST_CONTROLLER_DOMAIN, value: {{ include "holdfast.controllerDomain" . | quote }}}

@@ -59,7 +59,7 @@ spec:
           env:
             - {name: HOLDFAST_NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
             {{- range $name, $value := .Values.agent.env }}
-            - {name: {{ quote $name }}, value: {{ quote $value }}}
+            - {name: {{ quote $name }}, value: {{ include "holdfast.envValue" $value }}}
             {{- end }}
           ports:
             - {name: health, containerPort: 7480}

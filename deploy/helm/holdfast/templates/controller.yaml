@@ -74,7 +74,7 @@ spec:
           env:
             - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             {{- range $name, $value := .Values.controller.env }}
-            - {name: {{ quote $name }}, value: {{ quote $value }}}
+            - {name: {{ quote $name }}, value: {{ include "holdfast.envValue" $value }}}
             {{- end }}
           ports:
             - {name: api, containerPort: 7443}
