@@ -4,20 +4,15 @@ mod check;
 mod command;
 mod host;
 mod ledger;
-mod monitor;
-mod obstacles;
 mod preflight;
 mod projection;
-mod promote;
-mod replica;
-mod standby;
 
 pub use crate::compat::in_actions::*;
 
 pub(crate) use ledger::record_start;
-pub(crate) use monitor::Standbys;
 
 use crate::sources;
+use holdfast_driver_postgres::jobs::standby::{self, promote};
 use holdfast_engine::{
     config::actions,
     error::{AgentError, Result},

@@ -9,13 +9,15 @@ use crate::{
     protect::{self, ProtectArgs},
     restore::{
         consent::{Consent, Scope},
-        instant::{self, InstantCommand},
         service::RestoreService,
     },
 };
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use holdfast_core::{HasKind as _, message, report};
-use holdfast_driver_postgres::source::wal;
+use holdfast_driver_postgres::{
+    jobs::instant::{self, InstantCommand},
+    source::wal,
+};
 use holdfast_engine::{
     config::{Config, DEFAULT_SOCKET, STATE_DIR, drop_in},
     error::{AgentError, Result},

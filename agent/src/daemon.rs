@@ -7,7 +7,7 @@ mod reload;
 use crate::{
     jobs::{Jobs, OUTBOX_LEN},
     on_change,
-    restore::{instant, service::RestoreService},
+    restore::service::RestoreService,
     sources,
     supervisor::Supervisor,
 };
@@ -15,9 +15,12 @@ use holdfast_core::{
     ErrorKind,
     limits::{DATE_CHECK, RECONNECT_PAUSE},
 };
-use holdfast_driver_postgres::source::{
-    Staging,
-    wal::{self, Archives},
+use holdfast_driver_postgres::{
+    jobs::instant,
+    source::{
+        Staging,
+        wal::{self, Archives},
+    },
 };
 use holdfast_engine::{
     config::{Config, TestRestores},
@@ -307,7 +310,7 @@ async fn run_control_stream(
     let mut backup_request_ticks = tokio::time::interval(on_change::REQUEST_INTERVAL);
     backup_request_ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     reachability_reports.mark_changed();
-    let mut pressure = crate::resources::pressure::Watch::default();
+    let mut pressure = holdfast_engine::resources::pressure::Watch::default();
     loop {
         let message = tokio::select! {
             () = stop.cancelled() => return Ok(()),

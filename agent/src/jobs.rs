@@ -17,6 +17,7 @@ use crate::{
 };
 use dispatch::{execute, source_of};
 use holdfast_core::{ErrorKind, JobId, SourceRef};
+use holdfast_driver_postgres::jobs::standby::monitor::Standbys;
 use holdfast_engine::{
     blocking::blocking,
     config::Config,
@@ -87,7 +88,7 @@ pub struct Jobs {
     restores: Option<RestoreService>,
     table: Arc<Mutex<JobTable>>,
     pub(crate) watches: Arc<Watches>,
-    pub(crate) standbys: Arc<actions::Standbys>,
+    pub(crate) standbys: Arc<Standbys>,
     scratch_lock: Arc<tokio::sync::Mutex<()>>,
     /// The number of finished jobs by outcome.
     finished_jobs: Family<Vec<(&'static str, String)>, Counter>,

@@ -14,7 +14,6 @@ pub mod jobs;
 pub mod join;
 mod on_change;
 mod protect;
-mod resources;
 pub mod restore;
 pub mod sources;
 mod supervisor;

@@ -12,20 +12,22 @@ mod host;
 use super::{
     check, command,
     projection::{Overlap, Projection},
-    promote, standby,
 };
-use crate::restore::{
-    by_kind,
-    consent::Consent,
-    job::{self, OpenSnapshot, allowed_targets, check_target, cluster},
-};
+use crate::restore::{by_kind, consent::Consent, job};
 use holdfast_core::{ErrorKind, HasKind as _, SnapshotId};
-use holdfast_driver_postgres::restore::{self as postgres, Backup, Request, StartTrial, TrialReport};
+use holdfast_driver_postgres::{
+    jobs::{
+        cluster,
+        standby::{self, promote},
+    },
+    restore::{self as postgres, Backup, Request, StartTrial, TrialReport},
+};
 use holdfast_engine::{
     blocking::blocking,
     config::actions,
     error::{AgentError, Result, error_with_hint},
     job_context::{JobContext, succeeded},
+    restore_job::{self, OpenSnapshot, allowed_targets, check_target},
     sources::finding,
 };
 use holdfast_policy::{
@@ -430,7 +432,7 @@ impl Preflight<'_> {
     /// Opens a snapshot. Fails if the agent cannot read it or lacks its keys.
     async fn open(&self, snapshot: &[u8]) -> Result<OpenSnapshot> {
         let id = SnapshotId::try_from(snapshot).map_err(AgentError::invalid)?;
-        job::open(self.context, id).await
+        restore_job::open(self.context, id).await
     }
 }
 

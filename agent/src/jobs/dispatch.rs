@@ -7,14 +7,11 @@ use super::{
 };
 use crate::{
     actions,
-    restore::{
-        by_kind, host,
-        job::{self, cluster},
-        test_restore,
-    },
+    restore::{by_kind, host, job, test_restore},
     sources,
 };
 use holdfast_core::SourceRef;
+use holdfast_driver_postgres::jobs::cluster;
 use holdfast_engine::{
     error::{AgentError, Result},
     job_context::failed,

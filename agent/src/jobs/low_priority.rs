@@ -1,9 +1,9 @@
 //! Runs automatic test restores at the lowest CPU and I/O priority.
 
-use crate::resources::cgroup::Groups;
 use holdfast_engine::{
     error::{AgentError, Result},
     limits::lower_thread_priority,
+    resources::cgroup::Groups,
 };
 use std::thread;
 use tokio::{runtime::Builder, sync::oneshot};

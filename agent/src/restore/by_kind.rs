@@ -1,15 +1,18 @@
 //! The restore job for source kinds that have their own restorer.
 
 use crate::{
-    restore::{job, logical, replay, test_restore::Scratch, undo},
+    restore::{replay, undo},
     sources,
 };
 use holdfast_core::SourceRef;
+use holdfast_driver_dump::logical;
 use holdfast_engine::{
     blocking::blocking,
     driver::RestoreRequest,
     error::{self, AgentError, Result},
     job_context::{JobContext, Phase},
+    restore_job,
+    test_restore::scratch::Scratch,
 };
 use holdfast_proto::v1::{JobResult, RunStats, SourceRestoreSpec};
 use holdfast_restore_core::{
@@ -43,12 +46,12 @@ pub(crate) async fn execute(
         return undo::files::run(context, source, spec, &request).await;
     }
     let server = Some(spec.target.as_str()).filter(|target| !target.starts_with('/'));
-    let allowed = server.is_none().then(|| job::allowed_targets(context));
+    let allowed = server.is_none().then(|| restore_job::allowed_targets(context));
     if let Some(allowed) = &allowed {
-        job::check_target(spec.target.as_ref(), allowed)?;
+        restore_job::check_target(spec.target.as_ref(), allowed)?;
     }
-    let id = job::snapshot_id(&spec.snapshot)?;
-    let opened = job::open(context, id).await?;
+    let id = restore_job::snapshot_id(&spec.snapshot)?;
+    let opened = restore_job::open(context, id).await?;
     let snapshot = &opened.snapshot;
     opened.check_source(source)?;
     let progress = Arc::new(Progress::default());
@@ -56,7 +59,7 @@ pub(crate) async fn execute(
         in_place: spec.in_place,
         no_space_check: spec.no_space_check,
         allowed,
-        ..job::options(context, &progress, spec.dry_run)
+        ..restore_job::options(context, &progress, spec.dry_run)
     };
     if let Some(driver) = sources::driver_of(snapshot) {
         let request = RestoreRequest {
@@ -69,7 +72,7 @@ pub(crate) async fn execute(
         };
         let restored = tokio::select! {
             restored = driver.restore_directly(&request, &options) => restored?,
-            never = job::track_progress(context, &progress) => match never {},
+            never = restore_job::track_progress(context, &progress) => match never {},
         };
         if let Some((report, findings)) = restored {
             let mut result = succeeded(spec, &progress, report);
@@ -99,7 +102,7 @@ pub(crate) async fn execute(
         .map_or_else(|| PathBuf::from(&spec.target), Scratch::fd_path);
     let report = tokio::select! {
         report = restorer::restore(restorer, snapshot, dir, options) => report,
-        never = job::track_progress(context, &progress) => match never {},
+        never = restore_job::track_progress(context, &progress) => match never {},
     };
     if let Some(scratch) = scratch
         && let Err(error) = blocking(move || scratch.remove()).await

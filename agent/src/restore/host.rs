@@ -11,13 +11,14 @@ pub(crate) mod services;
 use super::{
     by_kind,
     consent::{Consent, Stage},
-    job::{self, RECOVERED_DIRS, cluster},
 };
 use holdfast_core::{SourceRef, format_size};
+use holdfast_driver_postgres::jobs::cluster;
 use holdfast_engine::{
     blocking::blocking,
     error::{AgentError, Result},
     job_context::{JobContext, Phase},
+    restore_job::{self, RECOVERED_DIRS},
     sources::finding,
 };
 use holdfast_proto::v1::{JobOffer, JobResult, RestoreSpec, job_offer::Work};
@@ -59,7 +60,7 @@ pub(crate) async fn run(
         _ => return Ok(None),
     };
     context.set_phase(Phase::Restore);
-    let opened = job::open(context, job::snapshot_id(id)?).await?;
+    let opened = restore_job::open(context, restore_job::snapshot_id(id)?).await?;
     opened.check_source(source)?;
     if let Some(Work::Restore(spec)) = &offer.work {
         return files::run(context, consent, &opened.snapshot, spec)

@@ -1,11 +1,14 @@
 //! Restores that replay a source's stream after its snapshot.
 
-use crate::{
-    restore::job::{self, OpenSnapshot},
-    sources,
-};
+use crate::sources;
 use holdfast_core::{ErrorKind, HasKind as _};
-use holdfast_engine::{driver::RestoreRequest, error::Result, job_context::JobContext, sources::findings};
+use holdfast_engine::{
+    driver::RestoreRequest,
+    error::Result,
+    job_context::JobContext,
+    restore_job::{self, OpenSnapshot},
+    sources::findings,
+};
 use holdfast_policy::RecoveryPoint;
 use holdfast_proto::v1::CheckFinding;
 use holdfast_restore_core::{
@@ -30,7 +33,7 @@ pub(crate) async fn testing_restorer(
         _ => return replaying_restorer(context, opened, None, "{}", None).await,
     };
     let predecessor = match driver.predecessor(snapshot).await? {
-        Some(id) => match job::open(context, id).await {
+        Some(id) => match restore_job::open(context, id).await {
             // The restorer reports that it had nothing to compare.
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Corrupt) => None,
             earlier => Some(earlier?.snapshot),
@@ -48,9 +51,10 @@ pub(crate) async fn testing_restorer(
 async fn await_stream(context: &JobContext, opened: &OpenSnapshot) -> Result<()> {
     let root = &opened.snapshot.root().clear;
     for _ in 0..STREAM_POLLS.1 {
-        let streams = job::journal::journal(&root.source, opened, &context.state.keys_for(&root.source))
-            .await?
-            .streams();
+        let streams =
+            restore_job::journal::journal(&root.source, opened, &context.state.keys_for(&root.source))
+                .await?
+                .streams();
         let is_reached = streams
             .spans()
             .iter()
@@ -89,7 +93,7 @@ pub(crate) async fn replaying_restorer(
     let driver = sources::driver(kind.as_str())?;
     let mut streams = None;
     if is_requested(options) && has_stream(snapshot) {
-        let journal = job::journal::journal(
+        let journal = restore_job::journal::journal(
             &root.clear.source,
             opened,
             &context.state.keys_for(&root.clear.source),

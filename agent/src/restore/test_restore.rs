@@ -5,41 +5,33 @@
 //! with settings that the agent writes. It archives nothing, runs no subscriptions and loads no library automatically.
 //! `scratch` ensures that the data is removed even if this process crashes.
 
-mod amcheck;
 mod by_kind;
-mod collations;
 mod databases;
 pub(crate) mod drill;
 mod files;
-mod findings;
-mod headroom;
-mod queries;
-mod scratch;
-mod trial;
-mod verdict;
-mod wal_tablespaces;
 
-pub(crate) use scratch::Scratch;
-
-use crate::{
-    resources::pressure::Gate,
-    restore::{
-        job::{self, recovery_target},
-        replay,
-    },
-};
+use crate::{restore::replay, sources};
 use drill::directory;
 use holdfast_core::{ErrorKind, HasKind as _, SourceRef};
-use holdfast_driver_postgres::restore::Backup;
+use holdfast_driver_postgres::{
+    jobs::{recovery_target, test_restore::Trial},
+    restore::Backup,
+};
 use holdfast_engine::{
     blocking::blocking,
     error::{self, AgentError, Result},
     job_context::{JobContext, Phase},
+    resources::pressure::Gate,
+    restore_job,
+    test_restore::{
+        cancelled_error, headroom,
+        scratch::{self, Scratch},
+    },
 };
 use holdfast_postgres::TargetAction;
 use holdfast_proto::v1::{JobResult, TestRestoreWork};
+use holdfast_restore_core::Snapshot;
 use std::sync::Arc;
-use trial::Trial;
 
 /// Runs a test restore. An agent runs one at a time. An automatic test that would exhaust the host's resources is
 /// reported as cancelled.
@@ -75,16 +67,16 @@ async fn run_test(context: &JobContext, source: &SourceRef, work: &TestRestoreWo
         .as_ref()
         .map(|spec| recovery_target::recovery(spec, TargetAction::Promote, true))
         .transpose()?;
-    let id = job::snapshot_id(snapshot)?;
+    let id = restore_job::snapshot_id(snapshot)?;
     let _scratch_lock = tokio::select! {
         turn = context.scratch_turn.lock() => turn,
         () = context.cancelled() => return Err(cancelled_error()),
     };
     let gate = is_automatic.then(|| Arc::new(Gate::new(&context.config)));
-    let opened = job::open_gated(context, id, None, gate.clone()).await?;
+    let opened = restore_job::open_gated(context, id, None, gate.clone()).await?;
     opened.check_source(source)?;
     if *is_automatic {
-        headroom::check_memory(&opened.snapshot)?;
+        check_memory(&opened.snapshot)?;
     }
     let backup = Backup::find(&opened.snapshot)
         .await
@@ -145,6 +137,8 @@ pub fn clear(root: &std::path::Path) -> Result<()> {
     scratch::clear(root)
 }
 
-fn cancelled_error() -> AgentError {
-    AgentError::Interrupted("the job was cancelled".into())
+/// Fails with `NoSpace` if loading the snapshot could exhaust the host's memory.
+fn check_memory(snapshot: &Snapshot) -> Result<()> {
+    let factor = sources::driver_of(snapshot).map_or(0, |driver| driver.memory_factor());
+    headroom::check_memory(headroom::restored_bytes(snapshot, 0).saturating_mul(factor))
 }

@@ -18,7 +18,11 @@ pub mod journal;
 pub mod lease;
 pub mod limits;
 pub mod remote;
+#[doc(hidden)]
+pub mod resources;
 pub mod restore;
+#[doc(hidden)]
+pub mod restore_job;
 pub mod running;
 pub mod selection;
 mod settled_stat;
@@ -26,4 +30,6 @@ pub mod setup;
 pub mod sources;
 pub mod sqlite;
 pub mod state;
+#[doc(hidden)]
+pub mod test_restore;
 pub mod watcher;

@@ -4,9 +4,11 @@ use super::{Preflight, absent_target};
 use crate::restore::{
     consent::{Consent, not_allowed},
     host::{data::Preparation, files::Selection, is_to_original_paths},
-    job::RECOVERED_DIRS,
 };
-use holdfast_engine::error::{AgentError, Result};
+use holdfast_engine::{
+    error::{AgentError, Result},
+    restore_job::RECOVERED_DIRS,
+};
 use holdfast_proto::v1::{StepRequirement, step_requirement::Work};
 use holdfast_repo::EntryKind;
 use std::path::Path;

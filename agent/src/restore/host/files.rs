@@ -5,12 +5,14 @@ use super::{
     layout::{Layout, Treatment},
     services,
 };
-use crate::restore::{consent::Consent, history, job};
+use crate::restore::{consent::Consent, history};
 use holdfast_core::Accounts;
 use holdfast_engine::{
     blocking::blocking,
     error::{AgentError, Result, error_with_hint},
     job_context::JobContext,
+    restore::describe_problems,
+    restore_job,
     sources::finding,
 };
 use holdfast_proto::v1::{JobResult, RestoreSpec};
@@ -149,7 +151,7 @@ impl Selection {
             .restore(context, snapshot, &consent.state_dir.join(ABSENT_DIR), true)
             .await?;
         if report.problems.count > 0 {
-            return Err(AgentError::conflict(job::describe_problems(&report)));
+            return Err(AgentError::conflict(describe_problems(&report)));
         }
         Ok([accounts, describe_moved(consent, size), self.describe_kept()]
             .into_iter()
@@ -200,11 +202,11 @@ impl Selection {
             in_place: true,
             unprivileged: false,
             no_space_check: dry_run,
-            ..job::options(context, &progress, dry_run)
+            ..restore_job::options(context, &progress, dry_run)
         };
         tokio::select! {
             report = restore(snapshot, target, options) => report.map_err(error_with_hint),
-            never = job::track_progress(context, &progress) => match never {},
+            never = restore_job::track_progress(context, &progress) => match never {},
         }
     }
 }
@@ -261,9 +263,9 @@ pub(super) async fn run(
     let notes = notes.into_iter().flatten().map(|note| finding("note", note, ""));
     Ok(JobResult {
         snapshot: spec.snapshot.clone(),
-        stats: Some(job::restore_stats(&report)),
+        stats: Some(restore_job::restore_stats(&report)),
         findings: notes.chain(history::paths(snapshot, spec)).collect(),
-        ..job::completed_result((report.problems.count > 0).then(|| job::describe_problems(&report)))
+        ..restore_job::completed_result((report.problems.count > 0).then(|| describe_problems(&report)))
     })
 }
 
@@ -276,10 +278,10 @@ async fn remove_outdated(context: &JobContext, snapshot: &Snapshot, dir: &Path) 
         in_place: true,
         delete: true,
         unprivileged: false,
-        ..job::options(context, &Arc::default(), false)
+        ..restore_job::options(context, &Arc::default(), false)
     };
     match restore(snapshot, dir, options).await {
-        Ok(report) => (report.problems.count > 0).then(|| job::describe_problems(&report)),
+        Ok(report) => (report.problems.count > 0).then(|| describe_problems(&report)),
         Err(error) => Some(error.to_string()),
     }
 }

@@ -1,17 +1,13 @@
 //! Runs the test restore of a snapshot whose source kind has its own restorer, such as Redis or Git.
 
-use super::{
-    files::{check_space, check_trees},
-    findings::Findings,
-    scratch::Scratch,
-    verdict,
-};
-use crate::restore::job;
+use super::files::{check_space, check_trees};
 use holdfast_core::{ErrorKind, HasKind as _};
 use holdfast_engine::{
     driver::STREAM_NOT_TESTED,
     error::{self, Result},
     job_context::JobContext,
+    restore_job,
+    test_restore::{findings::Findings, scratch::Scratch, verdict},
 };
 use holdfast_proto::v1::{JobResult, TestReport};
 use holdfast_restore_core::{
@@ -30,10 +26,10 @@ pub(super) async fn run(
 ) -> Result<JobResult> {
     check_space(snapshot, scratch)?;
     let progress = Arc::new(Progress::default());
-    let options = job::options(context, &progress, false);
+    let options = restore_job::options(context, &progress, false);
     let (outcome, restore_ms) = tokio::select! {
         outcome = scratch.time_restore(restorer::test(restorer, snapshot, scratch.fd_path(), options)) => outcome,
-        never = job::track_progress(context, &progress) => match never {},
+        never = restore_job::track_progress(context, &progress) => match never {},
     };
     let mut findings = Findings::default();
     // `progress.bytes()` returns the completed and the total bytes.

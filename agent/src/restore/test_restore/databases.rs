@@ -1,6 +1,5 @@
 //! Finds the SQLite databases among the files of a test restore or a drill, and checks their integrity.
 
-use super::findings::Findings;
 use holdfast_core::count_of;
 use holdfast_engine::{
     blocking::blocking,
@@ -8,6 +7,7 @@ use holdfast_engine::{
     job_context::JobContext,
     selection::has_lost_header,
     sqlite::{self, Failure},
+    test_restore::{cancelled_error, findings::Findings},
 };
 use holdfast_fs::{open_dir, place_of};
 use holdfast_restore_core::{join_path, shown, sqlite::is_database};
@@ -132,7 +132,7 @@ fn check_below(top: &File, work_dir: &Path, cancel: &AtomicBool) -> Result<Check
                 _ => {}
             }
             if cancel.load(Ordering::Relaxed) {
-                return Err(super::cancelled_error());
+                return Err(cancelled_error());
             }
         }
     }

@@ -4,29 +4,23 @@
 
 pub(crate) mod access;
 pub(crate) mod directory;
-pub(super) mod isolation;
 mod servers;
 
-use super::{
-    cancelled_error,
-    files::{check_space, make_target},
-    scratch::Scratch,
-    trial::Trial,
-};
-use crate::{
-    restore::{
-        job::{self, SecondaryStore, describe_problems, recovery_target, restore_stats},
-        replay,
-    },
-    sources,
-};
+use super::files::{check_space, make_target};
+use crate::{restore::replay, sources};
 use holdfast_core::{ErrorKind, HasKind as _, Name, SourceRef, count_of};
-use holdfast_driver_postgres::restore::{self as postgres, Backup, Tablespace, describe_missing};
+use holdfast_driver_postgres::{
+    jobs::{recovery_target, test_restore::Trial},
+    restore::{self as postgres, Backup, Tablespace, describe_missing},
+};
 use holdfast_engine::{
     blocking::blocking,
     driver::DrillTarget,
     error::{self, AgentError, Result, error_with_hint},
     job_context::{JobContext, Phase, succeeded},
+    restore::{describe_problems, is_own_snapshot},
+    restore_job::{self, SecondaryStore, restore_stats},
+    test_restore::{cancelled_error, headroom, scratch::Scratch},
 };
 use holdfast_net::drill_report::CANNOT_START;
 use holdfast_postgres::TargetAction;
@@ -63,7 +57,7 @@ pub(crate) async fn run(
     let scratch =
         blocking(move || Scratch::make_named(&directory::create(&scratch_root, &plan)?, name, job)).await?;
     let restoring = restore_into(context, source, work, &scratch);
-    let mut result = super::headroom::supervise(&scratch, &context.cancel, restoring).await;
+    let mut result = headroom::supervise(&scratch, &context.cancel, restoring).await;
     // `supervise` also sets the cancel flag when the host runs low on space or memory. That error must not be reported
     // as a cancellation.
     let is_out_of_resources = result
@@ -124,13 +118,13 @@ async fn restore_into(
     work: &DrillRestoreWork,
     scratch: &Scratch,
 ) -> Result<JobResult> {
-    let id = job::snapshot_id(&work.snapshot)?;
+    let id = restore_job::snapshot_id(&work.snapshot)?;
     let store = (!work.store.is_empty()).then(|| SecondaryStore {
         name: work.store.clone(),
         before: work.stored_before,
     });
     let opened = tokio::select! {
-        opened = job::open_from(context, id, store) => opened?,
+        opened = restore_job::open_from(context, id, store) => opened?,
         () = context.cancelled() => return Err(cancelled_error()),
     };
     opened.check_source(source)?;
@@ -145,7 +139,7 @@ async fn restore_into(
 async fn restore_postgres(
     context: &JobContext,
     source: &SourceRef,
-    opened: &job::OpenSnapshot,
+    opened: &restore_job::OpenSnapshot,
     backup: &Backup,
     work: &DrillRestoreWork,
     scratch: &Scratch,
@@ -211,7 +205,7 @@ fn override_notes(backup: &Backup) -> Vec<String> {
 /// Restores any snapshot that is not a physical PostgreSQL backup.
 async fn restore_files(
     context: &JobContext,
-    opened: &job::OpenSnapshot,
+    opened: &restore_job::OpenSnapshot,
     work: &DrillRestoreWork,
     scratch: &Scratch,
 ) -> Result<JobResult> {
@@ -229,7 +223,7 @@ async fn restore_files(
     let progress = Arc::new(Progress::default());
     let options = RestoreOptions {
         allowed: Some(AllowedTargets::new(&[scratch.real_path()?])),
-        ..job::options(context, &progress, false)
+        ..restore_job::options(context, &progress, false)
     };
     let (restorer, loader) = match destination {
         DrillTarget::Directory => (servers::restorer(context, opened, work, false).await?, None),
@@ -263,7 +257,7 @@ async fn restore_files(
     };
     let (stats, mut summary) = tokio::select! {
         restored = restoring => restored?,
-        never = job::track_progress(context, &progress) => match never {},
+        never = restore_job::track_progress(context, &progress) => match never {},
     };
     if let Some(loader) = loader {
         let loaded = servers::load_dump(context, snapshot, loader, scratch, &mut notes).await?;
@@ -292,7 +286,7 @@ async fn restore_plain_files(
     let options = RestoreOptions {
         paths: work.paths.iter().map(|path| path.as_bytes().to_vec()).collect(),
         owners: Owners::ByName,
-        unprivileged: !(job::is_own_snapshot(context, snapshot) || context.config.restore_foreign_privileges),
+        unprivileged: !(is_own_snapshot(context, snapshot) || context.config.restore_foreign_privileges),
         layout: match work.strip_prefix.as_str() {
             "" => Layout::Paths,
             prefix => Layout::Below(prefix.as_bytes().to_vec()),

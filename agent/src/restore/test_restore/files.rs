@@ -1,32 +1,32 @@
 //! The test restore of a file snapshot: restores all of it into the scratch directory, reads it back and compares it.
 
-use super::{databases, findings::Findings, headroom, scratch::Scratch, verdict};
-use crate::{
-    restore::job::{self, describe_problems, restore_stats},
-    sources,
-};
+use super::databases;
+use crate::sources;
 use holdfast_core::count_of;
 use holdfast_engine::{
     error::{AgentError, Result, to_agent_error},
     job_context::JobContext,
+    restore::describe_problems,
+    restore_job::{self, restore_stats},
+    test_restore::{
+        findings::Findings,
+        headroom,
+        scratch::{PRIVATE_DIR, Scratch, millis_since},
+        verdict,
+    },
 };
-use holdfast_fs::{open_below, open_dir};
 use holdfast_proto::v1::{JobResult, TestReport};
 use holdfast_restore_core::{
-    AllowedTargets, Owners, Problems, Progress, RestoreOptions, Snapshot, join_path, read_back, restore,
-    shown,
+    AllowedTargets, Owners, Problems, Progress, RestoreOptions, Snapshot, read_back, restore, shown,
 };
-use rustix::fs::{self, AtFlags, FileType, IFlags, Mode, OFlags};
 use std::{
     fs::{DirBuilder, File},
-    os::{fd::OwnedFd, unix::fs::DirBuilderExt as _},
+    os::unix::fs::DirBuilderExt as _,
     path::PathBuf,
     sync::Arc,
     time::Instant,
 };
 
-/// A private directory in the scratch directory. It prevents the owners of restored files from reaching them.
-pub(super) const PRIVATE_DIR: &str = "files";
 /// The restore target inside the private directory. It cannot be private itself, because a backup of `/` restores the
 /// mode of `/` onto it.
 pub(super) const TARGET_DIR: &str = "root";
@@ -46,12 +46,12 @@ pub(super) async fn run(context: &JobContext, snapshot: &Snapshot, scratch: &Scr
     let options = RestoreOptions {
         owners: Owners::ByNumber,
         allowed: Some(AllowedTargets::new(&[scratch.real_path()?])),
-        ..job::options(context, &progress, false)
+        ..restore_job::options(context, &progress, false)
     };
     let (mut report, mut findings) = (TestReport::default(), Findings::default());
     let (restored, restore_ms) = tokio::select! {
         restored = scratch.time_restore(restore(snapshot, &target, options)) => restored,
-        never = job::track_progress(context, &progress) => match never {},
+        never = restore_job::track_progress(context, &progress) => match never {},
     };
     let restored = match restored {
         Err(error) if verdict::is_snapshot_fault(&error) => {
@@ -114,7 +114,7 @@ pub(super) async fn check_trees(
         paths,
         owners: Owners::ByNumber,
         allowed: Some(AllowedTargets::new(&[scratch.real_path()?])),
-        ..job::options(context, &Arc::default(), false)
+        ..restore_job::options(context, &Arc::default(), false)
     };
     let restored = restore(snapshot, &target, options)
         .await
@@ -148,50 +148,8 @@ fn add_differences(findings: &mut Findings, differences: Problems) {
     }
 }
 
-pub(super) fn millis_since(started: Instant) -> u64 {
-    u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX)
-}
-
 /// Fails with `NoSpace` unless the restored snapshot fits into the scratch directory.
 pub(super) fn check_space(snapshot: &Snapshot, scratch: &Scratch) -> Result<()> {
     let need = headroom::restored_bytes(snapshot, BLOCK_BYTES).saturating_add(SPARE_BYTES);
     headroom::check_space(need, scratch)
-}
-
-/// Clears the immutable and append-only flags, and resets directory modes, so that the restored files can be removed.
-/// Errors are ignored here; the removal reports them.
-pub(super) fn unlock(scratch: &OwnedFd) {
-    let mut dirs = vec![PRIVATE_DIR.as_bytes().to_vec()];
-    while let Some(path) = dirs.pop() {
-        let Ok(dir) = open_dir(scratch, &path) else {
-            continue;
-        };
-        clear_flags(&dir);
-        let _ = fs::fchmod(&dir, Mode::RWXU);
-        for entry in fs::Dir::read_from(&dir).into_iter().flatten().flatten() {
-            let name = entry.file_name().to_bytes();
-            let stat = fs::statat(&dir, name, AtFlags::SYMLINK_NOFOLLOW);
-            match stat.map(|stat| FileType::from_raw_mode(stat.st_mode)) {
-                Ok(FileType::Directory) if name != b"." && name != b".." => {
-                    let _ = fs::chmodat(&dir, name, Mode::RWXU, AtFlags::empty());
-                    dirs.push(join_path(&path, name));
-                }
-                Ok(FileType::RegularFile) => {
-                    if let Ok(file) = open_below(&dir, name, OFlags::RDONLY, Mode::empty()) {
-                        clear_flags(&file);
-                    }
-                }
-                _ => {}
-            }
-        }
-    }
-}
-
-fn clear_flags(file: &OwnedFd) {
-    let locking_flags = IFlags::IMMUTABLE | IFlags::APPEND;
-    if let Ok(flags) = fs::ioctl_getflags(file)
-        && flags.intersects(locking_flags)
-    {
-        let _ = fs::ioctl_setflags(file, flags - locking_flags);
-    }
 }

@@ -1,10 +1,11 @@
 //! The restore job that undoes a deletion of files.
 
-use crate::restore::job;
 use holdfast_core::{SnapshotId, SourceRef, count_of};
 use holdfast_engine::{
     error::{AgentError, Result, error_with_hint},
     job_context::JobContext,
+    restore::{describe_problems, is_own_snapshot, privileges_finding},
+    restore_job,
     sources::findings,
 };
 use holdfast_proto::v1::{JobResult, SourceRestoreSpec};
@@ -25,7 +26,7 @@ pub(crate) async fn run(
     spec: &SourceRestoreSpec,
     request: &Request,
 ) -> Result<JobResult> {
-    let snapshot = open(context, source, job::snapshot_id(&spec.snapshot)?).await?;
+    let snapshot = open(context, source, restore_job::snapshot_id(&spec.snapshot)?).await?;
     let next = open(context, source, request.undo_until).await?;
     let mut lost = Lost::between(&snapshot, &next).await.map_err(error_with_hint)?;
     for [before, after] in &request.deleted_again {
@@ -46,14 +47,13 @@ pub(crate) async fn run(
     }
     let progress = Arc::new(Progress::default());
     let options = RestoreOptions {
-        allowed: Some(job::allowed_targets(context)),
-        unprivileged: !(job::is_own_snapshot(context, &snapshot)
-            || context.config.restore_foreign_privileges),
-        ..job::options(context, &progress, spec.dry_run)
+        allowed: Some(restore_job::allowed_targets(context)),
+        unprivileged: !(is_own_snapshot(context, &snapshot) || context.config.restore_foreign_privileges),
+        ..restore_job::options(context, &progress, spec.dry_run)
     };
     let mut undone = tokio::select! {
         undone = lost.restore(&snapshot, options) => undone.map_err(error_with_hint)?,
-        never = job::track_progress(context, &progress) => match never {},
+        never = restore_job::track_progress(context, &progress) => match never {},
     };
     let (report, orphaned) = (&undone.report, &undone.orphaned);
     let counts = [
@@ -69,25 +69,25 @@ pub(crate) async fn run(
                 count_of(orphaned.count, "SQLite database")
             )
         }),
-        job::privileges_finding(report).map(|finding| finding.why),
+        privileges_finding(report).map(|finding| finding.why),
         report.owners_in_doubt.first().map(ToString::to_string),
     ];
     undone.examples.truncate(LISTED_RESTORED_MAX);
     undone.recreated.listed.truncate(LISTED_RECREATED_MAX);
     Ok(JobResult {
         snapshot: spec.snapshot.clone(),
-        stats: Some(job::restore_stats(report)),
+        stats: Some(restore_job::restore_stats(report)),
         findings: findings(COUNTS_FINDING, vec![format!("{counts:?}")])
             .chain(findings("note", notes.into_iter().flatten().collect()))
             .chain(findings(RESTORED_FINDING, undone.examples))
             .chain(findings(RECREATED_FINDING, undone.recreated.listed))
             .collect(),
-        ..job::completed_result((report.problems.count > 0).then(|| job::describe_problems(report)))
+        ..restore_job::completed_result((report.problems.count > 0).then(|| describe_problems(report)))
     })
 }
 
 async fn open(context: &JobContext, source: &SourceRef, id: SnapshotId) -> Result<Snapshot> {
-    let opened = job::open(context, id).await?;
+    let opened = restore_job::open(context, id).await?;
     opened.check_source(source)?;
     if opened.snapshot.root().sealed.source_kind().is_some() {
         return Err(AgentError::Invalid(

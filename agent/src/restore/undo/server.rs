@@ -3,7 +3,6 @@
 //! The job only selects changes in the source's signed backups. Rows and keys stay on this host.
 
 use super::{permission, report};
-use crate::restore::{job, test_restore::Scratch};
 use holdfast_core::{ErrorKind, HasKind as _, SnapshotId, SourceRef, StreamPosition, UnixMillis};
 use holdfast_driver_postgres::{events::scan_wal, restore::Backup};
 use holdfast_engine::{
@@ -12,7 +11,9 @@ use holdfast_engine::{
     driver::UndoLogin,
     error::{AgentError, Result, error_with_hint},
     job_context::JobContext,
+    restore_job,
     setup::protect::host::remove_file,
+    test_restore::scratch::Scratch,
 };
 use holdfast_net::Fault;
 use holdfast_proto::{
@@ -69,7 +70,7 @@ struct Job<'j> {
 #[async_trait::async_trait]
 impl Backups for &Job<'_> {
     async fn open(&self, index: usize) -> Option<Result<Snapshot, Fault>> {
-        let opened = job::open(self.context, *self.bases.get(index)?).await;
+        let opened = restore_job::open(self.context, *self.bases.get(index)?).await;
         let checked = opened.and_then(|opened| opened.check_source(self.source).map(|()| opened.snapshot));
         Some(checked.map_err(|error| Fault::new(error.kind(), error.to_string())))
     }
@@ -136,9 +137,9 @@ pub(crate) async fn run(
     let first = bases
         .first()
         .ok_or_else(|| AgentError::fault(ErrorKind::NotFound, "the source has no usable snapshot"))?;
-    let opened = job::open(context, *first).await?;
+    let opened = restore_job::open(context, *first).await?;
     opened.check_source(source)?;
-    let journal = job::journal::journal(source, &opened, &context.state.keys_for(source)).await?;
+    let journal = restore_job::journal::journal(source, &opened, &context.state.keys_for(source)).await?;
     let job = Job {
         context,
         source,
@@ -159,7 +160,7 @@ pub(crate) async fn run(
             why: report,
             fix: String::new(),
         }],
-        ..job::completed_result(None)
+        ..restore_job::completed_result(None)
     })
 }
 
@@ -248,7 +249,7 @@ impl Job<'_> {
             order,
             history: self,
             temporary_dir: scratch_root(config),
-            options: job::options(self.context, &Arc::default(), !self.commit),
+            options: restore_job::options(self.context, &Arc::default(), !self.commit),
         };
         let prepared = undoer.prepare_job(request, config, &self.login, job_dir).await;
         prepared

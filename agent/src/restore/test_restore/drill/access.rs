@@ -5,12 +5,13 @@
 //! symbolic links are never followed.
 
 use super::directory;
-use crate::restore::test_restore::{
-    files::{PRIVATE_DIR, TARGET_DIR},
-    trial::SOCKET_DIR,
-};
+use crate::restore::test_restore::files::TARGET_DIR;
 use holdfast_core::Name;
-use holdfast_engine::error::{AgentError, Result};
+use holdfast_driver_postgres::jobs::test_restore::SOCKET_DIR;
+use holdfast_engine::{
+    error::{AgentError, Result},
+    test_restore::scratch::PRIVATE_DIR,
+};
 use rustix::{
     fs::{self, FileType, Mode, OFlags, XattrFlags},
     io::Errno,

@@ -2,12 +2,11 @@
 //!
 //! It is used or removed only if it belongs to this process's user and is either empty or has the marker file.
 
-use crate::restore::test_restore::{
-    files,
-    scratch::{DIR_OPEN_FLAGS, DirHandle, MARKER_FILE, make_in, open_or_make},
-};
 use holdfast_core::Name;
-use holdfast_engine::error::{AgentError, Result};
+use holdfast_engine::{
+    error::{AgentError, Result},
+    test_restore::scratch::{DIR_OPEN_FLAGS, DirHandle, MARKER_FILE, make_in, open_or_make, unlock},
+};
 use holdfast_fs::place_of;
 use holdfast_restore_core::scratch_processes;
 use rustix::{
@@ -75,7 +74,7 @@ pub(super) fn remove(root: &Path, plan: &Name) -> Result<()> {
             DIR_OPEN_FLAGS | OFlags::NOFOLLOW,
             Mode::empty(),
         ) {
-            files::unlock(&step);
+            unlock(&step);
         }
     }
     match opened_dir.remove(&path) {

@@ -4,28 +4,25 @@
 //! If this host cannot run such a server, the drill does not fail. A real recovery may target another host, and `plan
 //! check` examines that host.
 
-use super::isolation;
 use crate::{
     restore::{
-        job::{self, OpenSnapshot},
         replay,
-        test_restore::{
-            files::{PRIVATE_DIR, TARGET_DIR},
-            headroom,
-            queries::Server,
-            scratch::Scratch,
-            trial::SOCKET_DIR,
-        },
+        test_restore::{check_memory, files::TARGET_DIR},
     },
     sources,
 };
 use holdfast_core::{ErrorKind, HasKind as _};
-use holdfast_driver_postgres::restore::{DataDir, Network, SCRATCH_SUPERUSER, scratch_settings};
+use holdfast_driver_postgres::{
+    jobs::test_restore::{SOCKET_DIR, isolation, queries::Server},
+    restore::{DataDir, Network, SCRATCH_SUPERUSER, scratch_settings},
+};
 use holdfast_engine::{
     blocking::blocking,
     driver::Loader,
     error::{self, AgentError, Result, error_with_hint},
     job_context::JobContext,
+    restore_job::{self, OpenSnapshot},
+    test_restore::scratch::{PRIVATE_DIR, Scratch},
 };
 use holdfast_net::drill_report::NOT_TESTED;
 use holdfast_proto::v1::DrillRestoreWork;
@@ -45,7 +42,7 @@ pub(super) fn prepare_start(
     programs: Result<()>,
     notes: &mut Vec<String>,
 ) -> Result<bool> {
-    let start = match programs.and_then(|()| headroom::check_memory(snapshot)) {
+    let start = match programs.and_then(|()| check_memory(snapshot)) {
         Ok(()) => true,
         Err(error) if matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::NoSpace) => {
             notes.push(format!(
@@ -117,7 +114,7 @@ pub(super) async fn stream_replay(
         return Ok(None);
     };
     let source = &opened.snapshot.root().clear.source;
-    let journal = job::journal::journal(source, opened, &context.state.keys_for(source)).await?;
+    let journal = restore_job::journal::journal(source, opened, &context.state.keys_for(source)).await?;
     let streams = journal.streams();
     Ok(Some(StreamReplay { options, streams }))
 }
@@ -132,10 +129,10 @@ pub(super) async fn load_dump(
     notes: &mut Vec<String>,
 ) -> Result<Option<Report>> {
     let progress = Arc::new(Progress::default());
-    let options = job::options(context, &progress, false);
+    let options = restore_job::options(context, &progress, false);
     let loaded = tokio::select! {
         loaded = restorer::run(snapshot, scratch.fd_path(), options, loader) => loaded,
-        never = job::track_progress(context, &progress) => match never {},
+        never = restore_job::track_progress(context, &progress) => match never {},
     };
     let mut report = match loaded {
         Err(error) if error.kind() == ErrorKind::Unsupported => {

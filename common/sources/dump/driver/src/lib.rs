@@ -5,6 +5,8 @@
 mod agent;
 pub mod client;
 mod events;
+#[doc(hidden)]
+pub mod logical;
 mod protect;
 pub mod restore;
 mod setup;

@@ -7,6 +7,8 @@ mod compat;
 pub mod detect;
 mod discovery;
 pub mod events;
+#[doc(hidden)]
+pub mod jobs;
 mod protect;
 pub mod restore;
 mod setup;

@@ -5,25 +5,26 @@
 //! servers. All other behaviour of a started server comes from its own settings, which were stored encrypted and signed
 //! in its vault.
 
-use super::{
-    OpenSnapshot, allowed_targets, check_target, completed_result, describe_problems, journal::journal, open,
-    options, privileges_finding, recovery_target, restore_stats, snapshot_id, track_progress,
-};
-use crate::restore::instant::serve_command;
-use holdfast_core::{
-    ErrorKind, HasKind as _, SourceRef, count_of, format_size, limits::LISTED_PROBLEMS_MAX, shell,
-};
-use holdfast_driver_postgres::{
+use super::{instant::serve_command, recovery_target};
+use crate::{
     restore::{
         self as postgres, Backup, Network, PostgresReport, RecoverTo, Request, ServerRole, Start, Started,
         Starting, Until, instant,
     },
     source::DEFAULT_PORT,
 };
+use holdfast_core::{
+    ErrorKind, HasKind as _, SourceRef, count_of, format_size, limits::LISTED_PROBLEMS_MAX, shell,
+};
 use holdfast_engine::{
     config::drop_in,
     error::{AgentError, Result, error_with_hint},
     job_context::{JobContext, Phase},
+    restore::{describe_problems, privileges_finding},
+    restore_job::{
+        OpenSnapshot, allowed_targets, check_target, completed_result, journal::journal, open, options,
+        restore_stats, snapshot_id, track_progress,
+    },
 };
 use holdfast_proto::v1::{CheckFinding, ClusterReport, ClusterRestoreSpec, JobResult};
 use holdfast_restore_core::{Progress, RestoreError, shown};
@@ -128,7 +129,7 @@ pub async fn run(
 }
 
 /// Runs a restore up to its first write. Fails if the real restore would fail.
-pub(crate) async fn dry_run(
+pub async fn dry_run(
     context: &JobContext,
     opened: &OpenSnapshot,
     backup: &Backup,
@@ -144,7 +145,7 @@ pub(crate) async fn dry_run(
 }
 
 /// Builds the restore request for `spec`. With a recovery target, it also loads the source's journal listing.
-pub(crate) async fn build_request(
+pub async fn build_request(
     context: &JobContext,
     source: &SourceRef,
     spec: &ClusterRestoreSpec,
@@ -194,7 +195,7 @@ pub(crate) async fn build_request(
     })
 }
 
-pub(crate) async fn restore(
+pub async fn restore(
     context: &JobContext,
     opened: &OpenSnapshot,
     backup: &Backup,
@@ -283,7 +284,7 @@ fn instant_note(restored: &PostgresReport) -> CheckFinding {
 }
 
 /// Describes the files that could not be restored, or else the blocks that were already corrupt in the backup.
-pub(crate) fn describe_incomplete(restored: &PostgresReport, backup: &Backup) -> Option<String> {
+pub fn describe_incomplete(restored: &PostgresReport, backup: &Backup) -> Option<String> {
     if restored.report.problems.count > 0 {
         return Some(describe_problems(&restored.report));
     }
@@ -316,7 +317,7 @@ fn truncate_lists(mut report: ClusterReport) -> ClusterReport {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_driver_postgres::restore::PostgresError;
+    use crate::restore::PostgresError;
     use holdfast_proto::v1::{ClusterRecovery, DamagedBlock};
 
     #[test]

@@ -7,8 +7,8 @@
 //! older clusters, the C library's version is taken from the collations that were created with the cluster.
 
 use super::queries::Server;
+use crate::source::column;
 use holdfast_core::{ErrorKind, HasKind as _};
-use holdfast_driver_postgres::source::column;
 use holdfast_engine::error::Result;
 use std::collections::HashSet;
 

@@ -1,7 +1,7 @@
 //! Collects the findings of a test restore and the outcome of each check. All findings are counted, but only the first
 //! ones are listed.
 
-use holdfast_engine::sources::finding;
+use crate::sources::finding;
 use holdfast_proto::v1::{CheckFinding, TestCheck};
 
 /// Maximum number of listed findings. The first ones show what is wrong, and the full list might not fit in a job

@@ -3,13 +3,15 @@
 //! A *scratch server* is the temporary PostgreSQL server of a test restore. A problem in its data is a *finding*; any
 //! other failure marks the check as *not run*.
 
-use super::findings::Findings;
-use holdfast_core::{ErrorKind, HasKind as _, count_of};
-use holdfast_driver_postgres::{
+use crate::{
     restore::scratch_settings,
     source::{Session, column},
 };
-use holdfast_engine::error::{AgentError, Result};
+use holdfast_core::{ErrorKind, HasKind as _, count_of};
+use holdfast_engine::{
+    error::{AgentError, Result},
+    test_restore::findings::Findings,
+};
 use holdfast_net::job_records::CheckFinding;
 use holdfast_proto::v1::TableRows;
 use std::{
@@ -78,7 +80,7 @@ pub struct ServerInfo {
 }
 
 impl Server<'_> {
-    pub(super) async fn session(&self, role: &str, database: &str) -> Result<Session> {
+    pub async fn session(&self, role: &str, database: &str) -> Result<Session> {
         let mut settings = self.settings(role, database);
         settings.options(format!(
             "{} {}",
@@ -165,7 +167,7 @@ impl Server<'_> {
     }
 
     /// Lists all databases, and whether each accepts connections.
-    pub(super) async fn databases(&self, role: &str) -> Result<Vec<(String, bool)>> {
+    pub async fn databases(&self, role: &str) -> Result<Vec<(String, bool)>> {
         let session = self.session(role, "template1").await?;
         let rows = session.rows("list the databases", DATABASES).await?;
         rows.iter()

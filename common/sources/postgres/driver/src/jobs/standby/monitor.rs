@@ -15,19 +15,19 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The last known state of each standby on this host.
 #[derive(Default)]
-pub(crate) struct Standbys(watch::Sender<Vec<StandbyStatus>>);
+pub struct Standbys(watch::Sender<Vec<StandbyStatus>>);
 
 impl Standbys {
-    pub(crate) fn current(&self) -> Vec<StandbyStatus> {
+    pub fn current(&self) -> Vec<StandbyStatus> {
         self.0.borrow().clone()
     }
 
-    pub(crate) fn changes(&self) -> watch::Receiver<Vec<StandbyStatus>> {
+    pub fn changes(&self) -> watch::Receiver<Vec<StandbyStatus>> {
         self.0.subscribe()
     }
 
     /// Polls the standbys and publishes their state until the agent stops.
-    pub(crate) async fn monitor(
+    pub async fn monitor(
         self: Arc<Self>,
         mut settings: watch::Receiver<Arc<Config>>,
         stop: CancellationToken,

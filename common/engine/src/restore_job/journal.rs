@@ -1,13 +1,13 @@
 //! Loads a source's journal listing from the controllers, for an agent of the same vault.
 
 use super::{OpenSnapshot, SecondaryStore};
-use holdfast_core::{SnapshotId, SourceRef};
-use holdfast_engine::{
+use crate::{
     error::{AgentError, Result, error_with_hint},
     job_context::JobContext,
     journal::wire,
     remote::data_client,
 };
+use holdfast_core::{SnapshotId, SourceRef};
 use holdfast_net::{client::Connection, retry::across_failover};
 use holdfast_postgres::Generation;
 use holdfast_proto::v1::BrowseJournalRequest;
@@ -44,7 +44,7 @@ pub async fn journal(source: &SourceRef, opened: &OpenSnapshot, keys: &Arc<Vault
 }
 
 /// Loads the journal to which the source currently archives.
-pub(crate) async fn current(context: &JobContext, source: &SourceRef) -> Result<Journal> {
+pub async fn current(context: &JobContext, source: &SourceRef) -> Result<Journal> {
     let (connections, keys) = (context.connect_data().await?, &context.state.keys_for(source));
     let blobs = GrpcSource::new(connections.clone(), keys.vault()).map_err(error_with_hint)?;
     let reader = ChunkReader::new(Arc::new(blobs), Arc::clone(keys));

@@ -4,9 +4,11 @@
 //! when they are loaded, so [`supervise`] also monitors the remaining resources.
 
 use super::scratch::Scratch;
-use crate::{resources::cgroup::Groups, sources};
+use crate::{
+    error::{AgentError, Result},
+    resources::cgroup::Groups,
+};
 use holdfast_core::ErrorKind;
-use holdfast_engine::error::{AgentError, Result};
 use holdfast_repo::EntryKind;
 use holdfast_restore_core::Snapshot;
 use std::{
@@ -76,7 +78,7 @@ impl Headroom {
 
 /// Runs work that writes to `scratch`. If the host runs low on space or memory, this sets `cancel`, waits for the work to end,
 /// and fails with `NoSpace`. An automatic test that takes too long fails with `Timeout`, which raises an alert.
-pub(super) async fn supervise<T>(
+pub async fn supervise<T>(
     scratch: &Scratch,
     cancel: &AtomicBool,
     work: impl Future<Output = Result<T>>,
@@ -126,7 +128,7 @@ fn free_space(scratch: &Scratch) -> Result<u64> {
 }
 
 /// Fails with `NoSpace` unless the test may write `need` bytes.
-pub(super) fn check_space(need: u64, scratch: &Scratch) -> Result<()> {
+pub fn check_space(need: u64, scratch: &Scratch) -> Result<()> {
     let free = free_space(scratch)?;
     let root = scratch.path().parent().unwrap_or(scratch.path());
     space_shortfall(need, free, scratch.is_automatic()).map_or(Ok(()), |reason| {
@@ -161,10 +163,8 @@ fn space_shortfall(need: u64, free: u64, is_automatic: bool) -> Option<String> {
     }
 }
 
-/// Fails with `NoSpace` if loading the snapshot could exhaust the host's memory.
-pub(super) fn check_memory(snapshot: &Snapshot) -> Result<()> {
-    let factor = sources::driver_of(snapshot).map_or(0, |driver| driver.memory_factor());
-    let need = restored_bytes(snapshot, 0).saturating_mul(factor);
+/// Fails with `NoSpace` unless the host has the `need` bytes of memory that loading a snapshot may take.
+pub fn check_memory(need: u64) -> Result<()> {
     let available = read_available_memory().unwrap_or(0);
     if need <= available {
         return Ok(());
@@ -193,7 +193,7 @@ fn parse_available_memory(meminfo: &str) -> Option<u64> {
 }
 
 /// The size of a snapshot's content, plus an overhead for each file.
-pub(super) fn restored_bytes(snapshot: &Snapshot, per_file: u64) -> u64 {
+pub fn restored_bytes(snapshot: &Snapshot, per_file: u64) -> u64 {
     let sizes = snapshot
         .root()
         .sealed

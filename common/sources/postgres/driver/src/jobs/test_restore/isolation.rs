@@ -3,9 +3,9 @@
 //! A network namespace does not isolate Unix sockets. `Network::Isolated` stops libpq from using them, but not other
 //! clients.
 
-use crate::restore::test_restore::queries::Server;
+use super::queries::Server;
+use crate::{restore::Network, source::column};
 use holdfast_core::{ErrorKind, HasKind as _};
-use holdfast_driver_postgres::{restore::Network, source::column};
 use holdfast_engine::error::{AgentError, Result};
 use std::collections::BTreeSet;
 
@@ -22,11 +22,7 @@ const LIBPQ_CONNECTORS: [&str; 2] = ["dblink", "postgres_fdw"];
 ///
 /// # Errors
 /// `NotAllowed` instead of the note if the server shares the host's network, and could therefore reach production.
-pub(crate) async fn examine(
-    server: &Server<'_>,
-    roles: &[String],
-    network: Network,
-) -> Result<Option<String>> {
+pub async fn examine(server: &Server<'_>, roles: &[String], network: Network) -> Result<Option<String>> {
     let (description, is_blocked) = match connectors(server, roles).await {
         Ok(names) if names.is_empty() => return Ok(None),
         Ok(names) => (

@@ -1,20 +1,21 @@
 //! Restores of PostgreSQL tables and databases from a physical backup.
 
-use crate::{
-    restore::job::{OpenSnapshot, journal::journal, recovery_target},
-    sources,
+use crate::restore::{JobOptions, LogicalRestorer, Physical};
+use holdfast_driver_postgres::{
+    jobs::recovery_target,
+    restore::{Backup, RecoverTo, TargetAction},
 };
-use holdfast_driver_dump::restore::{JobOptions, LogicalRestorer, Physical};
-use holdfast_driver_postgres::restore::{Backup, RecoverTo, TargetAction};
 use holdfast_engine::{
     error::{AgentError, Result, error_with_hint},
     job_context::JobContext,
+    restore_job::{OpenSnapshot, journal::journal},
+    sources,
 };
 use holdfast_proto::v1::RecoverySpec;
 use holdfast_restore_core::restorer::Restorer;
 
 /// Returns the restorer into the section `server` of `agent.toml`, or `None` for any other type of restore.
-pub(super) async fn restorer(
+pub async fn restorer(
     context: &JobContext,
     opened: &OpenSnapshot,
     server: Option<&str>,
@@ -26,7 +27,7 @@ pub(super) async fn restorer(
         return Ok(None);
     }
     let options: JobOptions = sources::parse(options)?;
-    let restore = holdfast_driver_dump::source::restorer(context, source, server, options.restore)?;
+    let restore = crate::source::restorer(context, source, server, options.restore)?;
     let backup = Backup::find(&opened.snapshot).await.map_err(error_with_hint)?;
     let backup = backup
         .ok_or_else(|| AgentError::Invalid("the snapshot is not a physical PostgreSQL backup".into()))?;

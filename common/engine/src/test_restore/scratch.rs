@@ -5,17 +5,16 @@
 //! marker file. The marker is locked while a process uses the directory, so that a second agent on the host leaves it
 //! alone. The marker is deleted last, so that an interrupted removal resumes at the next start.
 
-use super::files;
-use crate::resources::pressure::Gate;
-use holdfast_core::JobId;
-use holdfast_engine::{
+use crate::{
     driver::{SCRATCH_PREFIX, scratch_name},
     error::{AgentError, Result},
+    resources::pressure::Gate,
 };
-use holdfast_fs::{open_file, place_of};
-use holdfast_restore_core::scratch_processes;
+use holdfast_core::JobId;
+use holdfast_fs::{open_below, open_dir, open_file, place_of};
+use holdfast_restore_core::{join_path, scratch_processes};
 use rustix::{
-    fs::{AtFlags, FlockOperation, Mode, OFlags, fchmod, flock, mkdirat, openat, unlinkat},
+    fs::{AtFlags, FileType, FlockOperation, IFlags, Mode, OFlags, fchmod, flock, mkdirat, openat, unlinkat},
     io::Errno,
 };
 use std::{
@@ -32,7 +31,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-pub(super) const MARKER_FILE: &str = ".holdfast-test-restore";
+pub const MARKER_FILE: &str = ".holdfast-test-restore";
+/// A private directory in the scratch directory. It prevents the owners of restored files from reaching them.
+pub const PRIVATE_DIR: &str = "files";
 /// Lets the server's user traverse the directory, but not list it.
 const DIR_MODE: u32 = 0o711;
 /// Maximum number of retries of a removal. A server that was just killed may still create a file.
@@ -48,24 +49,24 @@ pub struct Scratch {
     /// The locked marker file. The lock is released when this process exits, for any reason.
     marker: File,
     /// Set if the test was started automatically.
-    pub(super) gate: Option<Arc<Gate>>,
+    pub gate: Option<Arc<Gate>>,
 }
 
 impl Scratch {
     /// Whether the test was started automatically, and may therefore use only part of the free space.
-    pub(super) fn is_automatic(&self) -> bool {
+    pub fn is_automatic(&self) -> bool {
         self.gate.is_some()
     }
 
     /// Runs the restore into this directory, and also returns its milliseconds. They exclude the pauses of an automatic
     /// test, because recovery times are estimated from them.
-    pub(super) async fn time_restore<T>(&self, restore: impl Future<Output = T>) -> (T, u64) {
+    pub async fn time_restore<T>(&self, restore: impl Future<Output = T>) -> (T, u64) {
         let (restore, started) = (Box::pin(restore), Instant::now());
         let (outcome, paused_ms) = match &self.gate {
             Some(gate) => gate.apply_to(restore).await,
             None => (restore.await, 0),
         };
-        (outcome, files::millis_since(started).saturating_sub(paused_ms))
+        (outcome, millis_since(started).saturating_sub(paused_ms))
     }
 
     /// Creates the scratch directory of a job.
@@ -77,7 +78,7 @@ impl Scratch {
     }
 
     /// Like [`Self::make`], but with a given name, which must be a single path component.
-    pub(super) fn make_named(root: &Path, name: String, job: JobId) -> Result<Self> {
+    pub fn make_named(root: &Path, name: String, job: JobId) -> Result<Self> {
         let path = root.join(&name);
         let parent = open_or_make(root).map_err(AgentError::io("create", root))?;
         let dir = make_in(&parent, name.as_ref()).map_err(AgentError::io("create", &path))?;
@@ -147,20 +148,20 @@ impl Scratch {
 
 /// An open directory together with its open parent.
 #[derive(Debug)]
-pub(super) struct DirHandle {
-    pub(super) parent: OwnedFd,
-    pub(super) name: OsString,
-    pub(super) dir: OwnedFd,
+pub struct DirHandle {
+    pub parent: OwnedFd,
+    pub name: OsString,
+    pub dir: OwnedFd,
 }
 
 impl DirHandle {
-    pub(super) fn fd_path(&self) -> PathBuf {
+    pub fn fd_path(&self) -> PathBuf {
         PathBuf::from(format!("/proc/self/fd/{}", self.dir.as_raw_fd()))
     }
 
     /// Stops the processes that run in the directory and removes it, with retries. Symlinks are removed, not followed.
     /// `path` is used only in error messages.
-    pub(super) fn remove(&self, path: &Path) -> Result<()> {
+    pub fn remove(&self, path: &Path) -> Result<()> {
         let mut retries_left = REMOVE_RETRIES_MAX;
         loop {
             let real_path = place_of(&self.dir).map_err(AgentError::io("resolve", path))?;
@@ -172,13 +173,13 @@ impl DirHandle {
                 Err(error) if retries_left == 0 => return Err(error),
                 Err(_) => retries_left -= 1,
             }
-            files::unlock(&self.dir);
+            unlock(&self.dir);
             thread::park_timeout(REMOVE_RETRY_PAUSE);
         }
     }
 
     /// Makes one attempt to remove the directory. The marker is deleted last.
-    pub(super) fn remove_once(&self, path: &Path) -> Result<()> {
+    pub fn remove_once(&self, path: &Path) -> Result<()> {
         for entry in fs::read_dir(self.fd_path()).map_err(AgentError::io("list", path))? {
             let entry = entry.map_err(AgentError::io("list", path))?;
             if entry.file_name() == MARKER_FILE {
@@ -200,10 +201,10 @@ impl DirHandle {
     }
 }
 
-pub(super) const DIR_OPEN_FLAGS: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
+pub const DIR_OPEN_FLAGS: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
 /// Opens the configured scratch directory, creating it if necessary. Its parent must exist.
-pub(super) fn open_or_make(root: &Path) -> io::Result<OwnedFd> {
+pub fn open_or_make(root: &Path) -> io::Result<OwnedFd> {
     match rustix::fs::open(root, DIR_OPEN_FLAGS, Mode::empty()) {
         Err(Errno::NOENT) => {}
         opened => return Ok(opened?),
@@ -215,7 +216,7 @@ pub(super) fn open_or_make(root: &Path) -> io::Result<OwnedFd> {
 }
 
 /// Creates a directory that other users can traverse, regardless of the umask.
-pub(super) fn make_in(parent: &OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
+pub fn make_in(parent: &OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
     let mode = Mode::from_raw_mode(DIR_MODE);
     mkdirat(parent, name, mode)?;
     let dir = openat(parent, name, DIR_OPEN_FLAGS | OFlags::NOFOLLOW, Mode::empty())?;
@@ -224,7 +225,7 @@ pub(super) fn make_in(parent: &OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
 }
 
 /// Like `make_in`, for a path whose parent directory belongs to the agent.
-pub(super) fn make_dir(path: &Path) -> Result<()> {
+pub fn make_dir(path: &Path) -> Result<()> {
     let (parent, name) = (
         path.parent().unwrap_or(path),
         path.file_name().unwrap_or_default(),
@@ -351,6 +352,48 @@ impl DirStatus {
             Self { is_empty: true, .. } => Decision::Remove,
             Self { is_empty: false, .. } => Decision::NotOurs,
         }
+    }
+}
+
+pub fn millis_since(started: Instant) -> u64 {
+    u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Clears the immutable and append-only flags, and resets directory modes, so that the restored files can be removed.
+/// Errors are ignored here; the removal reports them.
+pub fn unlock(scratch: &OwnedFd) {
+    let mut dirs = vec![PRIVATE_DIR.as_bytes().to_vec()];
+    while let Some(path) = dirs.pop() {
+        let Ok(dir) = open_dir(scratch, &path) else {
+            continue;
+        };
+        clear_flags(&dir);
+        let _ = rustix::fs::fchmod(&dir, Mode::RWXU);
+        for entry in rustix::fs::Dir::read_from(&dir).into_iter().flatten().flatten() {
+            let name = entry.file_name().to_bytes();
+            let stat = rustix::fs::statat(&dir, name, AtFlags::SYMLINK_NOFOLLOW);
+            match stat.map(|stat| FileType::from_raw_mode(stat.st_mode)) {
+                Ok(FileType::Directory) if name != b"." && name != b".." => {
+                    let _ = rustix::fs::chmodat(&dir, name, Mode::RWXU, AtFlags::empty());
+                    dirs.push(join_path(&path, name));
+                }
+                Ok(FileType::RegularFile) => {
+                    if let Ok(file) = open_below(&dir, name, OFlags::RDONLY, Mode::empty()) {
+                        clear_flags(&file);
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+}
+
+fn clear_flags(file: &OwnedFd) {
+    let locking_flags = IFlags::IMMUTABLE | IFlags::APPEND;
+    if let Ok(flags) = rustix::fs::ioctl_getflags(file)
+        && flags.intersects(locking_flags)
+    {
+        let _ = rustix::fs::ioctl_setflags(file, flags - locking_flags);
     }
 }
 

@@ -1,11 +1,10 @@
 //! Builds the verdict of a test restore, and separates failures of the snapshot from failures of the host.
 
 use super::findings::Findings;
+use crate::error::{self, AgentError};
 use holdfast_core::{ErrorKind, HasKind as _};
-use holdfast_driver_postgres::restore::PostgresError;
-use holdfast_engine::error::{self, AgentError};
 use holdfast_proto::v1::{JobResult, TestReport};
-use holdfast_restore_core::RestoreError;
+use holdfast_restore_core::{RestoreError, error::postgres::PostgresError};
 
 /// The number of characters kept from the start and from the end of a long error. The end is where a server's log gives
 /// the reason.

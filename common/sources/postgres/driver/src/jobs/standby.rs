@@ -1,22 +1,26 @@
 //! Builds a streaming PostgreSQL standby from a backup and the archived WAL.
 
-use super::replica::{Replica, is_built};
-use crate::{
-    restore::job::{self, OpenSnapshot, allowed_targets, check_target, cluster, journal::journal},
-    sources,
-};
-use holdfast_core::SnapshotId;
-use holdfast_driver_postgres::restore::{
+pub mod monitor;
+mod obstacles;
+pub mod promote;
+mod replica;
+
+use super::cluster;
+use crate::restore::{
     self as postgres, Backup, NO_ARCHIVE, Network, RecoverTo, Recovery, RecoveryMode, RecoveryTarget,
     Request, Start, TargetAction, TargetTimeline, TimelineId, Until,
 };
+use holdfast_core::SnapshotId;
 use holdfast_engine::{
     blocking::blocking,
     config::actions::StandbyConfig,
     error::{AgentError, Result, error_with_hint},
     job_context::{JobContext, Phase, succeeded},
+    restore_job::{self, OpenSnapshot, allowed_targets, check_target, journal::journal},
+    sources,
 };
 use holdfast_proto::v1::{BuildStandbyAction, JobResult};
+use replica::{Replica, is_built};
 use std::{
     sync::{Arc, atomic::Ordering},
     time::{Duration, Instant},
@@ -27,7 +31,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Restores and starts the standby, and waits until it streams. An existing cluster is never overwritten.
-pub(super) async fn build(
+pub async fn build(
     context: &JobContext,
     section: &StandbyConfig,
     action: &BuildStandbyAction,
@@ -45,7 +49,7 @@ pub(super) async fn build(
             let message = format!("the standby was not started: {missing}");
             return Err(AgentError::corrupt(message));
         }
-        result.stats = Some(job::restore_stats(&restored.report));
+        result.stats = Some(restore_job::restore_stats(&restored.report));
         start(context, section, backup.manifest.version).await?;
         format!("the standby in {dir} streams from its primary")
     };
@@ -61,7 +65,7 @@ pub(super) async fn build(
 
 /// Whether the standby is already running. Fails if its directory holds any other PostgreSQL cluster, which may be a
 /// promoted standby with newer data.
-pub(super) async fn is_already_running(section: &StandbyConfig) -> Result<bool> {
+pub async fn is_already_running(section: &StandbyConfig) -> Result<bool> {
     if !is_built(section) {
         return Ok(false);
     }
@@ -80,14 +84,14 @@ pub(super) async fn is_already_running(section: &StandbyConfig) -> Result<bool> 
 }
 
 /// Opens the backup, after checking that the section permits its source and that its directory is allowed.
-pub(super) async fn open(
+pub async fn open(
     context: &JobContext,
     section: &StandbyConfig,
     snapshot: &[u8],
 ) -> Result<(OpenSnapshot, Backup)> {
     check_target(&section.data_dir, &allowed_targets(context))?;
     let id = SnapshotId::try_from(snapshot).map_err(AgentError::invalid)?;
-    let opened = job::open(context, id).await?;
+    let opened = restore_job::open(context, id).await?;
     let source = &opened.snapshot.root().clear.source;
     if *source != section.source {
         return Err(AgentError::NotAllowed(format!(
@@ -102,7 +106,7 @@ pub(super) async fn open(
 }
 
 /// Builds the request that restores the backup as a standby of the section's primary.
-pub(super) async fn request(
+pub async fn request(
     context: &JobContext,
     section: &StandbyConfig,
     timeline: u32,

@@ -1,4 +1,4 @@
 //! Reads how much of the host's CPU, disks and memory is available for work that production must not notice.
 
-pub(crate) mod cgroup;
-pub(crate) mod pressure;
+pub mod cgroup;
+pub mod pressure;

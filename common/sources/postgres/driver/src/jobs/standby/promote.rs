@@ -1,14 +1,14 @@
 //! Promotes a standby, unless its old primary may still accept writes or it has other [`Obstacles`].
 
 use super::{obstacles::Obstacles, replica::Replica};
-use crate::sources;
+use crate::restore::{self as postgres, DataDir, Network};
 use holdfast_core::ErrorKind;
-use holdfast_driver_postgres::restore::{self as postgres, DataDir, Network};
 use holdfast_engine::{
     blocking::blocking,
     config::actions::StandbyConfig,
     error::{AgentError, Result, error_with_hint},
     job_context::{JobContext, Phase},
+    sources,
 };
 use holdfast_net::Fault;
 use holdfast_process::RunAs;
@@ -37,7 +37,7 @@ const NO_ATTEMPT: i32 = 3;
 const VERSION_MAX: usize = 16;
 
 /// Promotes the standby, waits until it accepts writes, and reports the last replayed commit.
-pub(super) async fn run(
+pub async fn run(
     context: &JobContext,
     section: &StandbyConfig,
     force: bool,
@@ -61,11 +61,7 @@ pub(super) async fn run(
 }
 
 /// Fails if the promotion would be refused even after the old primary has stopped. Returns warnings.
-pub(super) async fn preflight(
-    context: &JobContext,
-    section: &StandbyConfig,
-    force: bool,
-) -> Result<Vec<String>> {
+pub async fn preflight(context: &JobContext, section: &StandbyConfig, force: bool) -> Result<Vec<String>> {
     let programs = Programs::find(section).await?;
     let replica = Replica::query(section).await?;
     let obstacles = Obstacles::find(context, section, &replica).await?;
@@ -215,7 +211,7 @@ async fn refuse_live_primary(section: &StandbyConfig, programs: &Programs) -> Re
 
 /// Whether the `primary` setting reaches a writable server of the same PostgreSQL cluster on an earlier timeline. The
 /// identity is compared because the address may have moved to another server.
-pub(super) async fn is_old_primary_running(section: &StandbyConfig, promoted: &Replica) -> Result<bool> {
+pub async fn is_old_primary_running(section: &StandbyConfig, promoted: &Replica) -> Result<bool> {
     let login = format!("--dbname={} replication=true", section.primary);
     let arguments = [
         "-XAtw",
@@ -312,7 +308,7 @@ impl Programs {
 }
 
 /// Returns the directory with the programs of a major version. Blocks.
-pub(super) fn installed_programs_dir(major: u32, owner: RunAs) -> Result<PathBuf> {
+pub fn installed_programs_dir(major: u32, owner: RunAs) -> Result<PathBuf> {
     let dir = postgres::programs(major, owner);
     dir.filter(|dir| ["psql", "pg_isready"].iter().all(|name| dir.join(name).is_file()))
         .ok_or_else(|| {

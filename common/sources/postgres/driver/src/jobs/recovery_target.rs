@@ -3,7 +3,7 @@
 //! Regardless of the request, the cluster recovers as a standalone primary from the WAL that was restored with it, and
 //! archives nothing. A request cannot specify commands or other servers.
 
-use holdfast_driver_postgres::restore::NO_ARCHIVE;
+use crate::restore::NO_ARCHIVE;
 use holdfast_engine::error::{AgentError, Result};
 use holdfast_postgres::{Recovery, RecoveryMode, RecoveryTarget, TargetAction, TargetTimeline, TimelineId};
 use holdfast_proto::v1::RecoverySpec;

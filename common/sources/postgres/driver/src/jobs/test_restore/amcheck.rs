@@ -4,9 +4,12 @@
 //! with 0 if everything was checked and is intact, with 2 if it found corruption, and with another code if it could not
 //! run. This is based on its documentation and on the output of version 15 for corrupt relations.
 
-use super::{collations::CollationMismatches, findings::Findings};
-use holdfast_driver_postgres::restore::{Network, scratch_settings};
-use holdfast_engine::error::{AgentError, Result};
+use super::collations::CollationMismatches;
+use crate::restore::{Network, scratch_settings};
+use holdfast_engine::{
+    error::{AgentError, Result},
+    test_restore::findings::Findings,
+};
 use holdfast_process::RunAs;
 use std::{
     io::{BufRead as _, BufReader, Read},
@@ -229,7 +232,7 @@ fn read_stderr(mut input: impl Read) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_driver_postgres::restore::DataDir;
+    use crate::restore::DataDir;
 
     /// Sample output of version 15.
     const SAMPLE_OUTPUT: &str = "btree index \"odd name.s.T t_pkey\":\n    ERROR:  invalid leaf page level 1337 for block 1 in index \"T t_pkey\"\n\

@@ -1,16 +1,16 @@
 //! Finds the reasons, apart from the old primary, why a standby should not be promoted.
 
 use super::replica::Replica;
-use crate::restore::job::journal;
-use holdfast_core::HasKind as _;
-use holdfast_driver_postgres::{
+use crate::{
     restore::{self as postgres, StandbyGap, StandbyPosition},
     source::will_confirm,
 };
+use holdfast_core::HasKind as _;
 use holdfast_engine::{
     config::actions::StandbyConfig,
     error::{AgentError, Result, error_with_hint},
     job_context::JobContext,
+    restore_job::journal,
     sources,
 };
 use holdfast_proto::v1::CheckFinding;
@@ -22,7 +22,7 @@ const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// The result of examining a standby.
-pub(super) struct Obstacles {
+pub struct Obstacles {
     /// Reasons to refuse the promotion unless it is forced.
     pub reasons: Vec<CheckFinding>,
     /// Set if the archive could not be compared with the standby.

@@ -25,7 +25,7 @@ const LOWEST_WEIGHTS: [(&str, &str); 6] = [
 ];
 
 /// The control groups of a process.
-pub(crate) struct Groups {
+pub struct Groups {
     root: PathBuf,
     /// Its directory in each hierarchy. In a container, only an ancestor of that may exist.
     dirs: Vec<PathBuf>,

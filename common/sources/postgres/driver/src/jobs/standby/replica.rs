@@ -1,7 +1,7 @@
 //! Queries the server of a `[standby.NAME]` section for its replication state.
 
+use crate::source::{Session, column};
 use holdfast_core::{ErrorKind, UnixMillis};
-use holdfast_driver_postgres::source::{Session, column};
 use holdfast_engine::{
     config::actions::StandbyConfig,
     error::{AgentError, Result},
@@ -30,7 +30,7 @@ const QUERY: &str = "SELECT current_setting('data_directory'), pg_is_in_recovery
 /// The replication state of a server that is or was a standby.
 #[derive(Debug, Clone)]
 #[allow(clippy::struct_excessive_bools, reason = "independent columns of one query")]
-pub(super) struct Replica {
+pub struct Replica {
     pub is_standby: bool,
     pub accepts_writes: bool,
     /// `None` on a standby.
@@ -112,7 +112,7 @@ impl Replica {
 
 /// Whether the data directory holds a complete PostgreSQL cluster. A restore writes the control file last. Also returns
 /// `true` if the directory cannot be inspected.
-pub(super) fn is_built(section: &StandbyConfig) -> bool {
+pub fn is_built(section: &StandbyConfig) -> bool {
     section
         .data_dir
         .join("global/pg_control")

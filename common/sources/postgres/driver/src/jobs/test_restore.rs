@@ -4,30 +4,37 @@
 //! Both test restores and recovery drills run a trial. A *finding* is a defect that a check has found in the snapshot,
 //! and the *verdict* is the job result that follows from the findings.
 
-use super::{
-    amcheck, cancelled_error,
-    collations::CollationMismatches,
-    drill::isolation,
-    findings::Findings,
-    queries::{Server, ServerInfo},
-    scratch::{self, Scratch},
-    verdict, wal_tablespaces,
-};
-use crate::restore::job::{self, OpenSnapshot, describe_problems, journal::journal, restore_stats};
-use holdfast_core::{ErrorKind, HasKind as _, SourceRef, limits::PG_SETTINGS_MAX, shell};
-use holdfast_driver_postgres::restore::{
+mod amcheck;
+mod collations;
+pub mod isolation;
+pub mod queries;
+mod wal_tablespaces;
+
+use crate::restore::{
     self as restoring, Backup, DATA, DataDir, Network, PostgresReport, RecoverTo, Request, Start, Started,
     Until, scratch_settings,
 };
+use collations::CollationMismatches;
+use holdfast_core::{ErrorKind, HasKind as _, SourceRef, limits::PG_SETTINGS_MAX, shell};
 use holdfast_engine::{
     blocking::blocking,
     error::{self, AgentError, Result},
     job_context::{JobContext, Phase},
+    restore::describe_problems,
+    restore_job::{self, OpenSnapshot, journal::journal, restore_stats},
+    test_restore::{
+        cancelled_error,
+        findings::Findings,
+        headroom,
+        scratch::{self, Scratch},
+        verdict,
+    },
 };
 use holdfast_postgres::{Recovery, RecoveryTarget};
 use holdfast_process::RunAs;
 use holdfast_proto::v1::{ClusterReport, JobResult, Recovered, TestReport};
 use holdfast_restore_core::{AllowedTargets, Progress, RestoreError};
+use queries::{Server, ServerInfo};
 use std::{
     ffi::OsString,
     fs::{self, DirBuilder},
@@ -43,7 +50,7 @@ const SPARE_SEGMENTS: u64 = 8;
 /// The names of the entries in the scratch directory.
 const DATA_DIR: &str = "data";
 const TABLESPACES_DIR: &str = "tablespaces";
-pub(super) const SOCKET_DIR: &str = "s";
+pub const SOCKET_DIR: &str = "s";
 const SETTINGS_FILE: &str = "postgresql.conf";
 const HBA_FILE: &str = "pg_hba.conf";
 /// The settings file in the data directory, which the server always reads.
@@ -190,21 +197,21 @@ impl Trial<'_> {
             .map_or(0, |recovery_path| recovery_path.bytes);
         let segment_bytes = u64::from(self.backup.manifest.wal_segment_size.bytes());
         let needed = space_needed(preview.report.bytes, wal_bytes, segment_bytes);
-        super::headroom::check_space(needed, self.scratch)?;
+        headroom::check_space(needed, self.scratch)?;
         tracing::debug!(target: "holdfast::phase", phase = "test-restore");
         self.restore_files(&request, false).await
     }
 
     async fn restore_files(&self, request: &Request, dry_run: bool) -> Result<PostgresReport, Failure> {
         let progress = Arc::new(Progress::default());
-        let options = job::options(self.context, &progress, dry_run);
+        let options = restore_job::options(self.context, &progress, dry_run);
         let restore = restoring::restore(&self.opened.snapshot, self.backup, request.clone(), options);
         let result = if dry_run {
             restore.await
         } else {
             tokio::select! {
                 result = restore => result,
-                never = job::track_progress(self.context, &progress) => match never {},
+                never = restore_job::track_progress(self.context, &progress) => match never {},
             }
         };
         result.map_err(Failure::classify)

@@ -1,7 +1,7 @@
 //! Decides whether the host is too busy for an automatic test restore.
 
+use crate::config::{Config, TestRestores};
 use holdfast_core::{Clock as _, SystemClock};
-use holdfast_engine::config::{Config, TestRestores};
 use std::{
     fmt, fs,
     sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
@@ -20,7 +20,7 @@ const LONG_PAUSE_INTERVALS: u64 = 120;
 
 /// Follows the pressure for one control stream.
 #[derive(Default)]
-pub(crate) struct Watch {
+pub struct Watch {
     /// The end of the quiet period, by the boot clock.
     defers_until: Duration,
     is_deferring: bool,
@@ -40,7 +40,7 @@ impl Watch {
 
 /// Pauses the reads of a running test while the host is under pressure, whether from the test or from other work. A low
 /// priority is not enough, because it does not apply when the kernel writes the restored data to the disk.
-pub(crate) struct Gate {
+pub struct Gate {
     is_under_pressure: Box<dyn Fn() -> bool + Send + Sync>,
     interval: Duration,
     /// Set only while data is copied. The few reads of the checks must not hold up a verdict.

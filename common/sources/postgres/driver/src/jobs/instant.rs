@@ -1,9 +1,9 @@
 //! `holdfast-agent instant`: follows, finishes and resumes an instant restore that this agent has started, and runs its
 //! background process. Also finds the unfinished instant restores on this host.
 
+use crate::restore::{self as postgres, Start, instant};
 use clap::Subcommand;
 use holdfast_core::{message, report};
-use holdfast_driver_postgres::restore::{self as postgres, Start, instant};
 use holdfast_engine::{
     config::Config,
     error::{AgentError, Result, error_with_hint},
@@ -34,7 +34,7 @@ const DEFAULT_CONFIG: &str = "/etc/holdfast/agent.toml";
 const MONITOR_INTERVAL: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum InstantCommand {
+pub enum InstantCommand {
     /// Show how much must still be fetched.
     ///
     /// Exits with 1 if the restore is interrupted or cannot fetch.
@@ -78,7 +78,7 @@ pub(crate) enum InstantCommand {
     },
 }
 
-pub(crate) async fn run(command: InstantCommand) -> Result<()> {
+pub async fn run(command: InstantCommand) -> Result<()> {
     match command {
         InstantCommand::Status { dir } => {
             let status = instant::status(&dir).map_err(error_with_hint)?;
@@ -116,7 +116,7 @@ pub(crate) async fn run(command: InstantCommand) -> Result<()> {
 }
 
 /// Publishes the unfinished restores until `stop` is cancelled. `config` is the path of the agent's configuration.
-pub(crate) fn monitor(state: Arc<State>, config: PathBuf, stop: CancellationToken) {
+pub fn monitor(state: Arc<State>, config: PathBuf, stop: CancellationToken) {
     // A mount can hang, and the runtime would wait for a blocking task when the agent exits.
     thread::spawn(move || {
         while !stop.is_cancelled() {
@@ -130,7 +130,7 @@ pub(crate) fn monitor(state: Arc<State>, config: PathBuf, stop: CancellationToke
 }
 
 /// Prints a warning for each unfinished restore. `config` was loaded from `path`.
-pub(crate) fn warn_of_unfinished(config: &Config, path: &Path) -> Result<()> {
+pub fn warn_of_unfinished(config: &Config, path: &Path) -> Result<()> {
     for restore in unfinished(&State::read(&config.state_dir)?, path) {
         message!("warning: {}; {}", restore.text, restore.remedy);
     }
@@ -177,7 +177,7 @@ fn start_and_report(dir: &Path, server: Option<Start>) -> Result<(), RestoreErro
 }
 
 /// The command of the background process, without its directory.
-pub(crate) fn serve_command(config: &Config) -> Result<Command, RestoreError> {
+pub fn serve_command(config: &Config) -> Result<Command, RestoreError> {
     let program =
         std::env::current_exe().map_err(|source| RestoreError::io("find", "this program", source))?;
     let mut command = Command::new(program);

@@ -1,0 +1,13 @@
+//! What the test restores and drills of all source kinds share: the scratch directory, its limits, and the verdict.
+
+pub mod findings;
+pub mod headroom;
+pub mod scratch;
+pub mod verdict;
+
+use crate::error::AgentError;
+
+/// The error of a test or drill that was cancelled.
+pub fn cancelled_error() -> AgentError {
+    AgentError::Interrupted("the job was cancelled".into())
+}
