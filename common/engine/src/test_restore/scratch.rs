@@ -224,18 +224,6 @@ pub fn make_in(parent: &OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
     Ok(dir)
 }
 
-/// Like `make_in`, for a path whose parent directory belongs to the agent.
-pub fn make_dir(path: &Path) -> Result<()> {
-    let (parent, name) = (
-        path.parent().unwrap_or(path),
-        path.file_name().unwrap_or_default(),
-    );
-    let made = rustix::fs::open(parent, DIR_OPEN_FLAGS, Mode::empty())
-        .map_err(io::Error::from)
-        .and_then(|parent| make_in(&parent, name));
-    made.map(drop).map_err(AgentError::io("create", path))
-}
-
 /// Removes the test restore directories that earlier processes left behind, and nothing else. Blocks.
 ///
 /// # Errors

@@ -6,29 +6,23 @@
 
 mod amcheck;
 mod collations;
-pub mod isolation;
-pub mod queries;
+mod isolation;
+mod queries;
 mod wal_tablespaces;
 
 use crate::restore::{
-    self as restoring, Backup, DATA, DataDir, Network, PostgresReport, RecoverTo, Request, Start, Started,
+    self as restoring, Backup, DATA, Network, PostgresReport, RecoverTo, Request, ScratchServer, Started,
     Until, scratch_settings,
 };
 use collations::CollationMismatches;
-use holdfast_core::{ErrorKind, HasKind as _, SourceRef, limits::PG_SETTINGS_MAX, shell};
+use holdfast_core::{ErrorKind, HasKind as _, SourceRef};
 use holdfast_engine::{
     blocking::blocking,
     error::{self, AgentError, Result},
     job_context::{JobContext, Phase},
     restore::describe_problems,
     restore_job::{self, OpenSnapshot, journal::journal, restore_stats},
-    test_restore::{
-        cancelled_error,
-        findings::Findings,
-        headroom,
-        scratch::{self, Scratch},
-        verdict,
-    },
+    test_restore::{cancelled_error, findings::Findings, headroom, scratch::Scratch, verdict},
 };
 use holdfast_postgres::{Recovery, RecoveryTarget};
 use holdfast_process::RunAs;
@@ -36,25 +30,14 @@ use holdfast_proto::v1::{ClusterReport, JobResult, Recovered, TestReport};
 use holdfast_restore_core::{AllowedTargets, Progress, RestoreError};
 use queries::{Server, ServerInfo};
 use std::{
-    ffi::OsString,
-    fs::{self, DirBuilder},
-    os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _},
-    path::PathBuf,
+    fs,
+    os::unix::fs::MetadataExt as _,
     sync::{Arc, atomic::Ordering},
     time::{Duration, Instant},
 };
 
 /// Extra space for the server's own new WAL and its log, measured in WAL segments.
 const SPARE_SEGMENTS: u64 = 8;
-
-/// The names of the entries in the scratch directory.
-const DATA_DIR: &str = "data";
-const TABLESPACES_DIR: &str = "tablespaces";
-pub const SOCKET_DIR: &str = "s";
-const SETTINGS_FILE: &str = "postgresql.conf";
-const HBA_FILE: &str = "pg_hba.conf";
-/// The settings file in the data directory, which the server always reads.
-const AUTO_CONF_FILE: &str = "postgresql.auto.conf";
 
 /// The inputs of a trial.
 pub struct Trial<'a> {
@@ -110,7 +93,7 @@ impl Trial<'_> {
 
     /// Before anything is written, checks that a server could run in the scratch directory as the cluster's user.
     fn check_scratch_dir(&self) -> Result<()> {
-        if !scratch_settings::fits_socket(&self.socket_dir()) {
+        if !scratch_settings::fits_socket(&self.server().socket_dir()) {
             return Err(AgentError::NotAllowed(format!(
                 "the path {} is too long: the server's socket is created below it, and socket paths are limited \
                  to 107 bytes; set `scratch` in agent.toml to a shorter path",
@@ -167,28 +150,11 @@ impl Trial<'_> {
             }
             None => None,
         };
-        let tablespaces = self.backup.manifest.tablespaces.iter().filter(|t| t.is_outside());
         let request = Request {
-            dir: self.data_dir(),
-            tablespaces: tablespaces
-                .map(|tablespace| {
-                    let mut mapping = OsString::from(format!("{}=", tablespace.oid));
-                    mapping.push(self.path(TABLESPACES_DIR).join(tablespace.oid.to_string()));
-                    mapping
-                })
-                .collect(),
-            in_place: false,
-            recover_to,
-            // `start_and_check` rejects every tablespace that the WAL creates, so the restore need not check them.
-            guards_tablespaces: false,
-            accept_loss: false,
-            checks_space: false,
             // Confine the restore to this directory, even if its path has been redirected meanwhile.
             allowed: Some(AllowedTargets::new(&[self.scratch.real_path()?])),
-            role: restoring::ServerRole::Copy,
+            ..self.server().request(self.backup, recover_to)
         };
-        // The server's user must be able to traverse this directory to reach the tablespaces.
-        scratch::make_dir(&self.scratch.fd_path().join(TABLESPACES_DIR))?;
         let preview = self.restore_files(&request, true).await?;
         // `way` is the WAL that leads to the recovery target.
         let wal_bytes = preview
@@ -226,11 +192,12 @@ impl Trial<'_> {
     ) -> Result<JobResult> {
         self.context.set_phase(Phase::Recover);
         let recovery_start = Instant::now();
-        let data = DataDir::open(&self.scratch.fd_path().join(DATA_DIR)).map_err(error::to_agent_error)?;
-        let data = data.shown_as(self.data_dir());
-        let run_as = data.owner();
+        let server = self.server();
+        let run_as = server.open_data_dir().map_err(error::to_agent_error)?.owner();
         let extensions = restoring::preloaded_extensions(&self.opened.snapshot, self.backup).await;
-        self.write_settings(&data, &extensions.map_err(error::to_agent_error)?)?;
+        extensions
+            .and_then(|extensions| server.configure_restored(self.backup, restored, &extensions))
+            .map_err(error::to_agent_error)?;
         // `made_elsewhere` lists the tablespaces that WAL replay would create outside the data directory.
         wal_tablespaces::reject_any(&restored.made_elsewhere)?;
         let network = self.choose_network(run_as, &mut report);
@@ -279,66 +246,17 @@ impl Trial<'_> {
 
     async fn check_isolation(&self, network: Network) -> Result<Option<String>> {
         let server = Server {
-            socket: &self.socket_dir(),
+            socket: &self.server().socket_dir(),
             port: scratch_settings::PORT,
             cancel: &self.context.cancel,
         };
         isolation::examine(&server, &self.login_roles(), network).await
     }
 
-    /// Writes the trial's own configuration files, and creates a socket directory that only the server's user and root
-    /// can enter.
-    fn write_settings(&self, data: &DataDir, extensions: &str) -> Result<()> {
-        let (scratch_dir, run_as) = (self.scratch.fd_path(), data.owner());
-        let socket = scratch_dir.join(SOCKET_DIR);
-        DirBuilder::new()
-            .mode(0o700)
-            .create(&socket)
-            .map_err(AgentError::io("create", &socket))?;
-        if rustix::process::geteuid().is_root() {
-            std::os::unix::fs::chown(&socket, Some(run_as.uid), Some(run_as.gid))
-                .map_err(AgentError::io("set the owner of", &socket))?;
-        }
-        let (limits, major) = (self.backup.standby_limits(), self.backup.manifest.version);
-        let text = scratch_settings::settings(
-            major,
-            self.backup.manifest.wal_segment_size,
-            limits,
-            &self.socket_dir(),
-            &self.path(HBA_FILE),
-        )? + extensions;
-        for (name, text) in [
-            (SETTINGS_FILE, text.as_str()),
-            (HBA_FILE, scratch_settings::ACCESS),
-        ] {
-            let path = scratch_dir.join(name);
-            fs::write(&path, text).map_err(AgentError::io("write", &path))?;
-            // The server's user may read these files, but only the agent may write them.
-            fs::set_permissions(&path, fs::Permissions::from_mode(0o644))
-                .map_err(AgentError::io("set the mode of", &path))?;
-        }
-        // The server always reads this file, so keep only the recovery settings in it.
-        let original = data
-            .read(AUTO_CONF_FILE, PG_SETTINGS_MAX + 1)
-            .map_err(error::to_agent_error)?;
-        let filtered = scratch_settings::recovery_only(&original.unwrap_or_default())?;
-        data.write(AUTO_CONF_FILE, &filtered)
-            .map_err(error::to_agent_error)
-    }
-
     /// Starts the server with the trial's settings, and waits until it is ready.
     async fn start(&self, network: Network) -> Result<Started, RestoreError> {
-        let start = Start {
-            dir: self.data_dir(),
-            major: self.backup.manifest.version,
-            options: Some(format!(
-                "-c config_file={}",
-                shell::quoted(&self.path(SETTINGS_FILE).display().to_string())
-            )),
-            until: Until::Ready,
-            network,
-            for_others: true,
-        };
+        let major = self.backup.manifest.version;
+        let start = self.server().start_request(major, network, Until::Ready);
         let cancel = Arc::clone(&self.context.cancel);
         let started = tokio::task::spawn_blocking(move || {
             restoring::start(&start, |_| !cancel.load(Ordering::Relaxed))
@@ -353,7 +271,7 @@ impl Trial<'_> {
         findings: &mut Findings,
     ) -> Result<()> {
         self.report_bad_checksums(findings);
-        let socket = self.socket_dir();
+        let socket = self.server().socket_dir();
         let server = Server {
             socket: &socket,
             port: scratch_settings::PORT,
@@ -417,7 +335,11 @@ impl Trial<'_> {
         mismatches: CollationMismatches,
         findings: &mut Findings,
     ) -> Result<()> {
-        let (data, socket, role) = (self.data_dir(), self.socket_dir(), role.to_owned());
+        let (data, socket, role) = (
+            self.server().data_dir(),
+            self.server().socket_dir(),
+            role.to_owned(),
+        );
         let (major, cancel) = (self.backup.manifest.version, Arc::clone(&self.context.cancel));
         let mut collected = std::mem::take(findings);
         *findings = blocking(move || {
@@ -454,16 +376,8 @@ impl Trial<'_> {
             .collect()
     }
 
-    fn path(&self, name: &str) -> PathBuf {
-        self.scratch.path().join(name)
-    }
-
-    fn data_dir(&self) -> PathBuf {
-        self.path(DATA_DIR)
-    }
-
-    fn socket_dir(&self) -> PathBuf {
-        self.path(SOCKET_DIR)
+    fn server(&self) -> ScratchServer {
+        ScratchServer::detached(self.scratch.path(), &self.scratch.fd_path())
     }
 }
 

@@ -1,11 +1,12 @@
-//! A temporary PostgreSQL server in a restore's directory, either empty or recovered from a physical backup.
+//! A temporary PostgreSQL server, either empty or recovered from a physical backup. Test restores, drills, table
+//! restores and undo all use it.
 //!
-//! It uses the isolated settings of a test restore: no address, no archiving, no replication, and where
-//! possible no network. It never contacts an agent, so its timeline exists only in that directory.
+//! It is isolated: it has no address, no archiving, no replication, and where possible no network. It never contacts an
+//! agent, so its timeline exists only in its directory.
 
 use super::{preload, running, scratch_settings};
 use crate::restore::{
-    Backup, DataDir, Network, RecoverTo, Request, ServerState, Start, Until, apply,
+    Backup, DataDir, Network, PostgresReport, RecoverTo, Request, ServerState, Start, Until, apply,
     instant::{Deferral, served::Served},
     programs, start,
 };
@@ -25,7 +26,7 @@ use std::{
     fs::{self, Permissions},
     os::{
         fd::AsFd as _,
-        unix::fs::{PermissionsExt as _, chown},
+        unix::fs::{DirBuilderExt as _, PermissionsExt as _, chown},
     },
     path::{Path, PathBuf},
     sync::atomic::Ordering,
@@ -45,8 +46,10 @@ const INITDB_SEGMENT_LEN: u64 = 16 << 20;
 const LOCKS_MIN: u32 = 100_000;
 const OTHER_PROCESSES: u32 = 20;
 const DATA_DIR: &str = "data";
-const SOCKET_DIR: &str = "s";
+/// The subdirectory with the server's socket.
+pub const SOCKET_DIR: &str = "s";
 const SETTINGS: &str = "postgresql.conf";
+const ACCESS_RULES: &str = "pg_hba.conf";
 const AUTO_SETTINGS: &str = "postgresql.auto.conf";
 
 /// A WAL record at which replay stops.
@@ -61,6 +64,9 @@ pub struct Stop {
 /// A running temporary server, which is stopped on drop. The caller removes the directory.
 pub struct ScratchServer {
     dir: PathBuf,
+    /// The path by which this process writes the configuration. It may lead through a descriptor of `dir`, so that the
+    /// owner of an ancestor cannot redirect it.
+    own_path: PathBuf,
     is_detached: bool,
     /// Whether the last start ended with a hot standby that has paused.
     is_paused: bool,
@@ -79,6 +85,17 @@ impl Drop for ScratchServer {
 }
 
 impl ScratchServer {
+    /// A server that is not restored yet, and that keeps running until the caller removes `dir`.
+    pub(crate) fn detached(dir: &Path, own_path: &Path) -> Self {
+        Self {
+            dir: dir.into(),
+            own_path: own_path.into(),
+            is_detached: true,
+            is_paused: false,
+            served: None,
+        }
+    }
+
     /// Starts an empty server that can load these databases under these names. It runs with `network` where the
     /// host permits that.
     pub fn init(
@@ -152,26 +169,10 @@ impl ScratchServer {
         }
         let mut scratch = Self::prepare(job)?;
         find_programs(manifest.version)?;
-        let tablespaces = manifest
-            .tablespaces
-            .iter()
-            .filter(|tablespace| tablespace.is_outside());
         let request = Request {
-            dir: scratch.dir.join(DATA_DIR),
-            tablespaces: tablespaces
-                .map(|tablespace| {
-                    let mut mapping = OsString::from(format!("{}=", tablespace.oid));
-                    mapping.push(scratch.dir.join(format!("tablespace-{}", tablespace.oid)));
-                    mapping
-                })
-                .collect(),
-            in_place: false,
-            recover_to,
-            guards_tablespaces: false,
             accept_loss,
             checks_space: !job.options.no_space_check,
-            allowed: None,
-            role: ServerRole::Copy,
+            ..scratch.request(backup, recover_to)
         };
         let options = holdfast_restore_core::RestoreOptions {
             dry_run: false,
@@ -219,17 +220,14 @@ impl ScratchServer {
         } else {
             (Until::Ready, extensions.as_str())
         };
-        let limits = (restored.way.as_ref())
-            .and_then(|path| path.limits)
-            .or(backup.standby_limits())
-            .map(|mut limits| {
-                if stop.is_some() {
-                    limits.max_locks_per_transaction = limits
-                        .max_locks_per_transaction
-                        .max(LOCKS_MIN / limits.max_connections.saturating_add(OTHER_PROCESSES));
-                }
-                limits
-            });
+        let limits = limits_of(backup, &restored).map(|mut limits| {
+            if stop.is_some() {
+                limits.max_locks_per_transaction = limits
+                    .max_locks_per_transaction
+                    .max(LOCKS_MIN / limits.max_connections.saturating_add(OTHER_PROCESSES));
+            }
+            limits
+        });
         scratch.configure(manifest.version, manifest.wal_segment_size, limits, extensions)?;
         if let Some(stop) = stop {
             scratch.set_target(stop, until)?;
@@ -266,7 +264,7 @@ impl ScratchServer {
 
     /// Restarts a paused server, which replays up to a later stop.
     pub fn advance(&mut self, job: &RestoreJob<'_>, major: u32, stop: Stop) -> Result<()> {
-        let dir = self.dir.join(DATA_DIR);
+        let dir = self.data_dir();
         let handle = fs::File::open(&dir).map_err(io_error("open", &dir))?;
         // A clean shutdown makes a restartpoint, so only the WAL since the last checkpoint is replayed again.
         running::stop(handle.as_fd(), &dir, major)?;
@@ -283,7 +281,7 @@ impl ScratchServer {
         } else {
             ""
         };
-        Server::scratch(&self.dir.join(SOCKET_DIR), scratch_settings::PORT, user, options)
+        Server::scratch(&self.socket_dir(), scratch_settings::PORT, user, options)
     }
 
     /// Adds the cause to an error of the server, which sees a failed fetch only as an I/O error.
@@ -314,20 +312,78 @@ impl ScratchServer {
             return Err(DumpError::invalid(message).into());
         }
         set_mode(&dir, 0o711)?;
-        Ok(Self {
-            dir,
-            is_detached: false,
-            is_paused: false,
-            served: None,
-        })
+        let mut scratch = Self::detached(&dir, &dir);
+        scratch.is_detached = false;
+        Ok(scratch)
+    }
+
+    pub(crate) fn data_dir(&self) -> PathBuf {
+        self.dir.join(DATA_DIR)
+    }
+
+    pub(crate) fn socket_dir(&self) -> PathBuf {
+        self.dir.join(SOCKET_DIR)
+    }
+
+    pub(crate) fn open_data_dir(&self) -> Result<DataDir> {
+        Ok(DataDir::open(&self.own_path.join(DATA_DIR))?.shown_as(self.data_dir()))
+    }
+
+    /// The restore of a backup into this server's directory, with its tablespaces. The caller checks the free space, and
+    /// must not start the server if the WAL creates a tablespace; see [`PostgresReport::made_elsewhere`].
+    pub(crate) fn request(&self, backup: &Backup, recover_to: Option<RecoverTo>) -> Request {
+        let tablespaces = backup.manifest.tablespaces.iter();
+        Request {
+            dir: self.data_dir(),
+            tablespaces: tablespaces
+                .filter(|tablespace| tablespace.is_outside())
+                .map(|tablespace| {
+                    let mut mapping = OsString::from(format!("{}=", tablespace.oid));
+                    mapping.push(self.dir.join(format!("tablespace-{}", tablespace.oid)));
+                    mapping
+                })
+                .collect(),
+            in_place: false,
+            recover_to,
+            guards_tablespaces: false,
+            accept_loss: false,
+            checks_space: false,
+            allowed: None,
+            role: ServerRole::Copy,
+        }
+    }
+
+    /// Writes the isolated configuration of a restored backup, followed by `more_settings`.
+    pub(crate) fn configure_restored(
+        &self,
+        backup: &Backup,
+        restored: &PostgresReport,
+        more_settings: &str,
+    ) -> Result<()> {
+        let (manifest, limits) = (&backup.manifest, limits_of(backup, restored));
+        self.configure(manifest.version, manifest.wal_segment_size, limits, more_settings)
+    }
+
+    /// The request that starts the configured server.
+    pub(crate) fn start_request(&self, major: u32, network: Network, until: Until) -> Start {
+        let config = shell::quoted(&self.dir.join(SETTINGS).display().to_string());
+        Start {
+            dir: self.data_dir(),
+            major,
+            options: Some(format!("-c config_file={config} -c archive_mode=off")),
+            until,
+            network,
+            for_others: true,
+        }
     }
 
     fn make_private_dir(&self, name: &str, owner: RunAs) -> Result<PathBuf> {
-        let path = self.dir.join(name);
-        fs::create_dir(&path).map_err(io_error("create", &path))?;
-        set_mode(&path, 0o700)?;
+        let (path, own_path) = (self.dir.join(name), self.own_path.join(name));
+        let created = fs::DirBuilder::new().mode(0o700).create(&own_path);
+        created.map_err(io_error("create", &path))?;
         if rustix::process::geteuid().is_root() {
-            chown(&path, Some(owner.uid), Some(owner.gid)).map_err(io_error("change the owner of", &path))?;
+            chown(&own_path, Some(owner.uid), Some(owner.gid))
+                .map_err(io_error("change the owner of", &path))?;
         }
         Ok(path)
     }
@@ -340,20 +396,22 @@ impl ScratchServer {
         limits: Option<StandbyLimits>,
         more_settings: &str,
     ) -> Result<()> {
-        let dir = self.dir.join(DATA_DIR);
-        let data = DataDir::open(&dir)?;
+        let data = self.open_data_dir()?;
         let socket = self.make_private_dir(SOCKET_DIR, data.owner())?;
-        let (config, hba_file) = (self.dir.join(SETTINGS), self.dir.join("pg_hba.conf"));
+        let hba_file = self.dir.join(ACCESS_RULES);
         let settings = scratch_settings::settings(major, segment_size, limits, &socket, &hba_file)
             .map_err(invalid_settings)?
             + more_settings;
-        for (path, text) in [
-            (&config, settings.as_str()),
-            (&hba_file, scratch_settings::ACCESS),
+        for (name, text) in [
+            (SETTINGS, settings.as_str()),
+            (ACCESS_RULES, scratch_settings::ACCESS),
         ] {
-            fs::write(path, text).map_err(io_error("write", path))?;
-            set_mode(path, 0o644)?;
+            let own_path = self.own_path.join(name);
+            fs::write(&own_path, text).map_err(io_error("write", &self.dir.join(name)))?;
+            // The server's user may read these files, but not write them.
+            set_mode(&own_path, 0o644)?;
         }
+        // The server always reads this file, so keep only the recovery settings in it.
         let restored = data.read(AUTO_SETTINGS, PG_SETTINGS_MAX + 1)?.unwrap_or_default();
         data.write(
             AUTO_SETTINGS,
@@ -363,7 +421,7 @@ impl ScratchServer {
 
     /// Replaces the recovery target.
     fn set_target(&self, stop: Stop, until: Until) -> Result<()> {
-        let data = DataDir::open(&self.dir.join(DATA_DIR))?;
+        let data = self.open_data_dir()?;
         let text = data.read(AUTO_SETTINGS, PG_SETTINGS_MAX + 1)?.unwrap_or_default();
         let mut file = SettingsFile::parse(&text).map_err(invalid_settings)?;
         file.remove(|name| name.starts_with("recovery_target") && name != "recovery_target_timeline");
@@ -384,21 +442,9 @@ impl ScratchServer {
 
     /// Starts the configured server, and waits until it has paused or accepts writes.
     fn start(&self, job: &RestoreJob<'_>, major: u32, network: Network, until: Until) -> Result<ServerState> {
-        let dir = self.dir.join(DATA_DIR);
-        let data = DataDir::open(&dir)?;
-        let config = shell::quoted(&self.dir.join(SETTINGS).display().to_string());
-        let request = Start {
-            dir,
-            major,
-            options: Some(format!("-c config_file={config} -c archive_mode=off")),
-            until,
-            // Fall back to the host's network if the server cannot be isolated from it.
-            network: data
-                .owner()
-                .try_without_network()
-                .map_or(Network::Shared, |()| network),
-            for_others: true,
-        };
+        // Fall back to the host's network if the server cannot be isolated from it.
+        let isolation = self.open_data_dir()?.owner().try_without_network();
+        let request = self.start_request(major, isolation.map_or(Network::Shared, |()| network), until);
         match start(&request, |_| !job.options.cancel.load(Ordering::Relaxed)) {
             Ok(started) => Ok(started.state),
             // Quote the log in the error, because the log file is about to be removed.
@@ -422,6 +468,12 @@ impl ScratchServer {
             Err(error) => Err(error),
         }
     }
+}
+
+/// The limits, such as `max_connections`, that the replay of a restored backup needs.
+fn limits_of(backup: &Backup, restored: &PostgresReport) -> Option<StandbyLimits> {
+    let in_wal = restored.way.as_ref().and_then(|path| path.limits);
+    in_wal.or(backup.standby_limits())
 }
 
 fn find_programs(major: u32) -> Result<PathBuf> {
