@@ -9,10 +9,7 @@ mod servers;
 use super::files::{check_space, make_target};
 use crate::{restore::replay, sources};
 use holdfast_core::{ErrorKind, HasKind as _, Name, SourceRef, count_of};
-use holdfast_driver_postgres::{
-    jobs::{recovery_target, test_restore::Trial},
-    restore::{self as postgres, Backup, Tablespace, describe_missing},
-};
+use holdfast_driver_postgres::{jobs::drill as postgres_drill, restore::Backup};
 use holdfast_engine::{
     blocking::blocking,
     driver::DrillTarget,
@@ -22,8 +19,6 @@ use holdfast_engine::{
     restore_job::{self, SecondaryStore, restore_stats},
     test_restore::{cancelled_error, headroom, scratch::Scratch},
 };
-use holdfast_net::drill_report::CANNOT_START;
-use holdfast_postgres::TargetAction;
 use holdfast_proto::v1::{DrillRestoreWork, JobResult, RunStats};
 use holdfast_restore_core::{
     AllowedTargets, Layout, Owners, Progress, RestoreOptions, Snapshot, restore, restorer,
@@ -130,76 +125,9 @@ async fn restore_into(
     opened.check_source(source)?;
     let backup = Backup::find(&opened.snapshot).await.map_err(error_with_hint)?;
     match backup {
-        Some(backup) => restore_postgres(context, source, &opened, &backup, work, scratch).await,
+        Some(backup) => postgres_drill::restore(context, source, &opened, &backup, work, scratch).await,
         None => restore_files(context, &opened, work, scratch).await,
     }
-}
-
-/// Restores a physical PostgreSQL backup, starts its server and waits for recovery to finish.
-async fn restore_postgres(
-    context: &JobContext,
-    source: &SourceRef,
-    opened: &restore_job::OpenSnapshot,
-    backup: &Backup,
-    work: &DrillRestoreWork,
-    scratch: &Scratch,
-) -> Result<JobResult> {
-    let recovery = work.recovery.as_ref();
-    let recovery = recovery.map(|spec| recovery_target::recovery(spec, TargetAction::Promote, true));
-    let trial = Trial {
-        context,
-        source,
-        opened,
-        backup,
-        scratch,
-        is_drill: true,
-    };
-    let mut result = trial.run(recovery.transpose()?).await?;
-    // The server started, but a finding (damaged pages, or a gap in the WAL) fails the drill's restore.
-    if let Some(finding) = result.findings.first()
-        && result.has_succeeded()
-    {
-        let text = format!("{}: {}", finding.what, finding.why);
-        return Err(AgentError::corrupt(text));
-    }
-    let recovered = result.test.as_ref().and_then(|test| test.recovered.as_ref());
-    let summary = recovered.map(|recovered| format!("PostgreSQL recovered to {}", recovered.lsn));
-    result
-        .findings
-        .extend(sources::findings("result", Vec::from_iter(summary)));
-    if result.has_succeeded() {
-        // The drill uses its own settings, so report separately whether the backed-up ones would have worked.
-        let missing = postgres::missing_files(&opened.snapshot, backup).await;
-        let missing_files_note = describe_missing(&missing.map_err(error_with_hint)?);
-        let mut notes = result
-            .test
-            .as_ref()
-            .map(|test| test.notes.clone())
-            .unwrap_or_default();
-        notes.extend(override_notes(backup));
-        result.findings.extend(sources::findings(
-            CANNOT_START,
-            Vec::from_iter(missing_files_note),
-        ));
-        result.findings.extend(sources::findings("note", notes));
-    }
-    Ok(result)
-}
-
-/// Returns notes on how the drill's server differs from that of a real recovery.
-fn override_notes(backup: &Backup) -> Vec<String> {
-    let mut notes = vec![
-        "the drill replaced the backed-up settings and pg_hba.conf, so TLS, authentication, preloaded libraries, \
-         memory settings, archiving and replication were not tested"
-            .to_owned(),
-    ];
-    if backup.manifest.tablespaces.iter().any(Tablespace::is_outside) {
-        notes.push(
-            "tablespaces were restored into scratch space, so their real paths were not tested; `plan check` examines them"
-                .into(),
-        );
-    }
-    notes
 }
 
 /// Restores any snapshot that is not a physical PostgreSQL backup.

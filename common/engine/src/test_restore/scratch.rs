@@ -34,6 +34,8 @@ use std::{
 pub const MARKER_FILE: &str = ".holdfast-test-restore";
 /// A private directory in the scratch directory. It prevents the owners of restored files from reaching them.
 pub const PRIVATE_DIR: &str = "files";
+/// The subdirectory with the socket of a server that runs in the scratch directory.
+pub const SOCKET_DIR: &str = "s";
 /// Lets the server's user traverse the directory, but not list it.
 const DIR_MODE: u32 = 0o711;
 /// Maximum number of retries of a removal. A server that was just killed may still create a file.

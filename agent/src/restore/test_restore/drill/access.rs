@@ -7,10 +7,9 @@
 use super::directory;
 use crate::restore::test_restore::files::TARGET_DIR;
 use holdfast_core::Name;
-use holdfast_driver_postgres::jobs::test_restore::SOCKET_DIR;
 use holdfast_engine::{
     error::{AgentError, Result},
-    test_restore::scratch::PRIVATE_DIR,
+    test_restore::scratch::{PRIVATE_DIR, SOCKET_DIR},
 };
 use rustix::{
     fs::{self, FileType, Mode, OFlags, XattrFlags},

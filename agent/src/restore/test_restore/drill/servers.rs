@@ -12,17 +12,13 @@ use crate::{
     sources,
 };
 use holdfast_core::{ErrorKind, HasKind as _};
-use holdfast_driver_postgres::{
-    jobs::test_restore::{SOCKET_DIR, isolation, queries::Server},
-    restore::{DataDir, Network, SCRATCH_SUPERUSER, scratch_settings},
-};
+use holdfast_driver_postgres::jobs::drill as postgres_drill;
 use holdfast_engine::{
-    blocking::blocking,
     driver::Loader,
-    error::{self, AgentError, Result, error_with_hint},
+    error::{AgentError, Result, error_with_hint},
     job_context::JobContext,
     restore_job::{self, OpenSnapshot},
-    test_restore::scratch::{PRIVATE_DIR, Scratch},
+    test_restore::scratch::{PRIVATE_DIR, SOCKET_DIR, Scratch},
 };
 use holdfast_net::drill_report::NOT_TESTED;
 use holdfast_proto::v1::DrillRestoreWork;
@@ -142,23 +138,6 @@ pub(super) async fn load_dump(
         loaded => loaded.map_err(error_with_hint)?,
     };
     notes.append(&mut report.notes);
-    let owner = DataDir::open(&scratch.fd_path().join("data"))
-        .map_err(error::to_agent_error)?
-        .owner();
-    let network = match blocking(move || Ok(owner.try_without_network())).await? {
-        Ok(()) => Network::Isolated,
-        Err(reason) => {
-            notes.push(format!(
-                "the server ran without network isolation (it did not listen on any address): {reason}"
-            ));
-            Network::Shared
-        }
-    };
-    let server = Server {
-        socket: &scratch.path().join(SOCKET_DIR),
-        port: scratch_settings::PORT,
-        cancel: &context.cancel,
-    };
-    notes.extend(isolation::examine(&server, &[SCRATCH_SUPERUSER.into()], network).await?);
+    notes.extend(postgres_drill::examine_loaded(context, scratch).await?);
     Ok(Some(report))
 }

@@ -38,7 +38,7 @@ holdfast_restore::postgres holdfast_restore::kinds::postgres
 holdfast_restore::redis holdfast_restore::kinds::redis
 holdfast_restore::source holdfast_restore::read::source";
 
-/// On each line, a path in version 0.2.0 and the current one. Modules that log nothing are omitted.
+/// On each line, a path in version 0.2.0 and the one in version 0.3.0. Modules that log nothing are omitted.
 const MOVED_IN_0_3: &str = "\
 holdfast_agent holdfast_engine
 holdfast_agent::sources::files holdfast_driver_files::source
@@ -54,9 +54,16 @@ holdfast_restore::kinds::postgres holdfast_driver_postgres::restore
 holdfast_restore::kinds::redis holdfast_driver_redis::restore
 holdfast_restore::undo::postgres holdfast_driver_dump::undo";
 
+/// On each line, a path in version 0.3.0 and the current one.
+const MOVED_IN_0_4: &str = "\
+holdfast_agent::actions holdfast_driver_postgres::jobs::standby
+holdfast_agent::restore::job holdfast_engine::restore_job
+holdfast_agent::restore::test_restore holdfast_engine::test_restore";
+
 /// Repeats each directive that covers a moved module with the current path of that module.
 pub(super) fn extend_filter(filter: &str) -> String {
-    translate(&translate(filter, MOVED_IN_0_2), MOVED_IN_0_3)
+    let moves = [MOVED_IN_0_2, MOVED_IN_0_3, MOVED_IN_0_4].into_iter();
+    moves.fold(filter.to_owned(), |filter, moves| translate(&filter, moves))
 }
 
 /// Prepends the translated directives to `filter`. The last directive for a target takes effect, so the order is:

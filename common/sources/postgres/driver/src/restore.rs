@@ -51,7 +51,6 @@ pub use plan::{
     prerequisites::{MissingFile, address_in_use, describe_missing, missing_files},
 };
 pub use saved_config::{ConfigPaths, SavedConfig};
-pub(crate) use server::scratch::SOCKET_DIR;
 pub use server::scratch::SUPERUSER as SCRATCH_SUPERUSER;
 pub use server::scratch::{ScratchServer, Stop};
 pub use server::{

@@ -6,8 +6,8 @@
 
 mod amcheck;
 mod collations;
-mod isolation;
-mod queries;
+pub(super) mod isolation;
+pub(super) mod queries;
 mod wal_tablespaces;
 
 use crate::restore::{

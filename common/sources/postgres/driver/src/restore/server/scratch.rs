@@ -12,6 +12,7 @@ use crate::restore::{
 };
 use holdfast_core::{ErrorKind, HasKind as _, limits::PG_SETTINGS_MAX, shell};
 use holdfast_dump::{DumpError, Server, manifest::Database};
+use holdfast_engine::test_restore::scratch::SOCKET_DIR;
 use holdfast_postgres::{Lsn, PgError, SegmentSize, ServerRole, SettingsFile, StandbyLimits};
 use holdfast_process::RunAs;
 use holdfast_restore_core::{
@@ -46,8 +47,6 @@ const INITDB_SEGMENT_LEN: u64 = 16 << 20;
 const LOCKS_MIN: u32 = 100_000;
 const OTHER_PROCESSES: u32 = 20;
 const DATA_DIR: &str = "data";
-/// The subdirectory with the server's socket.
-pub const SOCKET_DIR: &str = "s";
 const SETTINGS: &str = "postgresql.conf";
 const ACCESS_RULES: &str = "pg_hba.conf";
 const AUTO_SETTINGS: &str = "postgresql.auto.conf";

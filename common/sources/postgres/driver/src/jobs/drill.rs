@@ -1,0 +1,112 @@
+//! The PostgreSQL servers of a recovery drill, which keep running for the drill's checks.
+
+use super::{
+    recovery_target,
+    test_restore::{Trial, isolation, queries::Server},
+};
+use crate::restore::{
+    self as postgres, Backup, Network, SCRATCH_SUPERUSER, ScratchServer, Tablespace, describe_missing,
+    scratch_settings,
+};
+use holdfast_core::SourceRef;
+use holdfast_engine::{
+    blocking::blocking,
+    error::{self, AgentError, Result, error_with_hint},
+    job_context::JobContext,
+    restore_job::OpenSnapshot,
+    sources,
+    test_restore::scratch::Scratch,
+};
+use holdfast_net::drill_report::CANNOT_START;
+use holdfast_postgres::TargetAction;
+use holdfast_proto::v1::{DrillRestoreWork, JobResult};
+
+/// Restores a physical PostgreSQL backup, starts its server and waits for recovery to finish.
+pub async fn restore(
+    context: &JobContext,
+    source: &SourceRef,
+    opened: &OpenSnapshot,
+    backup: &Backup,
+    work: &DrillRestoreWork,
+    scratch: &Scratch,
+) -> Result<JobResult> {
+    let recovery = work.recovery.as_ref();
+    let recovery = recovery.map(|spec| recovery_target::recovery(spec, TargetAction::Promote, true));
+    let trial = Trial {
+        context,
+        source,
+        opened,
+        backup,
+        scratch,
+        is_drill: true,
+    };
+    let mut result = trial.run(recovery.transpose()?).await?;
+    // The server started, but a finding (damaged pages, or a gap in the WAL) fails the drill's restore.
+    if let Some(finding) = result.findings.first()
+        && result.has_succeeded()
+    {
+        let text = format!("{}: {}", finding.what, finding.why);
+        return Err(AgentError::corrupt(text));
+    }
+    let recovered = result.test.as_ref().and_then(|test| test.recovered.as_ref());
+    let summary = recovered.map(|recovered| format!("PostgreSQL recovered to {}", recovered.lsn));
+    result
+        .findings
+        .extend(sources::findings("result", Vec::from_iter(summary)));
+    if result.has_succeeded() {
+        // The drill uses its own settings, so report separately whether the backed-up ones would have worked.
+        let missing = postgres::missing_files(&opened.snapshot, backup).await;
+        let missing_files_note = describe_missing(&missing.map_err(error_with_hint)?);
+        let mut notes = result
+            .test
+            .as_ref()
+            .map(|test| test.notes.clone())
+            .unwrap_or_default();
+        notes.extend(override_notes(backup));
+        result.findings.extend(sources::findings(
+            CANNOT_START,
+            Vec::from_iter(missing_files_note),
+        ));
+        result.findings.extend(sources::findings("note", notes));
+    }
+    Ok(result)
+}
+
+/// Returns notes on how the drill's server differs from that of a real recovery.
+fn override_notes(backup: &Backup) -> Vec<String> {
+    let mut notes = vec![
+        "the drill replaced the backed-up settings and pg_hba.conf, so TLS, authentication, preloaded libraries, \
+         memory settings, archiving and replication were not tested"
+            .to_owned(),
+    ];
+    if backup.manifest.tablespaces.iter().any(Tablespace::is_outside) {
+        notes.push(
+            "tablespaces were restored into scratch space, so their real paths were not tested; `plan check` examines them"
+                .into(),
+        );
+    }
+    notes
+}
+
+/// Examines the isolation of the server in `scratch`, into which a dump was loaded. Returns notes for the report.
+pub async fn examine_loaded(context: &JobContext, scratch: &Scratch) -> Result<Vec<String>> {
+    let server = ScratchServer::detached(scratch.path(), &scratch.fd_path());
+    let mut notes = Vec::new();
+    let owner = server.open_data_dir().map_err(error::to_agent_error)?.owner();
+    let network = match blocking(move || Ok(owner.try_without_network())).await? {
+        Ok(()) => Network::Isolated,
+        Err(reason) => {
+            notes.push(format!(
+                "the server ran without network isolation (it did not listen on any address): {reason}"
+            ));
+            Network::Shared
+        }
+    };
+    let server = Server {
+        socket: &server.socket_dir(),
+        port: scratch_settings::PORT,
+        cancel: &context.cancel,
+    };
+    notes.extend(isolation::examine(&server, &[SCRATCH_SUPERUSER.into()], network).await?);
+    Ok(notes)
+}
