@@ -31,7 +31,10 @@ use holdfast_engine::{
 use holdfast_postgres::TargetAction;
 use holdfast_proto::v1::{JobResult, TestRestoreWork};
 use holdfast_restore_core::Snapshot;
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
+
+/// The time that another job may take between creating its scratch directory and locking it.
+const NEW_DIRECTORY_GRACE: Duration = Duration::from_secs(10);
 
 /// Runs a test restore. An agent runs one at a time. An automatic test that would exhaust the host's resources is
 /// reported as cancelled.
@@ -86,7 +89,9 @@ async fn run_test(context: &JobContext, source: &SourceRef, work: &TestRestoreWo
         let (scratch_root, job) = (scratch_root.clone(), context.job);
         move || {
             // A restore process that was killed has left its directory, and perhaps its server.
-            let _ = scratch::clear(&scratch_root);
+            if let Err(error) = scratch::clear(&scratch_root, NEW_DIRECTORY_GRACE) {
+                tracing::warn!(%error, "cannot search for leftover test restores");
+            }
             Scratch::make(&scratch_root, job)
         }
     })
@@ -134,7 +139,7 @@ async fn run_test(context: &JobContext, source: &SourceRef, work: &TestRestoreWo
 /// If the scratch directory cannot be listed.
 pub fn clear(root: &std::path::Path) -> Result<()> {
     directory::clear(root);
-    scratch::clear(root)
+    scratch::clear(root, Duration::ZERO)
 }
 
 /// Fails with `NoSpace` if loading the snapshot could exhaust the host's memory.

@@ -226,11 +226,12 @@ pub fn make_in(parent: &OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
     Ok(dir)
 }
 
-/// Removes the test restore directories that earlier processes left behind, and nothing else. Blocks.
+/// Removes the test restore directories that earlier processes left behind, and nothing else. Skips those that were
+/// modified within `grace`, because a job may be about to lock their marker. Blocks.
 ///
 /// # Errors
 /// If `root` cannot be listed. A directory that cannot be removed is logged and retried at the next start.
-pub fn clear(root: &Path) -> Result<()> {
+pub fn clear(root: &Path, grace: Duration) -> Result<()> {
     let parent = match rustix::fs::open(root, DIR_OPEN_FLAGS, Mode::empty()) {
         Ok(parent) => parent,
         Err(Errno::NOENT) => return Ok(()),
@@ -243,6 +244,10 @@ pub fn clear(root: &Path) -> Result<()> {
         let Ok(dir) = openat(&parent, &name, DIR_OPEN_FLAGS | OFlags::NOFOLLOW, Mode::empty()) else {
             continue;
         };
+        let modified = fs::symlink_metadata(&path).and_then(|metadata| metadata.modified());
+        if modified.is_ok_and(|modified| modified.elapsed().is_ok_and(|age| age < grace)) {
+            continue;
+        }
         let parent = parent.try_clone().map_err(AgentError::io("open", root))?;
         let handle = DirHandle { parent, name, dir };
         let (status, lock) = DirStatus::inspect(&handle);
@@ -455,7 +460,7 @@ mod tests {
     fn clear_removes_leftovers_and_nothing_else() {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().join("scratch");
-        clear(&root).unwrap();
+        clear(&root, Duration::ZERO).unwrap();
         let scratch = Scratch::make(&root, JobId::generate()).unwrap();
         let leftover = scratch.path().to_owned();
         fs::create_dir_all(leftover.join("data/base")).unwrap();
@@ -477,10 +482,17 @@ mod tests {
         let unmarked = root.join(format!("test-{}", JobId::generate()));
         fs::create_dir(&unmarked).unwrap();
 
-        clear(&root).unwrap();
+        clear(&root, Duration::ZERO).unwrap();
         assert!(leftover.exists(), "a directory in use must be kept");
+        let unmarked_later = root.join(format!("test-{}", JobId::generate()));
+        fs::create_dir(&unmarked_later).unwrap();
         drop(scratch);
-        clear(&root).unwrap();
+        clear(&root, Duration::MAX).unwrap();
+        assert!(
+            leftover.exists() && unmarked_later.exists(),
+            "new directories must be kept"
+        );
+        clear(&root, Duration::ZERO).unwrap();
         assert!(!leftover.exists() && !unmarked.exists());
         assert!(outside.join("file").exists() && link.symlink_metadata().is_ok());
         assert!(others.iter().all(|other| other.join("kept").exists()));
