@@ -12,20 +12,23 @@ use crate::{
     cluster::mirror::tail_spans::TailSpans,
     error::Result,
     fleet::queue_of,
+    scheduling::Observed,
     selection::newest_base,
 };
-use holdfast_core::{SourceRef, StreamRange, UnixMillis, count_of};
+use holdfast_core::{Name, RANGE_ENTRY_PREFIX, SourceRef, StreamRange, UnixMillis, count_of};
 use holdfast_postgres::{
     ArchiveState, ArchivedFile, BaseBackup, Generation, Limit, Lsn, Recoverable, Segment, SegmentSize,
     ServerState, StreamedWal, TimelineHistory, TimelineId, recoverable,
 };
-use holdfast_proto::v1;
+use holdfast_proto::{node_role, v1};
 use std::collections::HashSet;
 
 /// How many timelines before the snapshot's are searched for an old primary that is still running.
 const EARLIER_TIMELINES: u32 = 4;
 /// The offset of the WAL position in a segment name, after the timeline.
 const POSITION_OFFSET: usize = 8;
+/// The reason of a recovery that cannot follow a promotion yet.
+const PROMOTED: &str = "promoted";
 
 impl Health {
     /// Returns how far a source can be recovered now, or `None` if it has no complete snapshot with a known WAL range.
@@ -48,6 +51,11 @@ impl Health {
             if Generation::of_snapshot(newest.sequence) == source.generation() {
                 evaluation = evaluate(&view, &source, &newest, &server, &tail, self.catalog.now())?;
                 message = evaluation.map(|evaluation| to_wire(name, &evaluation));
+                if let Some(evaluation) = evaluation.filter(|found| found.limit == Limit::EndOfArchive)
+                    && let Some((agent, timeline)) = self.unstored_promotion(&view, &source, &tail)?
+                {
+                    message = Some(after_promotion(name, &evaluation, agent, timeline));
+                }
             } else {
                 message = Some(after_reset(&newest));
             }
@@ -57,6 +65,38 @@ impl Health {
             add_concerns(&source, message.as_ref(), evaluation, concerns);
         }
         Ok(message)
+    }
+
+    /// A member whose server is a primary on a timeline of which the journal has nothing, and that timeline. After an
+    /// asynchronous failover, the member's agent first rules out a second primary.
+    fn unstored_promotion<'s>(
+        &self,
+        view: &CatalogView,
+        source: &'s Source,
+        tail: &[StreamRange],
+    ) -> Result<Option<(&'s Name, u32)>> {
+        if source.streaming().is_none() || source.agents().count() < 2 {
+            return Ok(None);
+        }
+        let has_file = |prefix: String| -> Result<bool> {
+            let key = keys::journal_file(&source.source, source.generation(), &prefix);
+            Ok(!view.list::<JournalFile>(&key, None, 1)?.items.is_empty())
+        };
+        for agent in source.agents() {
+            let member = Observed::of(&source.source, agent, &*self.fleet);
+            let timeline = member.node.as_ref().map_or(0, |node| node.timeline);
+            let is_promoted = member.role() == node_role::PRIMARY && timeline > 1;
+            if !is_promoted || member.is_streaming {
+                continue;
+            }
+            let is_stored = tail.iter().any(|range| range.stream.0 == u64::from(timeline))
+                || has_file(format!("{timeline:08X}"))?
+                || has_file(format!("{RANGE_ENTRY_PREFIX}{timeline:016x}."))?;
+            if !is_stored {
+                return Ok(Some((agent, timeline)));
+            }
+        }
+        Ok(None)
     }
 
     /// The server state from the agents' latest reports. If there are several primaries, the one on the newest timeline
@@ -102,7 +142,9 @@ fn add_concerns(
         Concern::new(kind, format!("{key} {name}"), name.to_string(), text)
     };
     if let Some(message) = message.filter(|message| !message.remedy.is_empty()) {
+        let is_promoted = message.reason == PROMOTED;
         let kind = match limit {
+            _ if is_promoted => kinds::wal_alert(name),
             None | Some(Limit::EndOfArchive) => kinds::backup_needed(name),
             Some(Limit::NoArchive | Limit::ArchivingOff) => kinds::wal_not_archived(name),
             Some(Limit::Gap(_) | Limit::MinimalWal(_) | Limit::Forked(_)) => kinds::wal_interrupted(name),
@@ -115,8 +157,9 @@ fn add_concerns(
         );
         // A missing archive is not critical, because the operator may want only base backups.
         concern.is_broken = limit != Some(Limit::NoArchive);
-        // Do not alert after a journal reset while the new backup is running.
-        concern.is_quiet = evaluation.is_none() && source.open_session.is_some();
+        // Do not alert after a journal reset while the new backup is running, or during a failover. A follower that
+        // fails has its own alert.
+        concern.is_quiet = is_promoted || (evaluation.is_none() && source.open_session.is_some());
         concerns.push(concern.with_remedy(&message.remedy));
     }
     if let Some((older, newer)) = evaluation.and_then(|evaluation| evaluation.split) {
@@ -166,6 +209,27 @@ fn to_wire(name: &SourceRef, evaluation: &Recoverable) -> v1::Recoverable {
             }
             Limit::Refused(_) | Limit::OtherCluster => reset_remedy(name),
         },
+    }
+}
+
+/// The result while the WAL of a promoted member is not stored.
+fn after_promotion(
+    name: &SourceRef,
+    evaluation: &Recoverable,
+    agent: &Name,
+    timeline: u32,
+) -> v1::Recoverable {
+    v1::Recoverable {
+        source: name.to_string(),
+        until: evaluation.until,
+        reason: PROMOTED.into(),
+        text: format!(
+            "recoverable only on the former timeline, because {agent} was promoted to timeline {timeline}, whose WAL is \
+             not stored yet"
+        ),
+        remedy: format!(
+            "wait half a minute; if this persists, run `holdfastctl check {name} --agent {agent}`"
+        ),
     }
 }
 

@@ -309,7 +309,7 @@ fn add_server_notes(
         ));
     }
     match (record.is_streamed, server.is_standby) {
-        (true, false) => plan.note(format!("WAL is streamed asynchronously through the slot {slot}. Each backup starts with an immediate checkpoint.")),
+        (true, false) => plan.note(format!("WAL is streamed through the slot {slot}, by default asynchronously. Each backup starts with an immediate checkpoint.")),
         (true, true) => plan.note(format!("This server is a standby. After a promotion, it takes the backups, and its WAL is streamed asynchronously through the slot {slot}.")),
         (false, true) => plan.note("This server is a standby, so its WAL is not streamed, and a restore reaches only the end of a backup. For point-in-time recovery, protect the primary too."),
         (false, false) => plan.note("This server was set up as a standby. Point-in-time recovery requires `streaming: async` in the source, which an administrator can add."),

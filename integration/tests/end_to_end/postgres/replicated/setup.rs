@@ -242,6 +242,44 @@ fn neither_a_clone_nor_a_promoted_test_copy_captures_the_source() {
 }
 
 #[test]
+fn a_promotion_is_reported_until_its_wal_is_stored() {
+    let base = Server::base();
+    let mut db1 = primary(base.path());
+    let db2 = standby(&db1, "db2");
+    let mut hosts = protect_pair(&db1, &db2);
+    hosts.await_node("db2", "ready", true);
+    // Without a free slot, the state after the promotion lasts until the test ends it.
+    db2.execute(
+        "SELECT pg_create_physical_replication_slot('filler_' || n) FROM generate_series(1, \
+         current_setting('max_replication_slots')::int - (SELECT count(*)::int FROM pg_replication_slots)) n",
+    );
+    hosts.agents.remove("db1");
+    db1.stop();
+    db2.execute("SELECT pg_promote()");
+    note(&db2, "after");
+
+    hosts.await_status("the promotion", |status| {
+        status["recoverable"][0]["reason"] == "promoted"
+    });
+    let _ = hosts.ctl("status --check").expect_code(FINDINGS);
+    let target = base.path().join("early");
+    let early = hosts.ctl(&format!("restore {SOURCE} --to {} --dry-run", target.display()));
+    assert!(
+        early.stderr.contains("db2 was promoted to timeline 2"),
+        "{early:?}"
+    );
+
+    db2.execute(
+        "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name LIKE 'filler%'",
+    );
+    hosts.await_status("the new timeline", |status| {
+        status["streams"][0]["state"] == "streaming" && status["recoverable"][0]["reason"] == "end-of-archive"
+    });
+    assert_eq!(hosts.back_up(SOURCE), "db2");
+    assert_eq!(hosts.query_copy(SOURCE, NOTES), "after");
+}
+
+#[test]
 fn a_standby_takes_the_backups_only_while_it_is_current() {
     let base = Server::base();
     let db1 = primary(base.path());
