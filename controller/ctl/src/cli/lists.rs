@@ -13,6 +13,17 @@ const LIST_COMMANDS: &[(&str, &[&str])] = &[
     ("user", &["user", "users"]),
 ];
 
+/// Other nouns for resources, with the command that lists them.
+const ALIASES: &[(&[&str], [&str; 2])] = &[
+    (&["admin", "admins"], ["user", "list"]),
+    (&["cluster", "controller", "controllers"], ["cluster", "members"]),
+    (&["drill", "drills"], ["plan", "reports"]),
+    (&["journals"], ["get", "journal"]),
+    (&["key", "keys"], ["key", "status"]),
+    (&["notification", "notifications"], ["notify", "list"]),
+    (&["schedules"], ["get", "schedule"]),
+];
+
 /// The options that can precede a noun and whose value is the next argument.
 const OPTIONS_WITH_VALUE: [&str; 3] = ["--config-dir", "--output", "-o"];
 
@@ -48,6 +59,10 @@ fn next_word(args: &[OsString], mut index: usize) -> Option<usize> {
 
 /// Returns the command that lists the resources called `noun`.
 fn listing_of(noun: &str) -> Option<[OsString; 2]> {
+    let alias = ALIASES.iter().find(|(nouns, _)| nouns.contains(&noun));
+    if let Some((_, words)) = alias {
+        return Some(words.map(OsString::from));
+    }
     let words = match LIST_COMMANDS.iter().find(|(_, nouns)| nouns.contains(&noun)) {
         Some((command, _)) => [*command, "list"],
         None if <Kind as ValueEnum>::from_str(noun, false).is_ok() => ["get", noun],
@@ -71,6 +86,8 @@ mod tests {
     fn options_and_names_are_retained() {
         for (typed, expected) in [
             ("snapshot list web1/a --watch", "get snapshot web1/a --watch"),
+            ("get controllers", "cluster members"),
+            ("key list", "key status"),
             ("get -o json users", "user list -o json"),
             ("--config-dir get store list", "--config-dir get get store"),
             ("get --config-dir=users sites", "site list --config-dir=users"),
