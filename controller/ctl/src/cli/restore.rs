@@ -93,8 +93,8 @@ pub(crate) struct FilesArgs {
     /// start from.
     #[arg(long, default_value = "auto")]
     pub(crate) layout: RestoreLayout,
-    /// Restore into a directory that is not empty, or resume an interrupted restore. For files and PostgreSQL, only the
-    /// data that differs is fetched.
+    /// Restore over existing files, replacing those that differ, or resume an interrupted restore. For files and
+    /// PostgreSQL, only the data that differs is fetched.
     #[arg(long)]
     pub(crate) in_place: bool,
     /// Restore ownership by numeric UID and GID instead of by name.

@@ -6,13 +6,18 @@
 use super::successor;
 use crate::{
     cli::RestoreArgs,
-    cluster::Cluster,
+    cluster::{Cluster, Control},
     error::{Result, invalid, not_found},
 };
-use holdfast_core::{Name, SourceRef, escape, message, shell};
+use holdfast_client::data::Opener;
+use holdfast_core::{ErrorKind, Name, SourceRef, escape, message, shell};
+use holdfast_net::Fault;
+use holdfast_proto::v1;
+use holdfast_repo::EntryKind;
 use holdfast_restore::pattern::is_pattern;
 use std::{
-    ffi::OsString,
+    ffi::{OsStr, OsString},
+    os::unix::ffi::OsStrExt as _,
     path::{Component, Path, PathBuf},
 };
 
@@ -27,7 +32,7 @@ pub(crate) async fn resolve(cluster: &Cluster, source: &SourceRef, args: &mut Re
     if args.delete || args.files.strip_prefix.is_some() {
         return Err(invalid("--delete and --strip-prefix require --to"));
     }
-    let dir = parent_of(&args.files.paths)?;
+    let mut dir = parent_of(&args.files.paths)?;
     let Some(found) = cluster.source(source).await? else {
         return Err(not_found(format!("source {source} does not exist")).with_hint("holdfastctl get sources"));
     };
@@ -39,12 +44,56 @@ pub(crate) async fn resolve(cluster: &Cluster, source: &SourceRef, args: &mut Re
         Some(agent) => agent.clone(),
         None => named_agent(cluster, source, &args.source).await?,
     };
+    require_connected(cluster, &agent).await?;
+    // The agent allows restores to a protected directory, but not to its parent.
+    if let [path] = &args.files.paths[..]
+        && is_directory_root(cluster, source, Path::new(path)).await
+    {
+        dir = path.into();
+    }
     let quoted = shell::word(&escape(&dir.to_string_lossy()));
     message!("note: using --agent {agent} --to {quoted} --strip-prefix {quoted}");
     args.agent = Some(agent);
     args.to = Some(dir.clone());
     args.files.strip_prefix = Some(dir);
     Ok(())
+}
+
+/// Refuses to queue the restore, which could replace files that are written before the agent returns.
+async fn require_connected(cluster: &Cluster, agent: &Name) -> Result<()> {
+    let request = |after| v1::ListRequest { after, limit: 0 };
+    let agents = cluster
+        .list(Control::list_agents, request, |page| (page.agents, page.next))
+        .await?;
+    if agents
+        .iter()
+        .any(|found| found.name == agent.as_str() && !found.connected)
+    {
+        let text = format!("agent {agent} is not connected; nothing was restored or queued");
+        return Err(
+            Fault::new(ErrorKind::Unavailable, text).with_hint("start the agent, and repeat the command")
+        );
+    }
+    Ok(())
+}
+
+/// Whether `path` is a root of the source's newest snapshot, and a directory. False if the user cannot open it.
+async fn is_directory_root(cluster: &Cluster, source: &SourceRef, path: &Path) -> bool {
+    let newest = async {
+        let snapshots = cluster.snapshots(Some(source), false).await.ok()?;
+        let opener = Opener::new(cluster).await.ok()?;
+        opener
+            .open(snapshots.iter().find(|row| row.is_visible())?)
+            .await
+            .ok()
+    };
+    newest.await.is_some_and(|snapshot| {
+        let mut trees = snapshot.root().sealed.trees.iter();
+        trees.any(|tree| {
+            Path::new(OsStr::from_bytes(&tree.path)) == path
+                && matches!(tree.entry.kind, EntryKind::Dir { .. })
+        })
+    })
 }
 
 /// Returns the source's agent, provided that the user's `argument` names it and no recovery has moved the data.

@@ -1,4 +1,4 @@
-//! The advice for a restore of files to their original location that the agent has refused.
+//! The advice for a restore of files that an agent has failed, above all for one to the original location.
 //!
 //! An agent checks the target directory, so it accepts `--to /` only if every path on its host may be overwritten. The
 //! advice therefore limits both the permission and the target to the directories of the source.
@@ -14,6 +14,11 @@ use std::path::{Path, PathBuf};
 const REFUSAL: &str = "is not a restore target on this host";
 /// The text that precedes the path of a non-default configuration file in that error.
 const CONFIG_PREFIX: &str = "The agent's configuration file is `";
+
+/// The part of an agent's error that follows a path which the snapshot lacks.
+const MISSING: &str = "is not in this snapshot";
+/// Advice in an agent's error that applies only to a local restore.
+const DELETE_ADVICE: &str = ", or use --delete to remove it";
 
 /// The command with which the administrator of a source's host allows restores to its directories.
 pub(crate) fn allow_command(source: &SourceRef) -> String {
@@ -33,6 +38,29 @@ pub(crate) fn config_option(refusal: &str) -> String {
         .unwrap_or_default()
 }
 
+/// Adapts the advice in an agent's error, which was written for a local restore.
+fn adapt_to_agent(mut fault: Fault, source: &SourceRef, args: &RestoreArgs) -> Fault {
+    if let Some(agent) = &args.agent {
+        let with_agent = format!("use --agent {agent} --strip-prefix");
+        fault.message = (fault.message.replace("use --strip-prefix", &with_agent)).replace(DELETE_ADVICE, "");
+    }
+    // A search by name also finds a file whose path has a symbolic link, which a snapshot records resolved.
+    let mut paths = args.files.paths.iter().map(Path::new);
+    let is_missing = |path: &&Path| fault.message.contains(&format!("{} {MISSING}", path.display()));
+    let Some(path) = paths.find(is_missing) else {
+        return fault;
+    };
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let text = format!(
+        "restore of {source} failed: {} {MISSING}",
+        escape(&path.to_string_lossy())
+    );
+    Fault::new(fault.kind, text).with_hint(format!(
+        "find the snapshots that have it, and then restore from {source}@SNAPSHOT:\n    holdfastctl find {source} {}",
+        shell::word(&escape(&name))
+    ))
+}
+
 /// Replaces the advice of `fault`, if it is such a refusal. `snapshot` is `None` if the user cannot open it.
 pub(super) async fn advise(
     cluster: &Cluster,
@@ -44,7 +72,7 @@ pub(super) async fn advise(
     let is_original = args.files.strip_prefix.as_deref().unwrap_or(Path::new("/")) == target;
     let is_refusal = is_original && fault.kind == ErrorKind::Denied && fault.message.contains(REFUSAL);
     let Some(agent) = args.agent.as_ref().filter(|_| is_refusal) else {
-        return fault;
+        return adapt_to_agent(fault, source, args);
     };
     let found = cluster.source(source).await.ok().flatten();
     let Some(files) = found.and_then(|found| found.files) else {

@@ -1,7 +1,7 @@
 //! Restores to the original location, and later additions to a file source.
 
 use super::Host;
-use holdfast_integration::harness::Output;
+use holdfast_integration::{harness::Output, wait};
 use serde_json::json;
 use std::{fs, path::Path};
 
@@ -120,6 +120,49 @@ fn a_file_is_put_back_with_only_its_source_and_path() {
     assert_eq!(read(&file), "uploads/inner");
     assert!(!Path::new(&sibling).exists());
     assert_eq!(read(&format!("{uploads}/a")), "uploads");
+}
+
+#[test]
+fn a_protected_directory_is_put_back_and_failures_have_usable_advice() {
+    let host = Host::join("");
+    let (uploads, inner) = (directory(&host, "uploads"), directory(&host, "uploads/inner"));
+    let file = format!("{uploads}/a");
+    let put_back = |host: &Host, path: &str| host.ctl(&format!("restore db1/files --path {path} --in-place"));
+    let _ = host.protect("files uploads --allow-in-place").ok();
+    fs::write(&file, "changed").unwrap();
+    let _ = put_back(&host, &uploads).ok();
+    assert_eq!(fs::read_to_string(&file).unwrap(), "uploads");
+
+    // The advice for a symbolic link names the agent, and that for a directory omits --delete.
+    fs::remove_dir_all(&inner).unwrap();
+    directory(&host, "uploads/moved");
+    std::os::unix::fs::symlink("moved", &inner).unwrap();
+    let link = put_back(&host, &inner);
+    assert!(link.stderr.contains("use --agent db1 --strip-prefix"), "{link:?}");
+    fs::remove_file(&file).unwrap();
+    fs::create_dir(&file).unwrap();
+    let dir = put_back(&host, &file);
+    assert!(
+        dir.stderr.contains("move that directory away") && !dir.stderr.contains("--delete"),
+        "{dir:?}"
+    );
+
+    let missing = put_back(&host, &format!("{uploads}/elsewhere/a"));
+    let found = host.ctl(&advised(&missing, "holdfastctl ")).ok();
+    assert!(found.text().contains(&file), "{found:?}");
+
+    // A queued restore could replace what is written before the agent returns.
+    let jobs = host.ctl("get jobs -o json").ok().rows().len();
+    host.agent.kill();
+    wait::until("the agent to disconnect", || {
+        (host.ctl("get agents -o json").ok().rows()[0]["connected"] == false).then_some(())
+    });
+    let offline = put_back(&host, &file);
+    assert!(
+        offline.code != 0 && offline.stderr.contains("not connected"),
+        "{offline:?}"
+    );
+    assert_eq!(host.ctl("get jobs -o json").ok().rows().len(), jobs);
 }
 
 #[test]
