@@ -1,4 +1,5 @@
-//! Shared code never compares a source kind's name. It asks the kind's descriptor or driver.
+//! Shared code never compares a source kind's name. It asks the kind's descriptor or driver. The files that still
+//! mention a kind in an import or identifier are listed in `kind_mentions.txt`, which may only shrink.
 //!
 //! Shared code is the product outside `common/sources/`, without `compat.rs` files and test code.
 
@@ -16,6 +17,12 @@ use std::{
 
 /// The kinds that have typed records in the protocol and the catalog. Shared code may name them.
 const TYPED_KINDS: [&str; 2] = ["files", "postgres"];
+
+/// The kinds whose names are no ordinary words, and are therefore recognised in any identifier. The others are
+/// recognised by their crates.
+const PRODUCTS: [&str; 4] = ["git", "kubernetes", "postgres", "redis"];
+/// Maximum number of shared files that mention Redis. These define or read released names.
+const REDIS_FILES_MAX: usize = 10;
 
 /// Permitted strings that equal a kind's name. Each line has a file, its strings and what they denote there.
 const EXCEPTIONS: &str = "\
@@ -55,9 +62,51 @@ struct Search {
     names: Vec<String>,
     /// Each file, with a name or path that it contains.
     found: BTreeSet<(PathBuf, String)>,
+    /// The folders in `common/sources/`.
+    folders: Vec<String>,
+    /// Each file, with the folder of a kind that one of its imports or identifiers mentions.
+    mentions: BTreeSet<(PathBuf, String)>,
 }
 
 impl Search {
+    /// Scans the shared code of the workspace in `root`.
+    fn run(root: &Path) -> Self {
+        let dirs = fs::read_dir(root.join("common/sources")).unwrap();
+        let kinds = dirs
+            .map(Result::unwrap)
+            .filter(|dir| dir.path().join("spec").exists());
+        let mut search = Self {
+            names: kind_names(root),
+            found: BTreeSet::new(),
+            folders: kinds.map(|dir| dir.file_name().into_string().unwrap()).collect(),
+            mentions: BTreeSet::new(),
+        };
+        let mut files = Vec::new();
+        collect_files(root, "", &mut files);
+        for file in &files {
+            let path = file.strip_prefix(root).unwrap();
+            if path.starts_with("common/sources") || path.starts_with("integration") {
+                continue;
+            }
+            if path.ends_with("src/lib.rs") || path.ends_with("src/main.rs") {
+                search.scan(tokens_of(file), file, file.parent().unwrap());
+            } else if path.iter().any(|part| part == "templates") {
+                search.scan_template(file);
+            }
+        }
+        search
+    }
+
+    /// Records the kinds that an identifier mentions.
+    fn note_identifier(&mut self, identifier: &str, file: &Path) {
+        let words = words_of(identifier);
+        let is_crate = identifier.starts_with("holdfast_");
+        let kinds = (self.folders.iter())
+            .filter(|folder| words.contains(folder) && (is_crate || PRODUCTS.contains(&folder.as_str())));
+        self.mentions
+            .extend(kinds.map(|kind| (file.into(), kind.clone())));
+    }
+
     /// Scans `tokens` of `file`, and the modules that they declare, whose files are in `dir`.
     fn scan(&mut self, tokens: TokenStream, file: &Path, dir: &Path) {
         let tokens: Vec<TokenTree> = tokens.into_iter().collect();
@@ -65,6 +114,9 @@ impl Search {
         while let [first, tail @ ..] = rest {
             let before = &tokens[..tokens.len() - rest.len()];
             rest = tail;
+            if let TokenTree::Ident(identifier) = first {
+                self.note_identifier(&identifier.to_string(), file);
+            }
             match (first, tail) {
                 (TokenTree::Group(group), _) if is_test_attribute(group.stream()) => rest = after_item(tail),
                 (TokenTree::Group(group), _) => self.scan(group.stream(), file, dir),
@@ -121,6 +173,19 @@ impl Search {
     }
 }
 
+/// Splits an identifier in snake case or camel case into its words, in lower case.
+fn words_of(identifier: &str) -> Vec<String> {
+    let (mut spaced, mut follows_lower_case) = (String::new(), false);
+    for letter in identifier.chars() {
+        if follows_lower_case && letter.is_uppercase() {
+            spaced.push('_');
+        }
+        follows_lower_case = letter.is_lowercase();
+        spaced.push(letter.to_ascii_lowercase());
+    }
+    spaced.split('_').map(str::to_owned).collect()
+}
+
 /// Whether the `KIND` that follows `before` is a definition, an associated constant, or that of a typed kind.
 fn is_permitted_constant(before: &[TokenTree]) -> bool {
     match before {
@@ -141,23 +206,7 @@ fn is_permitted_constant(before: &[TokenTree]) -> bool {
 
 /// Checks the workspace in `root`, and reports unused exceptions too.
 fn violations(root: &Path, exceptions: &str) -> Vec<String> {
-    let mut search = Search {
-        names: kind_names(root),
-        found: BTreeSet::new(),
-    };
-    let mut files = Vec::new();
-    collect_files(root, "", &mut files);
-    for file in &files {
-        let path = file.strip_prefix(root).unwrap();
-        if path.starts_with("common/sources") || path.starts_with("integration") {
-            continue;
-        }
-        if path.ends_with("src/lib.rs") || path.ends_with("src/main.rs") {
-            search.scan(tokens_of(file), file, file.parent().unwrap());
-        } else if path.iter().any(|part| part == "templates") {
-            search.scan_template(file);
-        }
-    }
+    let mut search = Search::run(root);
     let mut problems = Vec::new();
     for line in exceptions.lines() {
         let (file, names) = line.split_once(": ").unwrap().0.split_once(' ').unwrap();
@@ -174,6 +223,68 @@ fn violations(root: &Path, exceptions: &str) -> Vec<String> {
         ));
     }
     problems
+}
+
+/// Compares the mentions in the workspace with `list`, whose lines have the form `KIND FILE`.
+fn unlisted_mentions(root: &Path, list: &str) -> Vec<String> {
+    let (mut mentions, mut problems) = (Search::run(root).mentions, Vec::new());
+    for line in list.lines().filter(|line| !line.starts_with('#')) {
+        let mut words = line.split(' ');
+        let (kind, file) = (words.next().unwrap(), words.next().unwrap());
+        if !mentions.remove(&(root.join(file), kind.to_owned())) {
+            problems.push(format!(
+                "{kind} {file}: no longer mentioned; remove it from the list"
+            ));
+        }
+    }
+    for (file, kind) in mentions {
+        let file = file.strip_prefix(root).unwrap().display();
+        problems.push(format!("{kind} {file}: move this code to the kind's folder"));
+    }
+    problems
+}
+
+#[test]
+fn no_more_shared_files_mention_a_source_kind() {
+    let list = fs::read_to_string(workspace().join("integration/tests/tidy/kind_mentions.txt")).unwrap();
+    assert_none(&unlisted_mentions(&workspace(), &list));
+    let redis = list.lines().filter(|line| line.starts_with("redis "));
+    assert!(redis.count() <= REDIS_FILES_MAX);
+}
+
+#[test]
+fn planted_mentions_are_found() {
+    let count = |text: &str, list: &str| {
+        let root = tempfile::tempdir().unwrap();
+        for (file, text) in [
+            (
+                "common/sources/logs/spec/src/lib.rs",
+                r#"pub const KIND: &str = "logs";"#,
+            ),
+            (
+                "common/sources/redis/spec/src/lib.rs",
+                r#"pub const KIND: &str = "redis";"#,
+            ),
+            ("agent/src/lib.rs", text),
+        ] {
+            let path = root.path().join(file);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+        }
+        unlisted_mentions(root.path(), list).len()
+    };
+    for (text, expected) in [
+        ("use holdfast_driver_logs::Driver;", 1),
+        ("fn run() { EventId::Redis(1); }", 1),
+        ("struct NewRedisFiles;", 1),
+        ("const REDIS_PORT: u16 = 1;", 1),
+        ("/// Redis\nfn ignore_discovered(logs: IgnoreDiscovered) {}", 0),
+        ("#[cfg(test)] mod tests { use holdfast_redis::Client; }", 0),
+    ] {
+        assert_eq!(count(text, ""), expected, "{text}");
+    }
+    assert_eq!(count("struct Redis;", "redis agent/src/lib.rs"), 0);
+    assert_eq!(count("", "redis agent/src/lib.rs"), 1);
 }
 
 #[test]
