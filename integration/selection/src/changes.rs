@@ -8,7 +8,7 @@ const FOLDERS: &str = "\
 agent/ common/engine/ common/process/: faults files jobs sources/contract streams mounts
 agent/src/actions: recovery
 agent/src/discovery agent/src/protect: sources/protect mounts/discovery
-agent/src/restore: files monitoring/test_restores postgres/agent_restore postgres/test_restore recovery/plan_restores
+agent/src/restore common/engine/src/restore_job common/engine/src/test_restore: files monitoring/test_restores postgres/agent_restore postgres/test_restore recovery/plan_restores
 common/client/ controller/ctl/: interfaces recovery
 common/core/ common/kind/ common/sources/ common/version/: interfaces sources/contract sources/example
 common/fs/ common/restore/ common/sources/files/: files stores/offline_restore mounts
@@ -24,6 +24,7 @@ common/sources/git/: sources/git sources/contract/git
 common/sources/kubernetes/: sources/kubernetes
 common/sources/logs/: sources/logs
 common/sources/postgres/: postgres recovery/events recovery/undo sources/protect
+common/sources/postgres/driver/src/jobs: monitoring/test_restores postgres recovery
 common/sources/redis/: sources/redis sources/contract/redis sources/protect/redis recovery/undo/redis
 common/sources/volumes/: sources/volumes
 common/store/ controller/src/storage controller/ctl/src/commands/stores: stores controllers/bucket
