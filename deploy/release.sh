@@ -35,6 +35,7 @@ check_versions() {
     # RPM rejects the hyphen of a pre-release, and dpkg would sort it after the release.
     [[ $version != *-* ]] || fail "the packages cannot have a pre-release version such as $version"
     [ -z "$tag" ] || [ "$tag" = "v$version" ] || fail "the tag is $tag, but the version in Cargo.toml is $version"
+    grep -qxF "## $version" CHANGELOG.md || fail "CHANGELOG.md has no section \"## $version\""
     for field in version appVersion; do
         grep -qxF "$field: $version" "$CHART/Chart.yaml" || fail "set $field to $version in $CHART/Chart.yaml"
     done

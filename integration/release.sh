@@ -96,6 +96,7 @@ test_release() {
     mkdir -p tree/{common/version,deploy/helm/holdfast}
     cp "$repo/deploy/release.sh" tree/deploy/
     printf '[workspace.package]\nversion = "1.2.3"\n' >tree/Cargo.toml
+    printf '## 1.2.3\n' >tree/CHANGELOG.md
     printf '%s: 1.2.3\n' version appVersion >tree/deploy/helm/holdfast/Chart.yaml
     printf '%040d\n' 0 >tree/common/version/commit.txt
     for name in "${PROGRAMS[@]}"; do stand_in "tree/target/dist/$name" <<<"echo '$name 1.2.3 (000000000000)'"; done
