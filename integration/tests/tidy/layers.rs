@@ -27,6 +27,7 @@ SPEC: core kind policy
 specs: kind SPEC
 logs: SPEC
 kubernetes: core SPEC
+dump: core net postgres process SPEC
 LIBRARY: core net process SPEC
 restore-core: core fs kind net policy process proto repo store specs LIBRARY
 engine: core fs kind net policy process proto repo store specs SPEC LIBRARY restore-core

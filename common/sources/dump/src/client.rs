@@ -6,6 +6,7 @@ use crate::{
     process::Process,
     provider::Provider,
 };
+use holdfast_postgres::quote;
 use serde::de::DeserializeOwned;
 use std::{
     ops::RangeInclusive,
@@ -288,11 +289,11 @@ impl Client {
         let mut process = self.offline(program);
         self.server.configure(&mut process.command)?;
         // Quoted, because libpq would read a name that contains `=` as a connection string.
-        let database = self.database.replace('\\', r"\\").replace('\'', r"\'");
+        let database = quote::connection_value(&self.database);
         process
             .command
             .arg("--no-password")
-            .arg(format!("--dbname=dbname='{database}' {NETWORK_TIMEOUTS}"));
+            .arg(format!("--dbname=dbname={database} {NETWORK_TIMEOUTS}"));
         Ok(process)
     }
 

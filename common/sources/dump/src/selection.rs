@@ -3,7 +3,7 @@
 //! `pg_dump --table` omits partitions, types and functions, so its result often cannot be restored. Holdfast dumps all
 //! definitions and excludes only the rows of the other tables.
 
-use crate::{Content, Settings, sql::identifier};
+use crate::{Content, Settings, sql::quoted};
 use serde::Deserialize;
 use std::collections::{BTreeSet, HashMap};
 
@@ -44,7 +44,7 @@ pub(crate) struct Relation {
 
 impl Relation {
     fn quoted(&self) -> String {
-        format!("{}.{}", identifier(&self.schema), identifier(&self.name))
+        quoted(&self.schema, &self.name)
     }
 
     /// Whether the relation matches a table pattern. A pattern without a schema matches in every schema.

@@ -1,18 +1,9 @@
-//! Quotes text for `psql` scripts, and splits the simple scripts that define roles and databases.
+//! Builds `psql` scripts, and splits the simple scripts that define roles and databases.
+
+pub(crate) use holdfast_postgres::quote::{identifier, literal};
 
 /// The statement with which every script and archive of `pg_dump` empties the search path.
 pub(crate) const EMPTY_SEARCH_PATH: &str = "SELECT pg_catalog.set_config('search_path', '', false);";
-
-/// Quotes an identifier. NUL characters are replaced, because `psql` would drop the rest of the line.
-pub(crate) fn identifier(name: &str) -> String {
-    format!("\"{}\"", name.replace('"', "\"\"").replace('\0', "\u{fffd}"))
-}
-
-/// Quotes an identifier that is in the database's encoding.
-pub(crate) fn identifier_bytes(name: &[u8]) -> Vec<u8> {
-    let doubled = Vec::from_iter(name.split(|byte| *byte == b'"')).join(&b"\"\""[..]);
-    [&b"\""[..], &doubled, b"\""].concat()
-}
 
 /// A quoted name with its schema.
 pub(crate) fn quoted(schema: &str, name: &str) -> String {
@@ -22,16 +13,6 @@ pub(crate) fn quoted(schema: &str, name: &str) -> String {
 /// Items separated by commas.
 pub(crate) fn list(items: impl Iterator<Item = String>) -> String {
     items.collect::<Vec<_>>().join(", ")
-}
-
-/// A string literal.
-pub(crate) fn literal(text: &str) -> String {
-    format!(
-        "E'{}'",
-        text.replace('\\', r"\\")
-            .replace('\'', "''")
-            .replace('\0', "\u{fffd}")
-    )
 }
 
 /// A script line that sends `sql` to the server unchanged. It is hex-encoded, so `psql` cannot interpret a command such

@@ -21,6 +21,7 @@ mod events;
 mod fields;
 mod lsn;
 mod parse;
+pub mod quote;
 mod replay;
 mod segment;
 mod settings_file;
@@ -65,6 +66,7 @@ pub use events::{
 };
 pub use holdfast_core::Generation;
 pub use lsn::{Lsn, SystemId, TimelineId};
+pub use quote::setting as quote_setting;
 pub use replay::{
     last_part::{LastPart, partial_end},
     live_timeline::{KnownTimeline, LiveTimeline, RivalTimelines, TimelineActivity, live_timeline},
@@ -77,7 +79,7 @@ pub use replay::{
     target::TargetScan,
 };
 pub use segment::{Segment, SegmentSize, Segments};
-pub use settings_file::{SettingsFile, quote_setting};
+pub use settings_file::SettingsFile;
 pub use streaming::{
     replication::{Authentication, ServerIdentity, ServerMessage, standby_status},
     start::{StreamStart, streamed_leg},

@@ -5,7 +5,10 @@
 //! line with a name wins. Includes are not followed. Sources: the documentation, "Parameter Interaction via the
 //! Configuration File", and files written by `ALTER SYSTEM` (`tests/real_server`).
 
-use crate::error::{PgError, check_limit, invalid_text};
+use crate::{
+    error::{PgError, check_limit, invalid_text},
+    quote,
+};
 use holdfast_core::limits::PG_SETTINGS_MAX;
 
 const ERROR_SUBJECT: &str = "a configuration file";
@@ -96,7 +99,7 @@ impl SettingsFile {
                 "use lower-case letters, digits and _",
             ));
         }
-        let line = format!("{name} = {}\n", quote_setting(value)?);
+        let line = format!("{name} = {}\n", quote::setting(value)?);
         check_limit(ERROR_SUBJECT, self.text.len() + line.len() + 1, PG_SETTINGS_MAX)?;
         self.remove(|found| found == name);
         if self.text.last().is_some_and(|last| *last != b'\n') {
@@ -105,21 +108,6 @@ impl SettingsFile {
         self.text.extend_from_slice(line.as_bytes());
         Ok(())
     }
-}
-
-/// Quotes a value so that the server reads it back unchanged.
-///
-/// # Errors
-/// `NotOne` for a value with a line break or a NUL byte, which a line cannot contain.
-pub fn quote_setting(value: &str) -> Result<String, PgError> {
-    if value.contains(['\n', '\0']) {
-        return Err(invalid_text(
-            "a setting value",
-            value,
-            "it contains a line break or a NUL byte",
-        ));
-    }
-    Ok(format!("'{}'", value.replace('\\', "\\\\").replace('\'', "''")))
 }
 
 /// Whether `name` has the lower-case form `name` or `extension.name`.

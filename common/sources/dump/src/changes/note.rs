@@ -4,7 +4,7 @@
 //! tables. It is stored in the stream, and replaces that part of the base.
 
 use super::Cut;
-use crate::sql::identifier_bytes;
+use holdfast_postgres::quote::{identifier_bytes, identifier_if_needed};
 use serde::{Deserialize, Serialize};
 
 /// A note. It is stored as JSON.
@@ -73,18 +73,7 @@ impl TableName {
 
     /// The inverse of [`Self::key`].
     pub(crate) fn from_key(key: &[u8]) -> Self {
-        let is_plain = |name: &[u8]| {
-            name.iter()
-                .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_'))
-        };
-        let quote = |name: &[u8]| {
-            if is_plain(name) {
-                name.to_vec()
-            } else {
-                identifier_bytes(name)
-            }
-        };
-        let parts = Vec::from_iter(key.split(|byte| *byte == 0).map(quote));
+        let parts = Vec::from_iter(key.split(|byte| *byte == 0).map(identifier_if_needed));
         Self {
             key: hex::encode(key),
             quoted: String::from_utf8_lossy(&parts.join(&b'.')).into_owned(),

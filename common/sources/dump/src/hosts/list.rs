@@ -2,6 +2,7 @@
 //! documentation.
 
 use crate::{DumpError, Result};
+use holdfast_postgres::quote;
 use percent_encoding::percent_decode_str;
 use std::collections::BTreeMap;
 
@@ -50,17 +51,17 @@ pub fn split(connection: &str) -> Result<Vec<String>> {
         let own = own.filter_map(|(key, list)| Some((key, *list.get(index).or(list.first())?)));
         let all = own.chain(shared.iter().map(|(key, value)| (key.as_str(), value.as_str())));
         let set = all.filter(|(_, value)| !value.is_empty());
-        Vec::from_iter(set.map(|(key, value)| format!("{key}={}", escaped(value)))).join(" ")
+        Vec::from_iter(set.map(|(key, value)| format!("{key}={}", quoted_if_needed(value)))).join(" ")
     };
     Ok((0..count).map(connection_of).collect())
 }
 
-fn escaped(value: &str) -> String {
-    let escape = |c: char| (c.is_whitespace() || matches!(c, '\\' | '\'')).then_some('\\');
-    value
-        .chars()
-        .flat_map(|c| escape(c).into_iter().chain([c]))
-        .collect()
+/// Quotes a value only if necessary, because `sslmode=verify-full` is recognised only without quotes.
+fn quoted_if_needed(value: &str) -> String {
+    if value.contains(|c: char| c.is_whitespace() || matches!(c, '\\' | '\'')) {
+        return quote::connection_value(value);
+    }
+    value.into()
 }
 
 fn parse_keywords(mut rest: &str) -> Option<Parameters> {
@@ -128,7 +129,7 @@ mod tests {
             ),
             (
                 r"host = a,b hostaddr=::1,::2 user='x \'y'",
-                r"host=a hostaddr=::1 user=x\ \'y|host=b hostaddr=::2 user=x\ \'y",
+                r"host=a hostaddr=::1 user='x \'y'|host=b hostaddr=::2 user='x \'y'",
             ),
         ] {
             assert_eq!(split(list).unwrap().join("|"), expected);

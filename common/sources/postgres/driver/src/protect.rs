@@ -36,7 +36,7 @@ use holdfast_engine::{
         selector, source,
     },
 };
-use holdfast_postgres::{RESTORED_SETTING, RETURN_TO_PRODUCTION};
+use holdfast_postgres::{RESTORED_SETTING, RETURN_TO_PRODUCTION, quote};
 use holdfast_process::RunAs;
 use login::{Login, PROTECT_PRIMARY};
 use obsolete::RestoredFrom;
@@ -348,14 +348,13 @@ async fn configure_patroni(
 }
 
 fn connection_string(address: &str, server: &PostgresServer, role: &str, database: &str) -> String {
-    let quoted = |text: &str| format!("'{}'", text.replace('\\', r"\\").replace('\'', r"\'"));
     let database = match database {
         name @ "postgres" => name.to_owned(),
-        name => quoted(name),
+        name => quote::connection_value(name),
     };
     format!(
         "host={} port={} user={role} dbname={database}",
-        quoted(address),
+        quote::connection_value(address),
         server.port
     )
 }

@@ -1,5 +1,7 @@
 //! Parses `synchronous_standby_names`, which selects the replication connections that a commit waits for.
 
+use crate::quote;
+
 /// A parsed `synchronous_standby_names`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StandbyNames {
@@ -60,9 +62,7 @@ impl StandbyNames {
     #[must_use]
     pub fn with_first(&self, name: &str) -> String {
         let others = self.names.iter().filter(|other| *other != name && *other != "*");
-        let others: Vec<String> = others
-            .map(|other| format!("\"{}\"", other.replace('"', "\"\"")))
-            .collect();
+        let others: Vec<String> = others.map(|other| quote::identifier(other)).collect();
         if others.is_empty() {
             return name.to_owned();
         }

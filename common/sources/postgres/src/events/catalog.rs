@@ -6,7 +6,10 @@ use super::{
     record::FileId,
     rows::{Constraint, Details, RelationKind, Row, SystemTable},
 };
-use crate::version::{PAGE_LEN, PgVersion};
+use crate::{
+    quote::identifier_if_needed,
+    version::{PAGE_LEN, PgVersion},
+};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -276,16 +279,6 @@ impl Database {
     }
 }
 
-/// Quotes a name like `quote_ident`, except for keywords, which are not ambiguous in a qualified name.
-pub(super) fn quoted(name: &[u8]) -> Vec<u8> {
-    let is_plain = |byte: &u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_');
-    if name.first().is_some_and(|first| !first.is_ascii_digit()) && name.iter().all(is_plain) {
-        return name.to_vec();
-    }
-    let pieces: Vec<_> = name.split(|byte| *byte == b'"').collect();
-    [&b"\""[..], &pieces.join(&b"\"\""[..]), b"\""].concat()
-}
-
 fn bytes<'b>(blocks: impl Iterator<Item = &'b u32>) -> u64 {
     blocks.map(|blocks| u64::from(*blocks) * PAGE_LEN as u64).sum()
 }
@@ -309,7 +302,12 @@ impl Catalog {
     pub(super) fn table_name(&self, database: u32, row: &Row) -> Vec<u8> {
         let namespace = row.class().map_or(0, |class| class.namespace);
         let schema = self.name(database, SystemTable::Namespace, namespace, "schema");
-        [&self.database_name(database)[..], &schema, &quoted(&row.name)].join(&b'.')
+        [
+            &self.database_name(database)[..],
+            &schema,
+            &identifier_if_needed(&row.name),
+        ]
+        .join(&b'.')
     }
 
     pub(super) fn database_name(&self, oid: u32) -> Vec<u8> {
@@ -321,7 +319,10 @@ impl Catalog {
             .databases
             .get(&database)
             .and_then(|found| found.row(table, oid));
-        row.map_or_else(|| format!("({noun} {oid})").into_bytes(), |row| quoted(&row.name))
+        row.map_or_else(
+            || format!("({noun} {oid})").into_bytes(),
+            |row| identifier_if_needed(&row.name),
+        )
     }
 
     /// Prepares for a `CREATE DATABASE` that logs the template's pages but not its identity. Until the new `pg_class`

@@ -2,13 +2,14 @@
 
 use super::{
     accident::{Damage, DamageKind},
-    catalog::{Catalog, Database, SHARED, quoted},
+    catalog::{Catalog, Database, SHARED},
     classify::{Histories, RowCounts, Transaction, dropped_database, estimated_rows, lost_tables},
     columns::column_changes,
     mark::Mark,
     rows::{Details, FIRST_USER_OID, Persistence, RelationKind, Row, SystemTable},
     versions::Written,
 };
+use crate::quote::identifier_if_needed;
 use holdfast_core::UnixMillis;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -120,8 +121,11 @@ impl Commit {
     /// Fills in what a transaction did, given the catalog before it. Pass the result to [`Self::add_new_names`].
     pub(super) fn describe(&mut self, transaction: &Transaction, catalog: &Catalog) -> Redefined {
         for row in transaction.dropped_databases() {
-            self.lost
-                .push(dropped_database(catalog, row.oid, quoted(&row.name)));
+            self.lost.push(dropped_database(
+                catalog,
+                row.oid,
+                identifier_if_needed(&row.name),
+            ));
         }
         let files = transaction.counts.keys().map(|file| file.database);
         let databases = files.chain(transaction.changes.iter().map(|(database, _)| *database));
@@ -235,7 +239,7 @@ impl Commit {
                 let table = catalog.table_name(self.database, database.root(row));
                 let lost = Damage {
                     kind,
-                    name: [table, quoted(&change.row.name)].join(&b'.'),
+                    name: [table, identifier_if_needed(&change.row.name)].join(&b'.'),
                     rows: estimated_rows(row),
                     bytes: None,
                 };

@@ -222,15 +222,6 @@ fn a_missed_catalog_change_removes_names_instead_of_keeping_old_ones() {
 }
 
 #[test]
-fn names_are_quoted_as_in_sql() {
-    let names = ["users_2", "Users", "order.items", "2nd", "a\"b"];
-    assert_eq!(
-        names.map(|name| String::from_utf8(super::catalog::quoted(name.as_bytes())).unwrap()),
-        ["users_2", "\"Users\"", "\"order.items\"", "\"2nd\"", "\"a\"\"b\""]
-    );
-}
-
-#[test]
 fn nothing_after_a_damaged_record_is_reported() {
     let mut wal = wal(workload());
     wal[LONG_PAGE_HEADER + 30] ^= 1;

@@ -18,8 +18,7 @@ use holdfast_engine::{
     },
 };
 use holdfast_net::retry::Backoff;
-use holdfast_postgres::StandbyNames;
-use postgres_protocol::escape::escape_literal;
+use holdfast_postgres::{StandbyNames, quote};
 use std::{
     os::unix::net::UnixStream,
     path::{Path, PathBuf},
@@ -184,7 +183,7 @@ impl Admin {
     pub async fn setting(&self, name: &str) -> Result<String> {
         self.value(&format!(
             "pg_catalog.current_setting({}, true)",
-            escape_literal(name)
+            quote::literal(name)
         ))
         .await
     }
@@ -193,7 +192,7 @@ impl Admin {
     pub async fn file_setting(&self, name: &str) -> Result<Option<String>> {
         let sql = format!(
             "SELECT setting FROM pg_file_settings WHERE lower(name) = {} ORDER BY seqno",
-            escape_literal(name)
+            quote::literal(name)
         );
         Ok(self.list(&sql).await?.pop())
     }

@@ -20,7 +20,7 @@ use holdfast_engine::{
     },
 };
 use holdfast_net::durable;
-use postgres_protocol::escape::escape_literal;
+use holdfast_postgres::quote;
 use std::net::IpAddr;
 
 /// Returns the `host` of the agent's connection string, and adds the step that admits `role` if that is necessary.
@@ -177,7 +177,7 @@ async fn is_admitted(admin: &Admin, role: &str, ip: Option<IpAddr>, database: Op
     };
     let names = database.map_or_else(
         || "'replication'".into(),
-        |name| format!("'all', {}", escape_literal(name)),
+        |name| format!("'all', {}", quote::literal(name)),
     );
     let database = lists("database", &names);
     let user = lists(

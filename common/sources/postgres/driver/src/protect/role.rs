@@ -12,11 +12,8 @@ use holdfast_engine::{
         refusal,
     },
 };
-use holdfast_postgres::PgVersion;
-use postgres_protocol::{
-    escape::{escape_identifier, escape_literal},
-    password::scram_sha_256,
-};
+use holdfast_postgres::{PgVersion, quote};
+use postgres_protocol::password::scram_sha_256;
 
 /// Whether a standby, or a slot that is not an agent's, shows that other servers may depend on this one.
 const HAS_STANDBYS: &str = "pg_is_in_recovery() \
@@ -63,7 +60,7 @@ pub(super) struct Roles {
 impl Roles {
     /// Queries `names`, and all other roles that `protect` has created on any host.
     pub async fn query(admin: &Admin, names: &[String]) -> Result<Self> {
-        let names: Vec<_> = names.iter().map(|name| escape_literal(name)).collect();
+        let names: Vec<_> = names.iter().map(|name| quote::literal(name)).collect();
         let sql = format!(
             "SELECT wanted, r.oid IS NOT NULL, shobj_description(r.oid, 'pg_authid'), r.rolcanlogin, \
              EXISTS (SELECT FROM pg_stat_activity WHERE usesysid = r.oid), s.slot_name IS NOT NULL, s.active, \
@@ -78,7 +75,7 @@ impl Roles {
              LEFT JOIN pg_roles r ON rolname = wanted LEFT JOIN pg_replication_slots s ON slot_name = wanted \
              WHERE wanted ~ '^holdfast_[a-z0-9_]+$' ORDER BY 1",
             names = names.join(", "),
-            functions = functions(admin).await?.map(escape_literal).join(", "),
+            functions = functions(admin).await?.map(quote::literal).join(", "),
         );
         let rows = admin.rows(&sql).await?;
         Ok(Self {
@@ -149,7 +146,7 @@ impl Roles {
         if !databases.contains(&self.admin.database) {
             databases.push(self.admin.database.clone());
         }
-        let databases: Vec<_> = databases.iter().map(|name| escape_identifier(name)).collect();
+        let databases: Vec<_> = databases.iter().map(|name| quote::identifier(name)).collect();
         let command = if role.exists { "ALTER" } else { "CREATE" };
         let (name, functions) = (&role.name, &self.functions);
         let statements = |secret: &str| {
@@ -160,7 +157,7 @@ impl Roles {
                  GRANT EXECUTE ON FUNCTION {functions} TO {name};\n\
                  COMMENT ON ROLE {name} IS {};",
                 databases.join(", "),
-                escape_literal(marker)
+                quote::literal(marker)
             )
         };
         Ok((statements("..."), statements(&scram_sha_256(password.as_bytes()))))

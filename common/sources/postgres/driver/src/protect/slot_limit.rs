@@ -7,7 +7,7 @@ use holdfast_engine::{
     error::{AgentError, Result},
     setup::protect::{conflict, invalid, plan::Plan, record::ChangedSetting},
 };
-use postgres_protocol::escape::escape_literal;
+use holdfast_postgres::quote;
 use std::path::Path;
 
 const SETTING: &str = "max_slot_wal_keep_size";
@@ -176,7 +176,7 @@ async fn put_into_effect(admin: Admin, sql: Option<String>, value: String) -> Re
     }
     let is_applied = format!(
         "pg_size_bytes(current_setting('{SETTING}')) = pg_size_bytes({})",
-        escape_literal(&value)
+        quote::literal(&value)
     );
     let problem = format!(
         "the server has not applied {SETTING}; see its log, and check for a setting that overrides it"
@@ -212,7 +212,7 @@ pub(super) async fn undo(plan: &mut Plan<'_>, admin: &Admin, limit: &ChangedSett
 
 fn statement(value: Option<&str>) -> String {
     match value {
-        Some(value) => format!("ALTER SYSTEM SET {SETTING} = {};", escape_literal(value)),
+        Some(value) => format!("ALTER SYSTEM SET {SETTING} = {};", quote::literal(value)),
         None => format!("ALTER SYSTEM RESET {SETTING};"),
     }
 }

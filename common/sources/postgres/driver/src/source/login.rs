@@ -2,6 +2,7 @@
 //! the server rejects the agent.
 
 use holdfast_engine::config::ServerSettings;
+use holdfast_postgres::quote;
 use tokio::io::AsyncReadExt as _;
 use tokio_postgres::{
     Client, NoTls, SimpleQueryMessage,
@@ -76,8 +77,7 @@ impl Rejection {
                 _ => repair.clone(),
             });
         }
-        let quoted = |name: &str| format!("\"{}\"", name.replace('"', "\"\""));
-        let role = quoted(settings.get_user().unwrap_or_default());
+        let role = quote::identifier(settings.get_user().unwrap_or_default());
         let is_local = matches!(settings.get_hosts().first(), Some(Host::Unix(_)));
         let method = if settings.get_password().is_some() {
             "scram-sha-256"
@@ -97,7 +97,7 @@ impl Rejection {
             (Self::NoConnectPrivilege, _) => {
                 format!(
                     "run: GRANT CONNECT ON DATABASE {} TO {role};",
-                    quoted(settings.get_dbname()?)
+                    quote::identifier(settings.get_dbname()?)
                 )
             }
             _ if settings.tls.is_some() => {
@@ -112,7 +112,7 @@ impl Rejection {
                 "peer authentication requires a `local` line in pg_hba.conf, and a role with the name of the agent's \
                  account: run `CREATE ROLE {} LOGIN;` on the server and set user={account} in `connection` in agent.toml; \
                  `holdfastctl check` then lists the privileges to grant",
-                quoted(account)
+                quote::identifier(account)
             ),
             (_, None) => format!(
                 "add the lines `local all {role} {method}` and `local replication {role} {method}` at the top of \

@@ -6,7 +6,7 @@ use super::{
     session::{Session, column},
 };
 use holdfast_engine::error::Result;
-use postgres_protocol::escape::escape_identifier;
+use holdfast_postgres::quote;
 use std::time::Duration;
 
 /// Clusters with more databases than this are not counted, because each database needs a connection.
@@ -60,10 +60,10 @@ pub(super) async fn check(request: &BackupContext) -> Option<Finding> {
     const EFFECT: &str = "backups cannot count the rows, so an emptied database may go unnoticed";
     Some(match count_in_time(request).await.err()? {
         Obstacle::Denied(databases) => {
-            let databases: Vec<_> = databases.iter().map(|name| escape_identifier(name)).collect();
+            let databases: Vec<_> = databases.iter().map(|name| quote::identifier(name)).collect();
             let (databases, role) = (
                 databases.join(", "),
-                escape_identifier(request.settings.get_user()?),
+                quote::identifier(request.settings.get_user()?),
             );
             Finding {
                 what: format!("role {role}"),

@@ -7,7 +7,7 @@ use holdfast_engine::{
     config::ServerFiles,
     error::{AgentError, Result},
 };
-use holdfast_postgres::{PgVersion, SystemId};
+use holdfast_postgres::{PgVersion, SystemId, quote};
 use std::path::{Path, PathBuf};
 
 const OVERVIEW_QUERY: &str = "SELECT current_setting('server_version_num')::int4, current_setting('server_version'), \
@@ -117,7 +117,7 @@ impl ServerOverview {
             });
         }
         if !self.has_privileges {
-            let role = format!("\"{}\"", self.role.replace('"', "\"\""));
+            let role = quote::identifier(&self.role);
             let mut fix = format!("GRANT pg_read_all_settings TO {role};");
             if !self.may_replicate {
                 fix = format!("ALTER ROLE {role} REPLICATION; {fix}");

@@ -4,6 +4,7 @@
 use crate::source::Finding;
 use holdfast_core::count_of;
 use holdfast_engine::config::DEFAULT_SOCKET;
+use holdfast_postgres::quote;
 use std::{
     path::{Path, PathBuf},
     time::Duration,
@@ -314,11 +315,11 @@ fn check_archiving(facts: &Facts, found: &mut FindingList) {
             "ALTER SYSTEM SET archive_library = '';\nSELECT pg_reload_conf();",
         );
     } else if let Some(why) = archive_command_problem(facts) {
-        let escaped = archive_command.replace('\'', "''");
+        let value = quote::literal(&archive_command);
         found.add(
             "archive_command",
             why,
-            format!("ALTER SYSTEM SET archive_command = '{escaped}';\nSELECT pg_reload_conf();"),
+            format!("ALTER SYSTEM SET archive_command = {value};\nSELECT pg_reload_conf();"),
         );
     }
     check_archiver_progress(facts, &archive_command, found);

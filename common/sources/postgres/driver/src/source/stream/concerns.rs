@@ -5,7 +5,7 @@
 use super::slot::{ServerView, SlotState};
 use crate::source::Finding;
 use holdfast_core::{count_of, format_size};
-use holdfast_postgres::RESTORED_SETTING;
+use holdfast_postgres::{RESTORED_SETTING, quote};
 
 /// A slot that keeps up retains less than this many segments.
 const NORMAL_RETAINED_SEGMENTS: u64 = 2;
@@ -222,8 +222,8 @@ fn check_synchronous(view: &ServerView, slot: &str, found: &mut Findings) {
 
 /// Returns the SQL that changes a setting and reloads the configuration.
 pub(super) fn alter_system(name: &str, value: &str) -> String {
-    let value = value.replace('\'', "''");
-    format!("ALTER SYSTEM SET {name} = '{value}';\nSELECT pg_reload_conf();")
+    let value = quote::literal(value);
+    format!("ALTER SYSTEM SET {name} = {value};\nSELECT pg_reload_conf();")
 }
 
 pub(super) fn finding(what: &str, why: impl Into<String>, fix: impl Into<String>) -> Finding {

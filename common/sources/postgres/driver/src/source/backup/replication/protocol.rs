@@ -15,7 +15,7 @@ use holdfast_engine::{
     config::ServerSettings,
     error::{AgentError, Result},
 };
-use holdfast_postgres::{Lsn, PgVersion, ServerMessage, TimelineId};
+use holdfast_postgres::{Lsn, PgVersion, ServerMessage, TimelineId, quote};
 use std::{
     io::{self, Read},
     str::FromStr,
@@ -42,18 +42,18 @@ const DATA_CORRUPTED: &str = "XX001";
 
 /// Builds the command. The backup includes its own WAL, so the server does not wait for it to be archived.
 pub(super) fn command(version: PgVersion, label: &str, is_fast: bool, is_incremental: bool) -> String {
-    let label = label.replace('\'', "''");
+    let label = quote::replication_literal(label);
     if version >= PgVersion::V15 {
         let checkpoint = if is_fast { "fast" } else { "spread" };
         let incremental = if is_incremental { ", INCREMENTAL" } else { "" };
         format!(
-            "BASE_BACKUP (LABEL '{label}', CHECKPOINT '{checkpoint}', WAL, WAIT false, TABLESPACE_MAP, MANIFEST 'yes', \
+            "BASE_BACKUP (LABEL {label}, CHECKPOINT '{checkpoint}', WAL, WAIT false, TABLESPACE_MAP, MANIFEST 'yes', \
              MANIFEST_CHECKSUMS 'CRC32C'{incremental})"
         )
     } else {
         let fast = if is_fast { "FAST" } else { "" };
         format!(
-            "BASE_BACKUP LABEL '{label}' {fast} WAL NOWAIT TABLESPACE_MAP MANIFEST 'yes' MANIFEST_CHECKSUMS 'CRC32C'"
+            "BASE_BACKUP LABEL {label} {fast} WAL NOWAIT TABLESPACE_MAP MANIFEST 'yes' MANIFEST_CHECKSUMS 'CRC32C'"
         )
     }
 }
