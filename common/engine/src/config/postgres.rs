@@ -9,25 +9,24 @@ use crate::{
     state::State,
 };
 use holdfast_core::{Name, Size, SourceRef, text};
-use holdfast_net::client::database_tls;
+use holdfast_dump::{
+    Tls,
+    connection::{ConnectionSettings, DEFAULT_ROLE_AND_DATABASE, DEFAULT_SOCKET_DIR, Tunnel},
+};
+use holdfast_net::{client::database_tls, durable};
 use holdfast_proto::v1::PostgresSpec;
 use serde::Deserialize;
 use std::{
-    net::IpAddr,
     path::{Path, PathBuf},
     time::Duration,
 };
-use tokio_postgres::config::{Host, SslMode};
+use tokio_postgres::config::SslMode;
 use zeroize::Zeroizing;
 
-/// The default directory of the server's socket.
-const DEFAULT_SOCKET_DIR: &str = "/var/run/postgresql";
-/// The default role and database, which exist in every cluster.
-const DEFAULT_ROLE_AND_DATABASE: &str = "postgres";
+pub use holdfast_dump::connection::is_remote;
+
 /// The default timeout for connecting to the server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum size of a password file.
-const PASSWORD_MAX: usize = 4096;
 
 /// The section `[postgres.NAME]`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
@@ -92,33 +91,37 @@ impl ClusterConfig {
     /// # Errors
     /// A description of the problem that does not repeat any value.
     pub fn settings(&self) -> std::result::Result<tokio_postgres::Config, String> {
-        let all: Vec<_> = self
-            .hosts()?
-            .iter()
-            .map(Self::single_settings)
-            .collect::<std::result::Result<_, _>>()?;
-        Ok(all.into_iter().next().unwrap_or_default())
+        Ok(self.first_host()?.login)
     }
 
-    fn single_settings(&self) -> std::result::Result<tokio_postgres::Config, String> {
-        // The driver does not know `verify-full`. The agent verifies the server whenever it uses TLS.
-        let connection = self.connection.replace("sslmode=verify-full", "sslmode=require");
-        let mut settings: tokio_postgres::Config = connection.parse().map_err(|error| {
+    fn first_host(&self) -> std::result::Result<ConnectionSettings, String> {
+        let hosts = self.hosts()?;
+        let mut all = hosts
+            .iter()
+            .map(Self::single_host)
+            .collect::<std::result::Result<Vec<_>, _>>()?;
+        Ok(all.remove(0))
+    }
+
+    fn single_host(&self) -> std::result::Result<ConnectionSettings, String> {
+        let has_tls_files = self.tls_ca_file.is_some() || self.tls_cert_file.is_some();
+        let parsed = ConnectionSettings::parse(&self.connection, has_tls_files, Tunnel::Trusted);
+        let mut parsed = parsed.map_err(|error| {
             let cause =
                 std::error::Error::source(&error).map_or_else(String::new, |cause| format!(": {cause}"));
             format!("`connection` is invalid{cause}")
         })?;
+        if parsed.tls == Tls::VerifyCa {
+            return Err(
+                "`connection` is invalid: only dumps support sslmode=verify-ca; use verify-full".into(),
+            );
+        }
+        let settings = &mut parsed.login;
         if settings.get_password().is_some() {
             return Err("`connection` contains a password: store it in a file and set password_file".into());
         }
         if settings.get_hosts().len() > 1 || settings.get_hostaddrs().len() > 1 {
             return Err("`connection` repeats host or hostaddr: separate several hosts with commas".into());
-        }
-        if settings.get_hosts().is_empty() && settings.get_hostaddrs().is_empty() {
-            settings.host_path(DEFAULT_SOCKET_DIR);
-        }
-        if settings.get_user().is_none() {
-            settings.user(DEFAULT_ROLE_AND_DATABASE);
         }
         if settings.get_dbname().is_none() {
             settings.dbname(DEFAULT_ROLE_AND_DATABASE);
@@ -127,27 +130,13 @@ impl ClusterConfig {
             settings.connect_timeout(CONNECT_TIMEOUT);
         }
         settings.application_name("holdfast");
-        if (self.tls_ca_file.is_some() || self.tls_cert_file.is_some()) && !self.uses_tls(&settings) {
+        if has_tls_files && parsed.tls == Tls::Disabled {
             return Err("TLS needs a host name or an address in `connection`, and no sslmode=disable".into());
         }
         if self.tls_cert_file.is_some() != self.tls_key_file.is_some() {
             return Err("tls_cert_file and tls_key_file must be set together".into());
         }
-        Ok(settings)
-    }
-
-    /// Whether connections use TLS. That is the default for another host, and there is no fallback to plain text.
-    fn uses_tls(&self, settings: &tokio_postgres::Config) -> bool {
-        let is_socket =
-            settings.get_hostaddrs().is_empty() && matches!(settings.get_hosts(), [Host::Unix(_)]);
-        match settings.get_ssl_mode() {
-            _ if is_socket => false,
-            SslMode::Disable => false,
-            SslMode::Prefer => {
-                is_remote(settings) || self.tls_ca_file.is_some() || self.tls_cert_file.is_some()
-            }
-            _ => true,
-        }
+        Ok(parsed)
     }
 
     /// Checks that all paths are absolute.
@@ -184,27 +173,27 @@ impl ClusterConfig {
     /// # Errors
     /// `Invalid` for invalid settings or for another host, or the error from reading the file.
     pub fn settings_with_password(&self) -> Result<tokio_postgres::Config> {
-        let login = self.login()?;
+        let login = self.with_password()?.login;
         if is_remote(&login) || self.has_several_hosts() {
             return Err(AgentError::Invalid("`connection` points to another host".into()));
         }
         Ok(login)
     }
 
-    fn login(&self) -> Result<tokio_postgres::Config> {
-        let mut login = self.settings().map_err(AgentError::Invalid)?;
+    fn with_password(&self) -> Result<ConnectionSettings> {
+        let mut settings = self.first_host().map_err(AgentError::Invalid)?;
         if let Some(path) = &self.password_file {
-            login.password(read_password(path)?.as_slice());
+            settings.login.password(read_password(path)?.as_slice());
         }
-        Ok(login)
+        Ok(settings)
     }
 
     /// Returns the complete settings, including the password and the certificates from their files.
     pub fn server_settings(&self) -> Result<ServerSettings> {
-        let mut login = self.login()?;
+        let ConnectionSettings { mut login, tls, .. } = self.with_password()?;
         let identity = self.tls_cert_file.as_deref().zip(self.tls_key_file.as_deref());
         let load_tls = || database_tls::load(self.tls_ca_file.as_deref(), identity);
-        let tls = self.uses_tls(&login).then(load_tls).transpose();
+        let tls = (tls != Tls::Disabled).then(load_tls).transpose();
         login.ssl_mode(SslMode::Disable);
         let files = match &self.data_directory {
             Some(dir) => ServerFiles::Mapped(dir.clone()),
@@ -244,25 +233,9 @@ pub fn uses_replication(spec: &PostgresSpec) -> Result<bool> {
     }
 }
 
-/// Whether the server is reached through neither a socket nor a loopback address.
-pub fn is_remote(settings: &tokio_postgres::Config) -> bool {
-    match settings.get_hostaddrs().first() {
-        Some(address) => !address.is_loopback(),
-        None => !settings.get_hosts().iter().all(is_this_host),
-    }
-}
-
-fn is_this_host(host: &Host) -> bool {
-    match host {
-        Host::Unix(_) => true,
-        Host::Tcp(name) => {
-            name == "localhost" || name.parse().is_ok_and(|address: IpAddr| address.is_loopback())
-        }
-    }
-}
-
+/// Like [`durable::read_password`], but also accepts bytes that are not text.
 fn read_password(path: &Path) -> Result<Zeroizing<Vec<u8>>> {
-    let bytes = Zeroizing::new(holdfast_net::durable::read(path, PASSWORD_MAX)?);
+    let bytes = Zeroizing::new(durable::read(path, durable::PASSWORD_MAX)?);
     let mut password = match text::decode(&bytes) {
         Ok(text) => Zeroizing::new(text.into_owned().into_bytes()),
         // The server compares bytes, so a password need not be UTF-8.
@@ -386,14 +359,17 @@ pub fn section_named<'c>(config: &'c Config, name: &str) -> Result<&'c ClusterCo
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tokio_postgres::config::Host;
 
-    fn settings(connection: &str) -> std::result::Result<tokio_postgres::Config, String> {
-        let connection = connection.into();
+    fn section(connection: &str) -> ClusterConfig {
         ClusterConfig {
-            connection,
+            connection: connection.into(),
             ..ClusterConfig::default()
         }
-        .settings()
+    }
+
+    fn settings(connection: &str) -> std::result::Result<tokio_postgres::Config, String> {
+        section(connection).settings()
     }
 
     #[test]
@@ -408,13 +384,14 @@ mod tests {
 
     #[test]
     fn only_other_hosts_use_tls_by_default() {
-        let uses_tls = |connection| ClusterConfig::default().uses_tls(&settings(connection).unwrap());
+        let uses_tls = |connection| section(connection).first_host().unwrap().tls != Tls::Disabled;
         for local in [
             "host=/tmp/x",
             "host=localhost",
             "host=127.0.0.2 port=5433",
             "host=::1",
             "hostaddr=127.0.0.1",
+            "host=db.example hostaddr=127.0.0.1",
         ] {
             assert!(!uses_tls(local), "{local}");
         }
@@ -429,6 +406,7 @@ mod tests {
         assert!(!uses_tls("host=db.example sslmode=disable"));
         assert!(uses_tls("host=localhost sslmode=verify-full"));
         assert!(!uses_tls("host=/tmp sslmode=require"));
+        assert!(settings("host=db.example sslmode=verify-ca").is_err());
         assert_eq!(settings("host=/a,/b").unwrap().get_hosts().len(), 1);
         assert!(settings("host=/a host=/b").unwrap_err().contains("several hosts"));
     }

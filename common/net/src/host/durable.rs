@@ -13,6 +13,8 @@ use zeroize::Zeroizing;
 
 /// Mode of files that hold secrets.
 pub const PRIVATE_FILE: u32 = 0o600;
+/// Maximum size of a database's password file; enough for the access tokens of managed services.
+pub const PASSWORD_MAX: usize = 16 << 10;
 
 #[expect(
     clippy::disallowed_methods,
@@ -121,6 +123,15 @@ pub fn read_text(path: &Path, max: usize) -> Result<Zeroizing<String>> {
         Ok(text) => Ok(Zeroizing::new(text.into_owned())),
         Err(error) => Err(NetError::Invalid(format!("{}: {error}", path.display()))),
     }
+}
+
+/// Reads a database's password file, without its line ending.
+///
+/// # Errors
+/// As [`read_text`].
+pub fn read_password(path: &Path) -> Result<Zeroizing<String>> {
+    let text = read_text(path, PASSWORD_MAX)?;
+    Ok(Zeroizing::new(text.trim_end_matches(['\r', '\n']).into()))
 }
 
 fn sync_parent(path: &Path) -> Result<()> {

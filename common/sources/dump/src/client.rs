@@ -2,6 +2,7 @@
 
 use crate::{
     DumpError, Result, Server,
+    connection::DEFAULT_ROLE_AND_DATABASE,
     hosts::{self, Answer, HostState, STATE_TIMEOUT},
     process::Process,
     provider::Provider,
@@ -16,7 +17,6 @@ use std::{
     time::Duration,
 };
 
-const DEFAULT_DATABASE: &str = "postgres";
 const OLDEST_MAJOR: u32 = 13;
 /// Timeout for a catalog query, including the time to connect.
 pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(300);
@@ -122,7 +122,11 @@ impl Client {
         });
         Ok(Self {
             major: 0,
-            database: server.database.as_deref().unwrap_or(DEFAULT_DATABASE).into(),
+            database: server
+                .database
+                .as_deref()
+                .unwrap_or(DEFAULT_ROLE_AND_DATABASE)
+                .into(),
             server: server.clone(),
             cancel,
             bin_dir: candidates.first().cloned().ok_or_else(|| {

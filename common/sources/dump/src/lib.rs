@@ -9,6 +9,7 @@ pub mod backup;
 pub mod changes;
 mod client;
 mod compat;
+pub mod connection;
 pub mod database;
 mod error;
 pub mod hosts;
@@ -26,6 +27,7 @@ pub mod undo;
 mod watch;
 
 pub use client::Client;
+pub use connection::Tls;
 pub use error::{DumpError, Result};
 pub use holdfast_dump_spec::{Content, KIND, Settings};
-pub use server::{Server, ServerConfig, Tls};
+pub use server::{Server, ServerConfig};

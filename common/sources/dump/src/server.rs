@@ -1,6 +1,10 @@
 //! A server's address and credentials: a `[postgres_dump.NAME]` section of `agent.toml`, or `--into`.
 
-use crate::{DumpError, Result, hosts};
+use crate::{
+    DumpError, Result,
+    connection::{ConnectionSettings, DEFAULT_PORT, Tls, Tunnel},
+    hosts,
+};
 use holdfast_core::HasKind as _;
 use serde::Deserialize;
 use std::{
@@ -11,11 +15,6 @@ use std::{
 };
 use tokio_postgres::config::{Host, SslMode};
 
-const DEFAULT_SOCKET_DIR: &str = "/var/run/postgresql";
-const DEFAULT_USER: &str = "postgres";
-const DEFAULT_PORT: u16 = 5432;
-/// Maximum size of a password file; enough for the access tokens of managed services.
-const PASSWORD_MAX: usize = 16 << 10;
 /// The CA bundles of Debian, Red Hat and SUSE. libpq finds them itself only from version 16.
 const SYSTEM_CA_FILES: [&str; 3] = [
     "/etc/ssl/certs/ca-certificates.crt",
@@ -44,17 +43,6 @@ pub struct ServerConfig {
     pub allow_restore: bool,
     /// The sources whose dumps may be restored into this server. Defaults to those of this agent.
     pub restore_from: Option<Vec<holdfast_core::SourceRef>>,
-}
-
-/// Whether connections use TLS, and what they verify.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Tls {
-    /// No TLS.
-    Disabled,
-    /// The certificate must be signed by a CA in `tls_ca_file`, and may have any name.
-    VerifyCa,
-    /// The certificate must be signed by a trusted CA, and must name the host.
-    VerifyFull,
 }
 
 /// A validated [`ServerConfig`].
@@ -123,22 +111,15 @@ impl Server {
     }
 
     fn single(config: &ServerConfig) -> Result<Self> {
-        // The parser knows neither `verify-full` nor `verify-ca`.
-        let parse = |verify_ca_as: &str| {
-            let text = config
-                .connection
-                .replace("sslmode=verify-full", "sslmode=require");
-            text.replace("sslmode=verify-ca", verify_ca_as)
-                .parse::<tokio_postgres::Config>()
-                .ok()
-        };
-        let parsed = parse("sslmode=require").filter(is_supported).ok_or_else(|| {
+        let tls_files = [&config.tls_ca_file, &config.tls_cert_file, &config.tls_key_file];
+        let has_tls_files = tls_files.iter().any(|file| file.is_some());
+        let parsed = ConnectionSettings::parse(&config.connection, has_tls_files, Tunnel::Untrusted).ok();
+        let ConnectionSettings { login, tls } = parsed.filter(|parsed| is_supported(&parsed.login)).ok_or_else(|| {
             DumpError::invalid(
                 "the connection must be postgresql://USER@HOST:PORT/DATABASE or a libpq string with host, \
                  hostaddr, port, user, dbname and sslmode (verify-full, verify-ca or disable); use a password file for the password",
             )
         })?;
-        let tls_files = [&config.tls_ca_file, &config.tls_cert_file, &config.tls_key_file];
         let mut paths = tls_files
             .into_iter()
             .chain([&config.password_file, &config.bin_dir])
@@ -154,40 +135,31 @@ impl Server {
                 "tls_cert_file and tls_key_file must be set together",
             ));
         }
-        // The mode is `verify-ca` only if its replacement decides the result. The text may be overridden or quoted.
-        let is_verify_ca =
-            parse("sslmode=disable").is_some_and(|other| other.get_ssl_mode() != parsed.get_ssl_mode());
-        if is_verify_ca && config.tls_ca_file.is_none() {
+        if tls == Tls::VerifyCa && config.tls_ca_file.is_none() {
             return Err(DumpError::invalid(
                 "sslmode=verify-ca needs the server's own CA (tls_ca_file or --tls-ca-file), because anybody can obtain a \
                  certificate from the system's CAs",
             ));
         }
-        let hostaddr = parsed.get_hostaddrs().first().copied();
-        let host = match parsed.get_hosts().first() {
+        let hostaddr = login.get_hostaddrs().first().copied();
+        let host = match login.get_hosts().first() {
             Some(Host::Tcp(name)) => name.clone(),
             Some(Host::Unix(path)) => path.display().to_string(),
-            None => hostaddr.map_or_else(|| DEFAULT_SOCKET_DIR.into(), |address| address.to_string()),
+            None => hostaddr.map(|address| address.to_string()).unwrap_or_default(),
         };
         let is_socket = host.starts_with('/');
         if is_socket && hostaddr.is_some() {
             return Err(DumpError::invalid("hostaddr cannot be used with a Unix socket"));
         }
-        // A remote name with a loopback address is a tunnel, which is not trusted to encrypt.
-        let is_local =
-            (is_socket || host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()))
-                && hostaddr.is_none_or(|address| address.is_loopback());
-        let wants_tls =
-            parsed.get_ssl_mode() == SslMode::Require || tls_files.iter().any(|file| file.is_some());
-        let is_disabled = parsed.get_ssl_mode() == SslMode::Disable;
-        if wants_tls && (is_socket || is_disabled) {
+        let wants_tls = login.get_ssl_mode() == SslMode::Require || has_tls_files;
+        if wants_tls && (is_socket || tls == Tls::Disabled) {
             return Err(DumpError::invalid(
                 "TLS settings cannot be used with a Unix socket or sslmode=disable",
             ));
         }
         Ok(Self {
-            user: parsed.get_user().unwrap_or(DEFAULT_USER).into(),
-            database: parsed.get_dbname().map(String::from),
+            user: login.get_user().unwrap_or_default().into(),
+            database: login.get_dbname().map(String::from),
             config: config.clone(),
             options: String::new(),
             is_scratch: false,
@@ -195,14 +167,8 @@ impl Server {
             account: None,
             host,
             hostaddr,
-            port: parsed.get_ports().first().copied().unwrap_or(DEFAULT_PORT),
-            tls: if is_verify_ca {
-                Tls::VerifyCa
-            } else if wants_tls || !(is_local || is_disabled) {
-                Tls::VerifyFull
-            } else {
-                Tls::Disabled
-            },
+            port: login.get_ports().first().copied().unwrap_or(DEFAULT_PORT),
+            tls,
         })
     }
 
@@ -250,9 +216,9 @@ impl Server {
         let Some(path) = &self.config.password_file else {
             return Ok(None);
         };
-        let password = holdfast_net::durable::read_text(path, PASSWORD_MAX)
+        let password = holdfast_net::durable::read_password(path)
             .map_err(|error| DumpError::new(error.kind(), error.to_string()))?;
-        Ok(Some(password.trim_end_matches(['\r', '\n']).into()))
+        Ok(Some(password.as_str().into()))
     }
 
     /// A scratch server that trusts every client of its socket.

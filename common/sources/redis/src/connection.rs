@@ -20,8 +20,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Maximum size of a password file. Cloud access tokens take a few kilobytes.
-const PASSWORD_MAX: usize = 16 << 10;
 /// Maximum size of a reply. A server's default `proto-max-bulk-len` rejects a larger value in `RESTORE`.
 const REPLY_MAX: u64 = 513 << 20;
 /// Pause between two `INFO` calls while waiting for a server.
@@ -128,12 +126,12 @@ impl Connection {
 
     fn authenticate(&mut self, user: Option<&str>, password_file: Option<&Path>) -> Result<()> {
         let password = match password_file {
-            Some(path) => holdfast_net::durable::read_text(path, PASSWORD_MAX)
+            Some(path) => holdfast_net::durable::read_password(path)
                 .map_err(|error| RedisError::new(error.kind(), error.to_string()))?,
             None if user.is_some() => String::new().into(),
             None => return Ok(()),
         };
-        self.query(cmd("AUTH").arg(user).arg(password.trim_end_matches(['\r', '\n'])))
+        self.query(cmd("AUTH").arg(user).arg(password.as_str()))
     }
 
     /// The server's address.

@@ -12,8 +12,6 @@ use std::path::{Path, PathBuf};
 use zeroize::Zeroizing;
 
 const FILE_MAX: usize = 1 << 20;
-/// Maximum size of a password file.
-const PASSWORD_MAX: usize = 4096;
 /// Maximum length of a login name. It is PostgreSQL's limit for role and slot names.
 const NAME_MAX: usize = 63;
 /// Length of the hexadecimal suffix that keeps the login names of different sources distinct.
@@ -172,10 +170,7 @@ pub fn login_name(source: &SourceRef) -> String {
 
 /// Reads a password file, without its line ending.
 pub fn read_password(file: &Path) -> Result<Zeroizing<String>> {
-    Ok(durable::read_text(file, PASSWORD_MAX)?
-        .trim_end_matches(['\r', '\n'])
-        .to_owned()
-        .into())
+    Ok(durable::read_password(file)?)
 }
 
 /// The password that an earlier run has saved in `file`, or else a new one.

@@ -2,6 +2,7 @@
 
 use crate::{KIND, detect::PostgresServer};
 use holdfast_core::SourceRef;
+use holdfast_dump::connection::DEFAULT_PORT;
 use holdfast_engine::{
     config::postgres::{ClusterConfig, cluster_of, uses_replication},
     detect,
@@ -20,7 +21,6 @@ use std::{
 };
 use tokio_postgres::config::Host as PostgresHost;
 
-const POSTGRES_PORT: u16 = 5432;
 /// Maximum number of tablespaces of one server that are recognised.
 const TABLESPACES_MAX: usize = 256;
 
@@ -112,7 +112,7 @@ fn host_and_port(section: &ClusterConfig) -> Option<(String, u16)> {
     };
     Some((
         host,
-        settings.get_ports().first().copied().unwrap_or(POSTGRES_PORT),
+        settings.get_ports().first().copied().unwrap_or(DEFAULT_PORT),
     ))
 }
 

@@ -33,11 +33,11 @@ pub use backup::{
 };
 pub use check::CheckRequest;
 pub use connection::LogicalConnection;
+pub use holdfast_dump::connection::DEFAULT_PORT;
 pub use holdfast_net::job_records::CheckFinding as Finding;
 pub use local::{BackupRequest, check, identify_server, take};
 pub(crate) use probe::Probe;
 pub use server::backup_functions;
 pub use session::{Session, column, server_error};
-pub use socket::DEFAULT_PORT;
 pub(crate) use stream::WalFollower;
 pub use stream::{slot_name, test_login, will_confirm};

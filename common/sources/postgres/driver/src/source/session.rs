@@ -1,12 +1,10 @@
 //! A SQL session with a PostgreSQL server. Its queries can be cancelled, and the loss of its connection is detected.
 
-use super::{
-    login,
-    socket::{self, DEFAULT_PORT},
-};
+use super::{login, socket};
 use crate::source::wal::user_name;
 use futures::{FutureExt as _, future::BoxFuture};
 use holdfast_core::{ErrorKind, text::is_blank};
+use holdfast_dump::connection::DEFAULT_PORT;
 use holdfast_engine::{
     cancel::cancelled,
     config::ServerSettings,

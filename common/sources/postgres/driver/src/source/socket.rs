@@ -1,6 +1,7 @@
 //! Opens the socket to a PostgreSQL server, and negotiates TLS on it if that is configured.
 
 use bytes::BytesMut;
+use holdfast_dump::connection::DEFAULT_PORT;
 use holdfast_engine::config::ServerSettings;
 use postgres_protocol::message::frontend;
 use rustix::net::sockopt;
@@ -16,7 +17,6 @@ use tokio_rustls::{
     rustls::{self, ClientConfig},
 };
 
-pub const DEFAULT_PORT: u16 = 5432;
 /// The idle time before the first TCP keepalive, and between later ones. A connection is silent for as long as a spread
 /// checkpoint lasts, and firewalls drop idle connections.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);

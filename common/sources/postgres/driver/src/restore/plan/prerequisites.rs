@@ -7,6 +7,7 @@ use crate::restore::{
     saved_config::{FILE_SETTINGS, MAIN_CONF},
 };
 use holdfast_core::limits::PG_SETTINGS_MAX;
+use holdfast_dump::connection::DEFAULT_PORT;
 use holdfast_postgres::{ConfigFiles, ConfigSyntax, FlatConfig, SettingsFile, is_on};
 use holdfast_process::RunAs;
 use holdfast_restore_core::{
@@ -26,7 +27,6 @@ const AUTO_CONF: &str = "postgresql.auto.conf";
 pub(crate) const PRELOAD: &str = "shared_preload_libraries";
 const SOCKET_DIRECTORIES: &str = "unix_socket_directories";
 const LOG_DIRECTORY: &str = "log_directory";
-const DEFAULT_PORT: u16 = 5432;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of entries that are checked in a comma-separated setting.
 const LIST_ENTRIES_MAX: usize = 64;
