@@ -36,17 +36,7 @@ fn killing_the_leader_loses_nothing() {
     let _ = world.cluster.backup(archiving::SOURCE).ok();
     let mut members = Members::three(&mut world.cluster);
     let (world, cluster) = (&world, &world.cluster);
-    let back_up = |seed: u64| {
-        let mut bytes = vec![0; FILE_LEN];
-        Rng::new(seed).fill(&mut bytes);
-        fs::write(root.join("data"), bytes).unwrap();
-        let id = cluster
-            .ctl(["backup", "run", FILES, "--wait", "-o", "name"])
-            .ok()
-            .text();
-        (format!("{FILES}@{}", id.trim()), tree::read(&root))
-    };
-    let (mut snapshots, mut outages) = (vec![back_up(0)], Vec::new());
+    let (mut snapshots, mut outages) = (vec![back_up_random_data(cluster, &root, 0)], Vec::new());
 
     let mut untested_phases = Vec::new();
     for round in 0..seed::kill_rounds(2, PHASES.len(), 50) {
@@ -60,50 +50,16 @@ fn killing_the_leader_loses_nothing() {
             delay: Duration::from_millis(rng.below(20)),
             ..Trap::at(phase)
         };
-        // Arm every member. Only the leader enters these phases, but on a busy machine the leader can change before the
-        // backup starts.
-        let processes = || members.all.keys().map(|name| (name, members.process(name)));
-        processes().for_each(|(_, process)| process.arm(trap.clone()));
-        // Repeats `work` until a member has exited, and returns that member's name.
-        let until_killed = |work: &dyn Fn()| {
-            wait::until("the kill", || {
-                work();
-                processes().find_map(|(name, process)| process.exited().map(|_| name.clone()))
-            })
-        };
-        // Run a backup, restores and WAL archiving concurrently until the trap kills the leader.
-        let (leader, snapshot) = std::thread::scope(|scope| {
-            let (previous, expected) = snapshots.last().unwrap();
-            let backup = scope.spawn(|| back_up(seed));
-            scope.spawn(|| until_killed(&|| cluster.assert_restores(previous, &root, expected)));
-            scope.spawn(|| {
-                until_killed(&|| {
-                    world
-                        .server
-                        .execute("INSERT INTO t SELECT generate_series(1, 1000)");
-                    world.archive_all();
-                })
-            });
-            let leader = until_killed(&|| {});
-            let killed_at = Instant::now();
-            for (name, process) in processes() {
-                assert_eq!(process.disarm(), *name == leader, "{name} and its trap");
-            }
-            if loses_disk {
-                fs::remove_dir_all(&members.all[&leader].data_dir).unwrap();
-                fs::remove_dir_all(&members.all[&leader].store_dir).unwrap();
-            }
-            // Measure the outage: the time until the cluster accepts a write again.
-            wait::until("a write", || {
-                (cluster
-                    .ctl(["token", "create", "probe", "--role", "controller"])
-                    .code
-                    == 0)
-                    .then_some(())
-            });
-            outages.push(killed_at.elapsed());
-            (leader, backup.join().unwrap())
-        });
+        let (leader, snapshot, outage) = kill_leader_under_load(
+            world,
+            &members,
+            &root,
+            snapshots.last().unwrap(),
+            &trap,
+            seed,
+            loses_disk,
+        );
+        outages.push(outage);
         println!(
             "{round}: {leader} killed at {phase}, disk lost: {loses_disk}; next write after {:.1?}",
             outages[round]
@@ -122,12 +78,79 @@ fn killing_the_leader_loses_nothing() {
         outages[outages.len() - 1]
     );
 
+    every_member_has_all_data(world, &members, &root, &snapshots);
+}
+
+/// Returns the name of the killed leader, the new snapshot, and the duration of the outage.
+fn kill_leader_under_load(
+    world: &Archiving,
+    members: &Members,
+    root: &Path,
+    previous: &(String, tree::Tree),
+    trap: &Trap,
+    seed: u64,
+    loses_disk: bool,
+) -> (String, (String, tree::Tree), Duration) {
+    let cluster = &world.cluster;
+    // Arm every member. Only the leader enters these phases, but on a busy machine the leader can change before the
+    // backup starts.
+    let processes = || members.all.keys().map(|name| (name, members.process(name)));
+    processes().for_each(|(_, process)| process.arm(trap.clone()));
+    // Repeats `work` until a member has exited, and returns that member's name.
+    let until_killed = |work: &dyn Fn()| {
+        wait::until("the kill", || {
+            work();
+            processes().find_map(|(name, process)| process.exited().map(|_| name.clone()))
+        })
+    };
+    // Run a backup, restores and WAL archiving concurrently until the trap kills the leader.
+    std::thread::scope(|scope| {
+        let (previous, expected) = previous;
+        let backup = scope.spawn(|| back_up_random_data(cluster, root, seed));
+        scope.spawn(|| until_killed(&|| cluster.assert_restores(previous, root, expected)));
+        scope.spawn(|| {
+            until_killed(&|| {
+                world
+                    .server
+                    .execute("INSERT INTO t SELECT generate_series(1, 1000)");
+                world.archive_all();
+            })
+        });
+        let leader = until_killed(&|| {});
+        let killed_at = Instant::now();
+        for (name, process) in processes() {
+            assert_eq!(process.disarm(), *name == leader, "{name} and its trap");
+        }
+        if loses_disk {
+            fs::remove_dir_all(&members.all[&leader].data_dir).unwrap();
+            fs::remove_dir_all(&members.all[&leader].store_dir).unwrap();
+        }
+        // Measure the outage: the time until the cluster accepts a write again.
+        wait::until("a write", || {
+            (cluster
+                .ctl(["token", "create", "probe", "--role", "controller"])
+                .code
+                == 0)
+                .then_some(())
+        });
+        let outage = killed_at.elapsed();
+        (leader, backup.join().unwrap(), outage)
+    })
+}
+
+fn every_member_has_all_data(
+    world: &Archiving,
+    members: &Members,
+    root: &Path,
+    snapshots: &[(String, tree::Tree)],
+) {
+    let cluster = &world.cluster;
     cluster.wait_in_sync();
     cluster.wait_equal_catalogs();
     assert_verifies(cluster);
     for member in members.all.values() {
         for (snapshot, expected) in &snapshots {
-            assert_recovers(cluster, &member.store_dir, snapshot, &root, expected);
+            assert_recovers(cluster, &member.store_dir, snapshot, root, expected);
         }
     }
     let (copy, _) = world.restore_and_start("copy", &["restore", archiving::SOURCE]);
@@ -135,6 +158,17 @@ fn killing_the_leader_loses_nothing() {
         copy.number("SELECT count(*) FROM t"),
         world.server.number("SELECT count(*) FROM t")
     );
+}
+
+fn back_up_random_data(cluster: &Cluster, root: &Path, seed: u64) -> (String, tree::Tree) {
+    let mut bytes = vec![0; FILE_LEN];
+    Rng::new(seed).fill(&mut bytes);
+    fs::write(root.join("data"), bytes).unwrap();
+    let id = cluster
+        .ctl(["backup", "run", FILES, "--wait", "-o", "name"])
+        .ok()
+        .text();
+    (format!("{FILES}@{}", id.trim()), tree::read(root))
 }
 
 #[test]

@@ -81,6 +81,25 @@ fn the_examples_run_a_backup_across_a_failover() {
     let _ = cluster
         .ctl(["user", "create", "ci", "--role", "operator", "--out", "ci"])
         .ok();
+    generate_python_stubs(cluster);
+    check_health_and_reflection(cluster);
+    check_revoked_user_is_not_retried(cluster);
+    check_names_follow_addresses(cluster);
+
+    let (members, addresses) = add_members(cluster);
+    let clients = start_clients(cluster, &root, &addresses);
+    let leader = cluster.wait_in_sync();
+    members.process(&leader).kill();
+    assert!(clients.iter().all(|client| client.exited().is_none()));
+    cluster.wait_for_members("led by another member", |rows| {
+        rows.iter()
+            .any(|row| row["role"] == "leader" && row["name"] != leader.as_str())
+    });
+    clients_finish_their_backups(cluster, &root, &clients);
+    last_member_is_not_serving(cluster, &members, &leader);
+}
+
+fn generate_python_stubs(cluster: &Cluster) {
     let mut protoc = python(cluster);
     protoc
         .args([
@@ -97,11 +116,10 @@ fn the_examples_run_a_backup_across_a_failover() {
             .map(|entry| entry.unwrap().path()),
     );
     let _ = Output::of(protoc).ok();
-    check_health_and_reflection(cluster);
-    check_revoked_user_is_not_retried(cluster);
-    check_names_follow_addresses(cluster);
+}
 
-    // Each member has its own IP address, so a relayed connection needs that address in the leader's certificate.
+/// Each member has its own IP address, so a relayed connection needs that address in the leader's certificate.
+fn add_members(cluster: &mut Cluster) -> (Members, Vec<String>) {
     let mut members = Members::of(cluster);
     for host in ["127.0.0.2", "127.0.0.3"] {
         let name = members.join(cluster, &format!("{host}:{}", free_port()));
@@ -117,16 +135,19 @@ fn the_examples_run_a_backup_across_a_failover() {
     for address in &addresses {
         wait_serving(cluster, &OPERATOR, address);
     }
+    (members, addresses)
+}
 
-    // The limit keeps both backups running until the leader is dead.
+/// The limit keeps both backups running until the leader is dead.
+fn start_clients(cluster: &Cluster, root: &Path, addresses: &[String]) -> [Process; 2] {
     for source in [SOURCE, SECOND_SOURCE] {
-        cluster.apply_limits(source, &root, "{read_rate: 16KiB/s}");
+        cluster.apply_limits(source, root, "{read_rate: 16KiB/s}");
     }
     let mut with_python = python(cluster);
     with_python
         .arg(repository_path("deploy/examples/api/backup.py"))
         .args(["ci", SOURCE])
-        .args(&addresses);
+        .args(addresses);
     let mut with_grpcurl = cluster.command(&repository_path("deploy/examples/api/backup.sh"));
     with_grpcurl
         .args(["ci", SECOND_SOURCE])
@@ -142,15 +163,12 @@ fn the_examples_run_a_backup_across_a_failover() {
                 .then_some(())
         });
     }
-    let leader = cluster.wait_in_sync();
-    members.process(&leader).kill();
-    assert!(clients.iter().all(|client| client.exited().is_none()));
-    cluster.wait_for_members("led by another member", |rows| {
-        rows.iter()
-            .any(|row| row["role"] == "leader" && row["name"] != leader.as_str())
-    });
+    clients
+}
+
+fn clients_finish_their_backups(cluster: &Cluster, root: &Path, clients: &[Process]) {
     for source in [SOURCE, SECOND_SOURCE] {
-        cluster.apply_source(source, &root);
+        cluster.apply_source(source, root);
     }
     for (client, source) in clients.iter().zip([SOURCE, SECOND_SOURCE]) {
         let status = wait::until("a client to finish", || client.exited());
@@ -164,11 +182,13 @@ fn the_examples_run_a_backup_across_a_failover() {
         });
     }
     assert_eq!(cluster.ctl(["get", "jobs", "-o", "json"]).ok().rows().len(), 2);
+}
 
-    // Kill one more member, so that the last one has no quorum. A leader is left as the last member, because it is the
-    // harder case: it keeps answering for a few seconds.
+/// Kill one more member, so that the last one has no quorum. A leader is left as the last member, because it is the
+/// harder case: it keeps answering for a few seconds.
+fn last_member_is_not_serving(cluster: &Cluster, members: &Members, leader: &str) {
     let rows = cluster.wait_for_members("led", |rows| rows.iter().any(|row| row["role"] == "leader"));
-    let (survivors, is_leader) = (members.except(&leader), |name: &str| {
+    let (survivors, is_leader) = (members.except(leader), |name: &str| {
         rows.iter()
             .any(|row| row["role"] == "leader" && row["name"] == name)
     });

@@ -69,71 +69,47 @@ fn a_database_redis_uploads_and_git_are_restored_together() {
     );
     let (cluster, repositories) = (&world.cluster, dir.join("app1/git"));
     world.server.execute("CREATE TABLE versions (n int)");
-    let write = |version: u32| {
-        world
-            .server
-            .execute(&format!("INSERT INTO versions VALUES ({version})"));
-        cache.run(&format!("SET version {version}"));
-        git::commit(&repositories.join("site"), "version", version.to_string());
-        create_member(cluster, "app1/uploads", &version.to_string())
-    };
     let members = [archiving::SOURCE, "app1/main", "app1/uploads", "app1/git"];
     let documents = format!(
         "kind: Group\nname: shop\nmembers: {members:?}\npolicy: none\n---\n{}\
          kind: Source\nname: db1/main\npostgres: {{fast_checkpoint: true}}\npolicy: none\n---\n\
          kind: Source\nname: app1/main\nredis: {{}}\npolicy: none\n---\n\
          kind: Source\nname: app1/git\ngit: {{roots: [{repositories:?}]}}\npolicy: none\n",
-        write(1)
+        write_version(&world, &cache, 1)
     );
     cluster.apply(&documents);
-    let back_up = || ctl(cluster, "backup run --group shop --wait -o json");
-    let first = back_up().ok().json();
-    write(2);
-    let second = back_up().ok().json();
-    write(3);
+    let first = back_up_group(cluster).ok().json();
+    write_version(&world, &cache, 2);
+    let second = back_up_group(cluster).ok().json();
+    write_version(&world, &cache, 3);
     world.archive_all();
 
-    // Each member starts after its predecessor has finished.
+    members_run_in_order(cluster, members, &second);
+    earlier_time_is_restored(&world, &first);
+    failed_run_is_skipped(&world);
+    agent_without_keys_restores_nothing(cluster, &dir);
+    occupied_target_prevents_the_restore(cluster, &dir);
+    run_needs_all_its_snapshots(cluster, &dir, &first, &second);
+}
+
+/// Each member starts after its predecessor has finished.
+fn members_run_in_order(cluster: &Cluster, members: [&str; 4], second: &Value) {
     let mut times = Vec::new();
     for (index, source) in members.into_iter().enumerate() {
-        let line = format!("get snapshots {} -o json", snapshot_of(&second, index));
+        let line = format!("get snapshots {} -o json", snapshot_of(second, index));
         let snapshot = ctl(cluster, &line).ok().rows().remove(0);
         assert_eq!(snapshot["source"], source);
         times.extend(["started_at", "finished_at"].map(|field| snapshot[field].as_str().unwrap().to_owned()));
     }
     assert!(times.is_sorted(), "{times:?}");
     assert_eq!(second["recovery_point"], times[0]);
+}
 
-    let assert_restores = |name: &str, options: &str, version: u32, files_version: u32| {
-        let target = world.path(name);
-        let line = format!("restore --group shop --to {} -o json{options}", target.display());
-        let output = ctl(cluster, &line).ok();
-        assert_eq!(output.json()["number"], version);
-        assert_eq!(output.json()["members"][2]["report"]["files"], 1);
-        let mut server = Server::at(
-            &target.join(archiving::SOURCE),
-            &world.path(&format!("{name}.socket")),
-        );
-        server.start();
-        wait::until("the end of recovery", || {
-            (server.query("SELECT pg_is_in_recovery()") == "f").then_some(())
-        });
-        assert_eq!(server.number("SELECT max(n) FROM versions"), i64::from(version));
-        let restored = redis::Server::start(&target.join("app1/main"), "");
-        assert_eq!(restored.query::<u32>("GET version"), version);
-        assert_eq!(
-            restored_version(cluster, &target, "app1/uploads"),
-            files_version.to_string()
-        );
-        let site = target.join("app1/git/site/.git");
-        assert_eq!(
-            git::git(&site, "--git-dir=. show HEAD:version"),
-            files_version.to_string()
-        );
-        output.stderr
-    };
-    // The databases are restored to that time, and the files from the first snapshots after it.
-    assert_restores(
+/// The databases are restored to that time, and the files from the first snapshots after it.
+fn earlier_time_is_restored(world: &Archiving, first: &Value) {
+    let cluster = &world.cluster;
+    assert_group_restores(
+        world,
         "earlier",
         &format!(" --at {}", first["finished_at"].as_str().unwrap()),
         1,
@@ -144,18 +120,23 @@ fn a_database_redis_uploads_and_git_are_restored_together() {
         "restore --group shop --to none --at 2020-01-01T00:00:00Z",
     )
     .expect_code(10);
+}
 
-    // A failed member makes the run fail, but the next member is still backed up.
+/// A failed member makes the run fail, but the next member is still backed up.
+fn failed_run_is_skipped(world: &Archiving) {
+    let cluster = &world.cluster;
     fs::remove_dir_all(root_of(cluster, "app1/uploads")).unwrap();
-    let failed = back_up().expect_code(3).json();
+    let failed = back_up_group(cluster).expect_code(3).json();
     assert_eq!(failed["state"], "failed", "{failed}");
     assert!(failed["members"][2]["error"].is_string() && failed["members"][3]["snapshot"].is_string());
     assert!(status(cluster).contains("group shop: run 3 failed: app1/uploads"));
-    let messages = assert_restores("latest", "", 2, 2);
+    let messages = assert_group_restores(world, "latest", "", 2, 2);
     assert!(messages.contains("skipping newer run 3"), "{messages}");
     let _ = ctl(cluster, "restore --group shop --to none --run 3").expect_code(10);
+}
 
-    // The agent has no keys for the database's vault, so no member is restored.
+/// The agent has no keys for the database's vault, so no member is restored.
+fn agent_without_keys_restores_nothing(cluster: &Cluster, dir: &Path) {
     let target = dir.join("agent-restores/shop");
     fs::create_dir_all(dir.join("agent-restores")).unwrap();
     let line = format!("restore --group shop --agent app1 --to {}", target.display());
@@ -165,8 +146,10 @@ fn a_database_redis_uploads_and_git_are_restored_together() {
         "{refused:?}"
     );
     assert!(!target.exists());
+}
 
-    // The directory of the last member is in use.
+/// The directory of the last member is in use.
+fn occupied_target_prevents_the_restore(cluster: &Cluster, dir: &Path) {
     let occupied = dir.join("occupied");
     fs::create_dir_all(occupied.join("app1/git")).unwrap();
     fs::write(occupied.join("app1/git/file"), "").unwrap();
@@ -182,16 +165,68 @@ fn a_database_redis_uploads_and_git_are_restored_together() {
         "{refused:?}"
     );
     assert!(!occupied.join("db1").exists() && !occupied.join("app1/uploads").exists());
+}
 
-    for run in [&first, &second] {
+fn run_needs_all_its_snapshots(cluster: &Cluster, dir: &Path, first: &Value, second: &Value) {
+    for run in [first, second] {
         let _ = ctl(cluster, &format!("snapshot delete {}", snapshot_of(run, 1))).ok();
     }
     assert_eq!(runs(cluster)[1]["state"], "incomplete");
     assert!(status(cluster).contains("group shop: it has no good run"));
     let _ = ctl(cluster, "restore --group shop --to none").expect_code(10);
     assert!(!dir.join("none").exists());
-    let _ = ctl(cluster, &format!("snapshot undelete {}", snapshot_of(&second, 1))).ok();
+    let _ = ctl(cluster, &format!("snapshot undelete {}", snapshot_of(second, 1))).ok();
     assert_eq!(runs(cluster)[1]["state"], "good");
+}
+
+fn write_version(world: &Archiving, cache: &redis::Server, version: u32) -> String {
+    let (cluster, repositories) = (&world.cluster, world.cluster.dir().join("app1/git"));
+    world
+        .server
+        .execute(&format!("INSERT INTO versions VALUES ({version})"));
+    cache.run(&format!("SET version {version}"));
+    git::commit(&repositories.join("site"), "version", version.to_string());
+    create_member(cluster, "app1/uploads", &version.to_string())
+}
+
+fn back_up_group(cluster: &Cluster) -> Output {
+    ctl(cluster, "backup run --group shop --wait -o json")
+}
+
+fn assert_group_restores(
+    world: &Archiving,
+    name: &str,
+    options: &str,
+    version: u32,
+    files_version: u32,
+) -> String {
+    let cluster = &world.cluster;
+    let target = world.path(name);
+    let line = format!("restore --group shop --to {} -o json{options}", target.display());
+    let output = ctl(cluster, &line).ok();
+    assert_eq!(output.json()["number"], version);
+    assert_eq!(output.json()["members"][2]["report"]["files"], 1);
+    let mut server = Server::at(
+        &target.join(archiving::SOURCE),
+        &world.path(&format!("{name}.socket")),
+    );
+    server.start();
+    wait::until("the end of recovery", || {
+        (server.query("SELECT pg_is_in_recovery()") == "f").then_some(())
+    });
+    assert_eq!(server.number("SELECT max(n) FROM versions"), i64::from(version));
+    let restored = redis::Server::start(&target.join("app1/main"), "");
+    assert_eq!(restored.query::<u32>("GET version"), version);
+    assert_eq!(
+        restored_version(cluster, &target, "app1/uploads"),
+        files_version.to_string()
+    );
+    let site = target.join("app1/git/site/.git");
+    assert_eq!(
+        git::git(&site, "--git-dir=. show HEAD:version"),
+        files_version.to_string()
+    );
+    output.stderr
 }
 
 #[test]

@@ -199,7 +199,19 @@ fn plans_and_groups_notice_a_lost_root_repository_or_database() {
         assert_alert(cluster, source, Some(good));
     }
 
-    // Only a restore that covers the lost item uses the older snapshot.
+    only_the_lost_item_uses_the_older_snapshot(cluster, &server, &data, &good);
+
+    assert_reports(ctl(cluster, "backup run --group app --wait"), 4, "is missing");
+    plans_report_the_loss(cluster, &data, &kept);
+}
+
+/// Only a restore that covers the lost item uses the older snapshot.
+fn only_the_lost_item_uses_the_older_snapshot(
+    cluster: &Cluster,
+    server: &Server,
+    data: &Path,
+    good: &[String],
+) {
     for (name, is_older) in [("kept", false), ("lost", true)] {
         let target = data.join("restored").join(name);
         let (files, git) = (target.join("files"), target.join("git"));
@@ -230,7 +242,7 @@ fn plans_and_groups_notice_a_lost_root_repository_or_database() {
                 "--dry-run",
             ]),
         ];
-        for (output, good) in outputs.into_iter().zip(&good) {
+        for (output, good) in outputs.into_iter().zip(good) {
             let printed = output.ok().stderr;
             assert_eq!(
                 printed.contains(&format!("warning: using snapshot {good}")),
@@ -243,8 +255,9 @@ fn plans_and_groups_notice_a_lost_root_repository_or_database() {
             if is_older { 50 } else { 51 }
         );
     }
+}
 
-    assert_reports(ctl(cluster, "backup run --group app --wait"), 4, "is missing");
+fn plans_report_the_loss(cluster: &Cluster, data: &Path, kept: &Path) {
     let check = |name: &str, restore: String| {
         cluster.apply(&format!(
             "kind: RecoveryPlan\nname: {name}\nsteps: [{{name: data, restore: {{{restore}}}}}]\n"

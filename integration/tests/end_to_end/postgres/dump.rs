@@ -132,7 +132,16 @@ fn dumps_restore_servers_databases_and_tables() {
         "loaded 4 databases with 110 rows",
     );
 
-    // A failed restore leaves no database behind.
+    failed_restore_leaves_no_database(cluster, &target, into);
+    server_is_restored_with_its_roles(cluster, &server, &target, into);
+    table_is_restored_on_the_agent(cluster, &server, &target);
+    database_is_replaced_only_on_request(cluster, &server, &target, into);
+    schema_and_data_are_combined(cluster, &server, &target, into);
+    selected_tables_are_recovered_with_the_kit(cluster, &target, into);
+}
+
+/// A failed restore leaves no database behind.
+fn failed_restore_leaves_no_database(cluster: &Cluster, target: &Server, into: &str) {
     let databases = || target.number("SELECT count(*) FROM pg_database");
     assert_reports(restore(cluster, into, "--database shop"), 11, "--no-owner");
     assert_reports(
@@ -142,17 +151,18 @@ fn dumps_restore_servers_databases_and_tables() {
     );
     // Only `postgres` and the two templates exist.
     assert_eq!(databases(), 3);
+}
 
+fn server_is_restored_with_its_roles(cluster: &Cluster, server: &Server, target: &Server, into: &str) {
     target.execute("CREATE ROLE backup PASSWORD 'another'");
     let password = |server: &Server, role| {
         server.query(&format!(
             "SELECT rolpassword FROM pg_authid WHERE rolname = '{role}'"
         ))
     };
-    let existing_password = password(&target, "backup");
+    let existing_password = password(target, "backup");
     let _ = restore(cluster, into, "--jobs 3").ok();
-    let dump_shop = |server: &Server| server.dump(&["--create", "shop"]);
-    assert_eq!(dump_shop(&target), dump_shop(&server));
+    assert_eq!(dump_shop(target), dump_shop(server));
     assert_eq!(
         target.query_in(
             ODD_NAME,
@@ -161,14 +171,16 @@ fn dumps_restore_servers_databases_and_tables() {
         "233|large"
     );
     assert_eq!(
-        (password(&target, "app"), password(&target, "backup")),
-        (password(&server, "app"), existing_password)
+        (password(target, "app"), password(target, "backup")),
+        (password(server, "app"), existing_password)
     );
     assert_eq!(
         target.query("SELECT pg_has_role('app', 'readers', 'MEMBER')"),
         "t"
     );
+}
 
+fn table_is_restored_on_the_agent(cluster: &Cluster, server: &Server, target: &Server) {
     target.query_in("shop", "DROP TABLE shop.orders");
     assert_reports(
         restore(
@@ -179,8 +191,10 @@ fn dumps_restore_servers_databases_and_tables() {
         0,
         "with 100 rows",
     );
-    assert_eq!(dump_shop(&target), dump_shop(&server));
+    assert_eq!(dump_shop(target), dump_shop(server));
+}
 
+fn database_is_replaced_only_on_request(cluster: &Cluster, server: &Server, target: &Server, into: &str) {
     target.query_in("shop", "INSERT INTO shop.log VALUES ('newer')");
     assert_reports(restore(cluster, into, "--database shop"), 11, "already exists");
     assert_reports(
@@ -203,12 +217,14 @@ fn dumps_restore_servers_databases_and_tables() {
         0,
         "was renamed",
     );
-    assert_eq!(dump_shop(&target), dump_shop(&server));
+    assert_eq!(dump_shop(target), dump_shop(server));
     let replaced = target.query("SELECT datname FROM pg_database WHERE datname LIKE 'holdfast%'");
     assert_eq!(target.query_in(&replaced, "SELECT count(*) FROM shop.log"), "8");
     assert!(entries(&cluster.dir().join("scratch")).is_empty());
+}
 
-    // Restore the schema and the data from separate dumps.
+/// Restore the schema and the data from separate dumps.
+fn schema_and_data_are_combined(cluster: &Cluster, server: &Server, target: &Server, into: &str) {
     for content in ["schema", "data"] {
         apply(cluster, &format!("databases: [shop], content: {content}"));
         assert_reports(cluster.backup(SOURCE), 0, "only");
@@ -220,7 +236,9 @@ fn dumps_restore_servers_databases_and_tables() {
         11,
         "already has rows",
     );
+}
 
+fn selected_tables_are_recovered_with_the_kit(cluster: &Cluster, target: &Server, into: &str) {
     apply(cluster, "databases: [shop], tables: [shop.orders, 'cust*']");
     let _ = cluster.backup(SOURCE).ok();
     let snapshot = cluster.snapshots(SOURCE).remove(0);
@@ -243,6 +261,10 @@ fn dumps_restore_servers_databases_and_tables() {
         ),
         "100|0"
     );
+}
+
+fn dump_shop(server: &Server) -> String {
+    server.dump(&["--create", "shop"])
 }
 
 #[test]
@@ -332,6 +354,24 @@ fn incomplete_dumps_and_unverified_servers_are_refused() {
         server.data().to_owned(),
         cluster.dir().to_owned(),
     );
+    require_tls(&data);
+    fs::write(dir.join("password"), format!("{PASSWORD}\n")).unwrap();
+    server.start();
+    populate(&server);
+    server.execute(&format!("ALTER ROLE backup PASSWORD '{PASSWORD}'"));
+    add_agent_with_tls_sections(&mut cluster, port, &dir, &data);
+    let (cluster, server) = (&cluster, &server);
+    assert_backup_fails(cluster, "instance: wrong-ca", "certificate");
+    assert_backup_fails(cluster, "instance: wrong-name", "certificate");
+    incomplete_dumps_are_refused(cluster, server);
+    interrupted_dump_leaves_no_snapshot(cluster, server);
+    assert_yields_and_retries(cluster, server, "shop.customers", "shop.log");
+
+    passwords_are_neither_dumped_nor_logged(cluster, server, port);
+    unloadable_dump_fails_its_test_restore(cluster, server);
+}
+
+fn require_tls(data: &Path) {
     for name in ["server", "other"] {
         let pair = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
         fs::write(data.join(format!("{name}.crt")), pair.cert.pem()).unwrap();
@@ -346,10 +386,9 @@ fn incomplete_dumps_and_unverified_servers_are_refused() {
         "local all all trust\nhostssl all backup 127.0.0.1/32 scram-sha-256",
     )
     .unwrap();
-    fs::write(dir.join("password"), format!("{PASSWORD}\n")).unwrap();
-    server.start();
-    populate(&server);
-    server.execute(&format!("ALTER ROLE backup PASSWORD '{PASSWORD}'"));
+}
+
+fn add_agent_with_tls_sections(cluster: &mut Cluster, port: u16, dir: &Path, data: &Path) {
     let section = |name: &str, host: &str, ca: &str| {
         format!(
             "[postgres_dump.{name}]\nconnection = 'postgresql://backup@{host}:{port}'\npassword_file = {:?}\ntls_ca_file = {:?}\n",
@@ -363,31 +402,25 @@ fn incomplete_dumps_and_unverified_servers_are_refused() {
         section("wrong-name", "localhost", "server.crt"),
     ];
     cluster.add_dump_agent("db1", &sections.concat());
-    let (cluster, server) = (&cluster, &server);
-    let assert_fails = |settings: &str, text: &str| {
-        apply(cluster, settings);
-        let output = cluster.backup(SOURCE);
-        assert!(
-            output.code != 0 && output.stderr.contains(text),
-            "{settings}: {output:?}"
-        );
-    };
-    assert_fails("instance: wrong-ca", "certificate");
-    assert_fails("instance: wrong-name", "certificate");
-    assert_fails("", "pg_read_all_data");
+}
+
+fn incomplete_dumps_are_refused(cluster: &Cluster, server: &Server) {
+    assert_backup_fails(cluster, "", "pg_read_all_data");
     server.query_in(
         "shop",
         "GRANT pg_read_all_data TO backup; ALTER TABLE shop.log ENABLE ROW LEVEL SECURITY",
     );
     assert_reports(cluster.ctl(["check", SOURCE]), 4, "BYPASSRLS");
-    assert_fails("", "row security");
+    assert_backup_fails(cluster, "", "row security");
     server.query_in("shop", "ALTER ROLE backup BYPASSRLS; SELECT lo_create(4242)");
-    assert_fails("", "large object");
+    assert_backup_fails(cluster, "", "large object");
     server.query_in("shop", "GRANT SELECT ON LARGE OBJECT 4242 TO backup");
-    assert_fails("tables: [shop.log, shop.mistyped]", "matches no table");
-    assert_fails("databases: [shop, mistyped]", "does not exist");
-    assert_fails("exclude_tables: [customers]", "foreign key");
+    assert_backup_fails(cluster, "tables: [shop.log, shop.mistyped]", "matches no table");
+    assert_backup_fails(cluster, "databases: [shop, mistyped]", "does not exist");
+    assert_backup_fails(cluster, "exclude_tables: [customers]", "foreign key");
+}
 
+fn interrupted_dump_leaves_no_snapshot(cluster: &Cluster, server: &Server) {
     apply(cluster, "yield_to_locks: true");
     let truncated = back_up_blocked(cluster, server, "shop", "shop.customers", |pid| {
         let processes = entries("/proc".as_ref())
@@ -402,8 +435,9 @@ fn incomplete_dumps_and_unverified_servers_are_refused() {
     });
     assert_reports(truncated, 1, "pg_dump failed");
     assert!(cluster.snapshots(SOURCE).is_empty());
-    assert_yields_and_retries(cluster, server, "shop.customers", "shop.log");
+}
 
+fn passwords_are_neither_dumped_nor_logged(cluster: &Cluster, server: &Server, port: u16) {
     server.execute("REVOKE pg_read_all_data FROM backup");
     apply(cluster, "databases: [postgres]");
     assert_reports(cluster.backup(SOURCE), 0, "passwords were not dumped");
@@ -414,8 +448,10 @@ fn incomplete_dumps_and_unverified_servers_are_refused() {
         !log.contains(PASSWORD) && !log.contains(&format!("port {port}")),
         "{log}"
     );
+}
 
-    // `pg_dump` accepts a check constraint that the rows no longer meet, but a restore does not.
+/// `pg_dump` accepts a check constraint that the rows no longer meet, but a restore does not.
+fn unloadable_dump_fails_its_test_restore(cluster: &Cluster, server: &Server) {
     server.query_in(
         "shop",
         "CREATE FUNCTION ok() RETURNS bool LANGUAGE sql AS 'SELECT true'; ALTER TABLE shop.log ADD CHECK (ok());
@@ -450,4 +486,13 @@ fn incomplete_dumps_and_unverified_servers_are_refused() {
     );
     // The failed restore has left no database behind.
     assert_eq!(server.number("SELECT count(*) FROM pg_database"), 4);
+}
+
+fn assert_backup_fails(cluster: &Cluster, settings: &str, text: &str) {
+    apply(cluster, settings);
+    let output = cluster.backup(SOURCE);
+    assert!(
+        output.code != 0 && output.stderr.contains(text),
+        "{settings}: {output:?}"
+    );
 }

@@ -184,12 +184,29 @@ fn server_is_usable_before_its_data_is_fetched() {
         config.insert("allow".into(), vec![base.to_str().unwrap()].into());
         config.to_string()
     });
-    let (archiving, server) = (&fixture.archiving, &fixture.archiving.server);
-    let (cluster, dir, space) = (
-        &archiving.cluster,
-        base.join("restored"),
-        base.join("restored-space"),
-    );
+    let (archiving, cluster) = (&fixture.archiving, &fixture.archiving.cluster);
+    let (dir, space) = (base.join("restored"), base.join("restored-space"));
+    let at = back_up_and_drop_accounts(archiving, &base);
+
+    let mapping = format!("space={}", space.display());
+    let command = ["restore", SOURCE, "--at", &at, "--tablespace", &mapping];
+    let restored = fixture.restore(&dir, &command);
+    server_reads_and_writes_missing_pages(&restored);
+
+    assert!(is_mounted(&dir) && !is_mounted(&space));
+
+    stopped_restore_is_protected(cluster, &restored, &command, &dir);
+    changed_directory_is_not_resumed(&restored, &base, &dir);
+    restore_resumes_after_a_stop_and_a_kill(cluster, &restored);
+    fixture.set_paused(false);
+    finish_requires_valid_settings(&restored, &dir);
+    table_is_restored_from_a_tablespace(cluster, &archiving.server, &at);
+    shutdown_ends_the_mount(&fixture, &command, &dir);
+}
+
+/// Returns the time just before the table was dropped.
+fn back_up_and_drop_accounts(archiving: &Archiving, base: &Path) -> String {
+    let (cluster, server) = (&archiving.cluster, &archiving.server);
     Server::make_dir(&base.join("space"));
     server.execute(&format!(
         "CREATE TABLESPACE space LOCATION '{}/space'",
@@ -205,10 +222,10 @@ fn server_is_usable_before_its_data_is_fetched() {
     let at = server.query(r#"SELECT to_char(now() AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"')"#);
     server.execute("DROP TABLE pgbench_accounts");
     archiving.archive_all();
+    at
+}
 
-    let mapping = format!("space={}", space.display());
-    let command = ["restore", SOURCE, "--at", &at, "--tablespace", &mapping];
-    let restored = fixture.restore(&dir, &command);
+fn server_reads_and_writes_missing_pages(restored: &Restored) {
     let (copy, status) = (&restored.server, restored.status());
     assert_eq!(status["phase"], "fetching");
     assert_eq!(copy.query("SHOW recovery_prefetch"), "off");
@@ -226,28 +243,26 @@ fn server_is_usable_before_its_data_is_fetched() {
     ] {
         copy.execute(statement);
     }
-    let assert_changed = || {
-        assert_eq!(copy.number("SELECT sum(i) FROM spaced"), 50_000 * 50_001 / 2 - 7);
-        assert_eq!(copy.number("SELECT count(*) FROM shrunk"), 1100);
-    };
-    assert_changed();
+    assert_changed(copy);
+}
 
-    assert!(is_mounted(&dir) && !is_mounted(&space));
-
-    // Without the mount, the directory can neither be started nor be overwritten.
-    let overwrite = [&command[..], &["--in-place", "--to", dir.to_str().unwrap()]].concat();
+/// Without the mount, the directory can neither be started nor be overwritten.
+fn stopped_restore_is_protected(cluster: &Cluster, restored: &Restored, command: &[&str], dir: &Path) {
+    let overwrite = [command, &["--in-place", "--to", dir.to_str().unwrap()]].concat();
     assert_reports(cluster.ctl(&overwrite), 11, "unfinished instant restore");
     let _ = restored.instant("stop", &[]).ok();
-    assert!(!is_mounted(&dir));
+    assert!(!is_mounted(dir));
     assert_reports(restored.instant("status", &[]), 1, "instant resume");
     assert_reports(cluster.ctl(&overwrite), 11, "unfinished instant restore");
-    let start = tool("pg_ctl", &["start", "--wait"], &dir);
+    let start = tool("pg_ctl", &["start", "--wait"], dir);
     assert!(
         start.code != 0 && start.text().contains("pg_control"),
         "{}",
         start.text()
     );
+}
 
+fn changed_directory_is_not_resumed(restored: &Restored, base: &Path, dir: &Path) {
     // PostgreSQL suggests creating the missing control file. That must not be taken for a finished restore.
     fs::write(dir.join("global/pg_control"), "").unwrap();
     assert_reports(restored.instant("resume", &[]), 11, "remove that file");
@@ -257,9 +272,12 @@ fn server_is_usable_before_its_data_is_fetched() {
     rename(&dir.join("base"), &base.join("moved"));
     assert_reports(restored.instant("resume", &[]), 1, "open base/");
     rename(&base.join("moved"), &dir.join("base"));
+}
 
+fn restore_resumes_after_a_stop_and_a_kill(cluster: &Cluster, restored: &Restored) {
+    let copy = &restored.server;
     let _ = restored.instant("resume", &[]).ok();
-    assert_changed();
+    assert_changed(copy);
     kill(&restored.status()["pid"]);
     wait::until("the kill", || {
         (restored.status()["phase"] == "interrupted").then_some(())
@@ -271,28 +289,33 @@ fn server_is_usable_before_its_data_is_fetched() {
             &["--from", store.to_str().unwrap(), "--kit", kit.to_str().unwrap()],
         )
         .ok();
-    assert_changed();
-    fixture.set_paused(false);
-    // A server that could not be restarted as it runs now is left running.
+    assert_changed(copy);
+}
+
+/// A server that could not be restarted as it runs now is left running.
+fn finish_requires_valid_settings(restored: &Restored, dir: &Path) {
+    let copy = &restored.server;
     let settings = dir.join("postgresql.conf");
     let valid = fs::read_to_string(&settings).unwrap();
     fs::write(&settings, format!("{valid}shared_buffers = 12XB\n")).unwrap();
     assert_reports(restored.instant("finish", &[]), 1, "12XB");
     fs::write(&settings, valid).unwrap();
-    assert_changed();
+    assert_changed(copy);
     let _ = restored.instant("finish", &[]).ok();
-    assert_changed();
+    assert_changed(copy);
     assert_eq!(copy.query("SHOW recovery_prefetch"), "try");
     restored.assert_ordinary();
+}
 
-    // A table restore also reads tablespaces on demand.
+/// A table restore also reads tablespaces on demand.
+fn table_is_restored_from_a_tablespace(cluster: &Cluster, server: &Server, at: &str) {
     let table = [
         "--table",
         "spaced",
         "--as",
         "copy",
         "--at",
-        &at,
+        at,
         "--into",
         &server.connection(),
     ];
@@ -301,15 +324,17 @@ fn server_is_usable_before_its_data_is_fetched() {
         0,
         "with 50000 rows",
     );
+}
 
-    // An instant restore may replace that cluster. Once all is fetched, any shutdown ends the mount.
+/// An instant restore may replace that cluster. Once all is fetched, any shutdown ends the mount.
+fn shutdown_ends_the_mount(fixture: &Fixture, command: &[&str], dir: &Path) {
     fixture.set_paused(true);
-    let restored = fixture.restore(&dir, &[&command[..], &["--in-place"]].concat());
+    let restored = fixture.restore(dir, &[command, &["--in-place"]].concat());
     let (options, log) = (restored.server.options(), dir.join("log"));
     let _ = tool(
         "pg_ctl",
         &["restart", "--options", &options, "--log", log.to_str().unwrap()],
-        &dir,
+        dir,
     )
     .ok();
     fixture.set_paused(false);
@@ -322,10 +347,15 @@ fn server_is_usable_before_its_data_is_fetched() {
     wait::until("the fetch", || {
         (restored.status()["phase"] == "fetched").then_some(())
     });
-    let _ = tool("pg_ctl", &["stop", "--mode=fast"], &dir).ok();
-    wait::until("the unmount", || (!is_mounted(&dir)).then_some(()));
-    let _ = tool("pg_checksums", &["--check"], &dir).ok();
+    let _ = tool("pg_ctl", &["stop", "--mode=fast"], dir).ok();
+    wait::until("the unmount", || (!is_mounted(dir)).then_some(()));
+    let _ = tool("pg_checksums", &["--check"], dir).ok();
     assert_reports(restored.instant("resume", &[]), 11, "its server is not running");
+}
+
+fn assert_changed(copy: &Server) {
+    assert_eq!(copy.number("SELECT sum(i) FROM spaced"), 50_000 * 50_001 / 2 - 7);
+    assert_eq!(copy.number("SELECT count(*) FROM shrunk"), 1100);
 }
 
 #[test]

@@ -90,6 +90,28 @@ fn replication_over_tls_restores_every_point_in_time() {
     if network::reran_in_namespace("replication_over_tls_restores_every_point_in_time") {
         return;
     }
+    create_network();
+    let base = Server::base();
+    let dir = base.path().to_owned();
+    let (server, port) = start_isolated_server(&dir);
+    let section = format!(
+        "connection = \"host=192.0.2.1 port={port} user=backup sslmode=verify-full\"\n\
+         password_file = \"{0}/password\"\ntls_ca_file = \"{0}/other.crt\"",
+        dir.display()
+    );
+    let mut world = attach(server, base, &[], &section, REPLICATION);
+    check_reports_each_missing_setting(&mut world);
+    second_backup_is_incremental(&world);
+    let times = mark_times_under_load(&world);
+    each_time_is_restored(&world, &dir, &times);
+    let verdict = world
+        .cluster
+        .ctl(["verify", SOURCE, "--test-restore", "--wait", "-o", "json"]);
+    assert_eq!(verdict.ok().json()["test"]["verdict"], "ok");
+    table_is_restored(&world, &times[0].1);
+}
+
+fn create_network() {
     for line in [
         "mount -t tmpfs none /run",
         "ip link set lo up",
@@ -101,11 +123,12 @@ fn replication_over_tls_restores_every_point_in_time() {
     ] {
         network::run(line);
     }
-    let base = Server::base();
-    let dir = base.path().to_owned();
-    let mut server = Server::init_small(&dir, "main");
+}
+
+fn start_isolated_server(dir: &Path) -> (Server, u16) {
+    let mut server = Server::init_small(dir, "main");
     write_certificate(server.data(), "server");
-    write_certificate(&dir, "other");
+    write_certificate(dir, "other");
     let rules = "local all all trust\nhostssl all,replication backup 192.0.2.2/32 scram-sha-256\n";
     fs::write(server.data().join("pg_hba.conf"), rules).unwrap();
     server.configure("ssl = on");
@@ -122,16 +145,14 @@ fn replication_over_tls_restores_every_point_in_time() {
     server.execute("CREATE TABLE marks (n int); CREATE TABLE filler AS SELECT i, md5(i::text) FROM generate_series(1, 200000) i");
     server.execute("VACUUM FREEZE");
     fs::write(dir.join("password"), "secret\n").unwrap();
-    let section = format!(
-        "connection = \"host=192.0.2.1 port={port} user=backup sslmode=verify-full\"\n\
-         password_file = \"{0}/password\"\ntls_ca_file = \"{0}/other.crt\"",
-        dir.display()
-    );
-    let mut world = attach(server, base, &[], &section, REPLICATION);
+    (server, port)
+}
+
+fn check_reports_each_missing_setting(world: &mut Archiving) {
     assert_reports(world.cluster.backup(SOURCE), 12, "invalid peer certificate");
     world.reconfigure(|text| text.replace("other.crt", "main/server.crt"));
     assert_reports(world.cluster.ctl(["check", SOURCE]), 4, "streaming: async");
-    apply(&world, "method: replication, streaming: async");
+    apply(world, "method: replication, streaming: async");
     assert_reports(
         world.cluster.ctl(["check", SOURCE]),
         4,
@@ -140,24 +161,29 @@ fn replication_over_tls_restores_every_point_in_time() {
     world.server.set("max_slot_wal_keep_size", "1GB");
     world.wait_streamed();
     let _ = world.cluster.ctl(["check", SOURCE]).ok();
+}
 
-    let first = back_up(&world);
+fn second_backup_is_incremental(world: &Archiving) {
+    let first = back_up(world);
     world
         .server
         .execute("UPDATE filler SET i = -i WHERE i % 20000 = 0");
-    let second = back_up(&world);
+    let second = back_up(world);
     assert!(
         second < first / 10,
         "a small change stored {second} of {first} bytes"
     );
+}
 
+/// Returns the time of each mark, between the numbers of transfers before and after it.
+fn mark_times_under_load(world: &Archiving) -> Vec<(i64, String, i64)> {
     let server = &world.server;
     let workload = transfers::begin(server, &world.path("transfer.sql"), 2, 200);
     let mut rng = Rng::new(seed::of_run("replication_points_in_time"));
     let mut times = Vec::new();
     for mark in 0..seed::count(2, 20) {
         if mark == 1 || rng.chance(0.2) {
-            back_up(&world);
+            back_up(world);
         }
         let wanted = transfers::count(server) + 1 + rng.below(100).cast_signed();
         wait::until("more transfers", || {
@@ -170,6 +196,10 @@ fn replication_over_tls_restores_every_point_in_time() {
     server.execute("INSERT INTO marks VALUES (-1)");
     transfers::stop(server, &workload);
     world.wait_streamed();
+    times
+}
+
+fn each_time_is_restored(world: &Archiving, dir: &Path, times: &[(i64, String, i64)]) {
     for (mark, (before, time, after)) in times.iter().enumerate() {
         let tablespace = format!("fast={}/fast-{mark}", dir.display());
         let command = ["restore", SOURCE, "--at", time, "--tablespace", &tablespace];
@@ -179,11 +209,11 @@ fn replication_over_tls_restores_every_point_in_time() {
         assert!((*before..=after + 2).contains(&transfers::count(&copy)));
         transfers::check(&copy);
     }
-    let verdict = world
-        .cluster
-        .ctl(["verify", SOURCE, "--test-restore", "--wait", "-o", "json"]);
-    assert_eq!(verdict.ok().json()["test"]["verdict"], "ok");
-    let (into, time) = (server.connection(), &times[0].1);
+}
+
+fn table_is_restored(world: &Archiving, time: &str) {
+    let server = &world.server;
+    let into = server.connection();
     let table = [
         "restore",
         SOURCE,

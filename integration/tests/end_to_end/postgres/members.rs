@@ -199,13 +199,23 @@ fn assert_refused(output: &Output, expected: &str) {
 #[test]
 fn primary_and_standby_are_one_source_through_a_failover() {
     let mut fixture = Fixture::start("");
-    let cluster = &fixture.archiving.cluster;
+    unlisted_agents_are_refused(&fixture);
+    both_servers_archive(&mut fixture);
+    backups_deduplicate_across_agents(&fixture);
+    only_one_backup_runs(&fixture);
+    member_replaces_the_offline_agent(&mut fixture);
+    promoted_standby_continues_the_archive(&mut fixture);
+    removed_member_keeps_its_wal(&fixture);
+    fixture.standby.stop();
+    let _ = fixture.archiving.cluster.ctl(["verify", "--read-data"]).ok();
+}
 
-    // An agent's own configuration grants no access: the member is refused until the source lists it, and the outsider
-    // is always refused.
+/// An agent's own configuration grants no access: the member is refused until the source lists it, and the outsider
+/// is always refused.
+fn unlisted_agents_are_refused(fixture: &Fixture) {
+    let cluster = &fixture.archiving.cluster;
     let segment = fixture.oldest_standby_segment();
     let path = format!("pg_wal/{segment}");
-    let fetched = fixture.archiving.path("fetched");
     for agent in [MEMBER, OUTSIDER] {
         assert_refused(&fixture.wal_command(agent, &["push", &path]), "does not serve");
         assert_refused(
@@ -220,8 +230,11 @@ fn primary_and_standby_are_one_source_through_a_failover() {
         &cluster.ctl(["apply", "-f", file.to_str().unwrap()]),
         "different vault",
     );
+}
 
-    // Both servers archive into one journal, and either can supply segments that the other has not.
+/// Both servers archive into one journal, and either can supply segments that the other has not.
+fn both_servers_archive(fixture: &mut Fixture) {
+    let fetched = fixture.archiving.path("fetched");
     fixture.set_members(MEMBER);
     fixture.standby.start();
     let name = Fixture::switch_segment(&fixture.archiving.server);
@@ -240,8 +253,10 @@ fn primary_and_standby_are_one_source_through_a_failover() {
             assert!(!fetched.exists());
         }
     }
+}
 
-    // Later backups deduplicate against the first, whichever agent runs them.
+/// Later backups deduplicate against the first, whichever agent runs them.
+fn backups_deduplicate_across_agents(fixture: &Fixture) {
     let (_, first_bytes) = fixture.backup(&[]);
     fixture
         .archiving
@@ -252,8 +267,10 @@ fn primary_and_standby_are_one_source_through_a_failover() {
     assert!(by_member * 5 < first_bytes, "{by_member} of {first_bytes} bytes");
     let (_, by_owner) = fixture.backup(&["--agent", AGENT]);
     assert!(by_owner * 5 < first_bytes, "{by_owner} of {first_bytes} bytes");
+}
 
-    // Only one backup of the source runs at a time, across all agents.
+/// Only one backup of the source runs at a time, across all agents.
+fn only_one_backup_runs(fixture: &Fixture) {
     let cluster = &fixture.archiving.cluster;
     let member = cluster.agent_process(MEMBER);
     member.suspend();
@@ -263,8 +280,10 @@ fn primary_and_standby_are_one_source_through_a_failover() {
     member.resume();
     cluster.wait_for_job(started.text().trim(), "done", |job| job["state"] == "succeeded");
     assert_eq!(cluster.snapshots(SOURCE).len(), 4);
+}
 
-    // While the source's own agent is offline, a member runs the backup and archiving continues.
+/// While the source's own agent is offline, a member runs the backup and archiving continues.
+fn member_replaces_the_offline_agent(fixture: &mut Fixture) {
     fixture.archiving.cluster.kill_agent(AGENT);
     let cluster = &fixture.archiving.cluster;
     wait::until("the agent to disconnect", || {
@@ -284,8 +303,10 @@ fn primary_and_standby_are_one_source_through_a_failover() {
     Fixture::wake_archiver(&fixture.archiving.server);
     fixture.archiving.wait_archived(&name);
     assert_eq!(fixture.divergent_count(), 0);
+}
 
-    // The primary is lost. The promoted standby archives the later WAL, and a restore includes it.
+/// The primary is lost. The promoted standby archives the later WAL, and a restore includes it.
+fn promoted_standby_continues_the_archive(fixture: &mut Fixture) {
     fixture.archiving.server.stop();
     fixture.archiving.cluster.kill_agent(AGENT);
     assert_eq!(fixture.standby.query("SELECT pg_promote()"), "t");
@@ -306,8 +327,10 @@ fn primary_and_standby_are_one_source_through_a_failover() {
     assert_eq!(restored.number("SELECT count(*) FROM filler"), 300_000);
     transfers::check(&restored);
     restored.stop();
+}
 
-    // A removed member is refused and keeps its WAL. It resumes archiving when it is added again.
+/// A removed member is refused and keeps its WAL. It resumes archiving when it is added again.
+fn removed_member_keeps_its_wal(fixture: &Fixture) {
     fixture.set_members("");
     let name = Fixture::switch_segment(&fixture.standby);
     let pushed = fixture.wal_command(MEMBER, &["push", &format!("pg_wal/{name}")]);
@@ -322,8 +345,6 @@ fn primary_and_standby_are_one_source_through_a_failover() {
     Fixture::wake_archiver(&fixture.standby);
     Fixture::wait_archived(&fixture.standby, &name);
     assert!(fixture.archiving.archived_names().contains(&name));
-    fixture.standby.stop();
-    let _ = fixture.archiving.cluster.ctl(["verify", "--read-data"]).ok();
 }
 
 #[test]

@@ -165,6 +165,22 @@ fn recovery_contains_exactly_the_commits_up_to_the_target() {
     let total_transfers = fixture.transfers();
     fixture.archiving.archive_all();
 
+    random_marks_are_reached(&fixture, &snapshots, restores_per_backup, &mut rng);
+    for _ in 0..restores_to_end {
+        all_transfers_are_recovered(&fixture, total_transfers);
+    }
+
+    started_server_reaches_each_state(&fixture);
+    unreachable_targets_are_refused(&fixture);
+    fixture.archiving.server.stop();
+}
+
+fn random_marks_are_reached(
+    fixture: &Fixture,
+    snapshots: &[(String, usize)],
+    restores_per_backup: usize,
+    rng: &mut Rng,
+) {
     for (id, first_mark) in &snapshots {
         for _ in 0..restores_per_backup {
             let mark = &fixture.marks[first_mark + rng.index(fixture.marks.len() - first_mark)];
@@ -181,17 +197,20 @@ fn recovery_contains_exactly_the_commits_up_to_the_target() {
             fs::remove_dir_all(&to).unwrap();
         }
     }
-    for _ in 0..restores_to_end {
-        let to = fixture.archiving.path("restored");
-        let _ = fixture.restore(&to, SOURCE, &[]).ok();
-        let mut server = fixture.start_recovered(&to);
-        assert_eq!(transfers::count(&server), total_transfers);
-        transfers::check(&server);
-        server.stop();
-        fs::remove_dir_all(&to).unwrap();
-    }
+}
 
-    // With `--start`, the restore follows the server until it reaches the requested state.
+fn all_transfers_are_recovered(fixture: &Fixture, total_transfers: i64) {
+    let to = fixture.archiving.path("restored");
+    let _ = fixture.restore(&to, SOURCE, &[]).ok();
+    let mut server = fixture.start_recovered(&to);
+    assert_eq!(transfers::count(&server), total_transfers);
+    transfers::check(&server);
+    server.stop();
+    fs::remove_dir_all(&to).unwrap();
+}
+
+/// With `--start`, the restore follows the server until it reaches the requested state.
+fn started_server_reaches_each_state(fixture: &Fixture) {
     let to = fixture.archiving.path("started");
     let mark = &fixture.marks[fixture.marks.len() - 1];
     for (action, state) in [
@@ -234,8 +253,10 @@ fn recovery_contains_exactly_the_commits_up_to_the_target() {
     let failed = fixture.restore(&to, SOURCE, &extra_args);
     assert_ne!(failed.code, 0);
     assert!(failed.stderr.contains("no_such_setting"), "{}", failed.stderr);
+}
 
-    // An unreachable target is reported before anything is written.
+/// An unreachable target is reported before anything is written.
+fn unreachable_targets_are_refused(fixture: &Fixture) {
     let to = fixture.archiving.path("never");
     for (options, code) in [
         (["--at", "2999-01-01T00:00:00Z"], 10),
@@ -248,7 +269,6 @@ fn recovery_contains_exactly_the_commits_up_to_the_target() {
         assert_eq!(refused.code, code, "{options:?}: {}", refused.stderr);
         assert!(!to.exists(), "{options:?}");
     }
-    fixture.archiving.server.stop();
 }
 
 #[test]

@@ -134,16 +134,7 @@ fn check_state<'a>(test: &'a Value, check: &str) -> &'a Value {
 #[test]
 fn test_restore_replays_wal_and_finds_defects() {
     let mut fixture = Fixture::start();
-    // Checking this index reads a setting that exists only if the library is preloaded.
-    let server = &mut fixture.archiving.server;
-    server.execute("ALTER SYSTEM SET shared_preload_libraries = pg_stat_statements");
-    server.stop();
-    server.start();
-    server.execute(
-        "CREATE FUNCTION is_tracked(bigint) RETURNS bool IMMUTABLE LANGUAGE sql
-             AS $$ SELECT $1 < current_setting('pg_stat_statements.max')::int $$;
-         CREATE INDEX ON transfers (is_tracked(n))",
-    );
+    add_index_that_needs_a_library(&mut fixture);
     let good = fixture.backup();
     fixture
         .archiving
@@ -155,6 +146,29 @@ fn test_restore_replays_wal_and_finds_defects() {
         .server
         .number("SELECT (SELECT count(*) FROM transfers) + (SELECT count(*) FROM accounts)");
 
+    report_includes_replayed_rows(&fixture, rows);
+    text_report_summarises_the_checks(&fixture);
+    let job_report = named_snapshot_is_not_replayed_further(&fixture, &good, rows);
+    result_is_recorded(&mut fixture, &good, &job_report);
+    create_defects(&mut fixture);
+    defects_are_found(&fixture);
+    fixture.archiving.server.stop();
+}
+
+/// Checking this index reads a setting that exists only if the library is preloaded.
+fn add_index_that_needs_a_library(fixture: &mut Fixture) {
+    let server = &mut fixture.archiving.server;
+    server.execute("ALTER SYSTEM SET shared_preload_libraries = pg_stat_statements");
+    server.stop();
+    server.start();
+    server.execute(
+        "CREATE FUNCTION is_tracked(bigint) RETURNS bool IMMUTABLE LANGUAGE sql
+             AS $$ SELECT $1 < current_setting('pg_stat_statements.max')::int $$;
+         CREATE INDEX ON transfers (is_tracked(n))",
+    );
+}
+
+fn report_includes_replayed_rows(fixture: &Fixture, rows: i64) {
     let job_report = fixture.test_restore(SOURCE).ok().json();
     let test = &job_report["test"];
     assert_eq!(test["verdict"], "ok", "{job_report:#}");
@@ -178,8 +192,9 @@ fn test_restore_replays_wal_and_finds_defects() {
     assert_eq!(test["recovered"]["timeline"], 2, "{job_report:#}");
     assert!(test["recovered"]["last_commit_at"].is_string(), "{job_report:#}");
     fixture.wait_for_cleanup();
+}
 
-    // Check the human-readable output.
+fn text_report_summarises_the_checks(fixture: &Fixture) {
     let output = fixture
         .archiving
         .cluster
@@ -194,22 +209,27 @@ fn test_restore_replays_wal_and_finds_defects() {
     ] {
         assert!(output.text().contains(part), "{part}: {}", output.text());
     }
+}
 
-    // A named snapshot is replayed only to the end of the backup, where the server starts a new timeline.
+/// A named snapshot is replayed only to the end of the backup, where the server starts a new timeline.
+fn named_snapshot_is_not_replayed_further(fixture: &Fixture, good: &str, rows: i64) -> Value {
     let job_report = fixture.test_restore(&format!("{SOURCE}@{good}")).ok().json();
     assert_eq!(job_report["test"]["recovered"]["timeline"], 2, "{job_report:#}");
     assert_eq!(job_report["test"]["rows"], rows - 234, "{job_report:#}");
+    job_report
+}
 
-    // The result is recorded, and survives a controller restart.
+/// The result is recorded, and survives a controller restart.
+fn result_is_recorded(fixture: &mut Fixture, good: &str, job_report: &Value) {
     fixture.archiving.cluster.stop_controller();
     fixture.archiving.cluster.start_controller(None);
     fixture.archiving.cluster.wait_ready();
     fixture.archiving.cluster.wait_connected(AGENT);
-    for (kind, name) in [("snapshots", good.as_str()), ("sources", SOURCE)] {
+    for (kind, name) in [("snapshots", good), ("sources", SOURCE)] {
         let test = &fixture.describe(kind, name)["last_test"];
         assert_eq!(
             (&test["verdict"], &test["snapshot"]),
-            (&"ok".into(), &good.as_str().into()),
+            (&"ok".into(), &good.into()),
             "{test:#}"
         );
         assert_eq!(test["job"], job_report["id"], "{test:#}");
@@ -222,8 +242,10 @@ fn test_restore_replays_wal_and_finds_defects() {
         .text();
     // The column shows the verdict and the date, whose year starts with 20.
     assert!(wide.contains("TESTED") && wide.contains("ok 20"), "{wide}");
+}
 
-    // Create defects in the source cluster itself, including a damaged index page.
+/// Create defects in the source cluster itself, including a damaged index page.
+fn create_defects(fixture: &mut Fixture) {
     let server = &fixture.archiving.server;
     server.execute(
         "ALTER TABLE accounts ADD CONSTRAINT positive CHECK (balance > -1000000) NOT VALID;
@@ -234,6 +256,9 @@ fn test_restore_replays_wal_and_finds_defects() {
     // Corrupt the B-tree level of the first page after the meta page. Pages have 8192 bytes, the level is stored in the
     // last 16, and it is 0 for a leaf.
     fixture.damage("accounts_pkey", 2 * 8192 - 8, 77);
+}
+
+fn defects_are_found(fixture: &Fixture) {
     let bad = fixture.backup();
     let found = fixture
         .test_restore(&format!("{SOURCE}@{bad}"))
@@ -263,7 +288,6 @@ fn test_restore_replays_wal_and_finds_defects() {
     let jobs = fixture.archiving.cluster.ctl(["get", "jobs"]).ok().text();
     assert!(jobs.contains("3 findings"), "{jobs}");
     fixture.wait_for_cleanup();
-    fixture.archiving.server.stop();
 }
 
 #[test]

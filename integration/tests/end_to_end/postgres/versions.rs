@@ -9,6 +9,41 @@ use holdfast_integration::harness::{Archiving, Cluster, Options, Server, archivi
 use std::{env, path::PathBuf};
 
 fn check_version(major: u32) {
+    let mut world = start_version(major);
+    let scratch = world.path("scratch");
+    world.reconfigure(|text| format!("scratch = \"{}\"\n{text}", scratch.display()));
+    let (server, cluster) = (&world.server, &world.cluster);
+    assert_eq!(
+        server.number("SHOW server_version_num") / 10_000,
+        i64::from(major)
+    );
+
+    super::isolation::assert_settings_classified(server);
+
+    check_finds_no_problem(cluster);
+    server.execute("CREATE TABLE t (n int PRIMARY KEY); INSERT INTO t VALUES (1)");
+    if major >= 18 {
+        server.execute("ALTER TABLE t ADD CHECK (n < 0) NOT ENFORCED");
+    }
+    let _ = cluster.backup(SOURCE).ok();
+    server.execute("INSERT INTO t VALUES (2)");
+    let time = server.query("SELECT now()");
+    server.execute("INSERT INTO t VALUES (3)");
+    world.archive_all();
+
+    dry_run_has_no_warning(&world);
+    archived_wal_is_replayed(&world, &time);
+
+    world.set_streaming("async", "");
+    server.execute("INSERT INTO t VALUES (4)");
+    world.wait_streamed();
+    assert_eq!(restored_rows(&world, "streamed", &["restore", SOURCE]), 4);
+
+    replication_includes_tablespaces(&world);
+    world.server.stop();
+}
+
+fn start_version(major: u32) -> Archiving {
     let packaged = PathBuf::from(format!("/usr/lib/postgresql/{major}/bin"));
     let programs = match env::var("HOLDFAST_POSTGRES_DIR") {
         Ok(dir) if !packaged.join("initdb").exists() => format!("{dir}/{major}/bin").into(),
@@ -27,17 +62,10 @@ fn check_version(major: u32) {
         "--wal-segsize=1"
     };
     let server = Server::init_with(base.path(), "main", &programs, &[size]);
-    let mut world = Archiving::start_on(cluster, base, server, "archive_timeout = '5min'", "");
-    let scratch = world.path("scratch");
-    world.reconfigure(|text| format!("scratch = \"{}\"\n{text}", scratch.display()));
-    let (server, cluster) = (&world.server, &world.cluster);
-    assert_eq!(
-        server.number("SHOW server_version_num") / 10_000,
-        i64::from(major)
-    );
+    Archiving::start_on(cluster, base, server, "archive_timeout = '5min'", "")
+}
 
-    super::isolation::assert_settings_classified(server);
-
+fn check_finds_no_problem(cluster: &Cluster) {
     let checked = cluster.ctl(["check", SOURCE, "-o", "json"]).json();
     // Ignore findings about free disk space, which do not depend on the version.
     assert!(
@@ -48,16 +76,10 @@ fn check_version(major: u32) {
             .all(|finding| finding["what"] == "pg_wal"),
         "{checked}"
     );
-    server.execute("CREATE TABLE t (n int PRIMARY KEY); INSERT INTO t VALUES (1)");
-    if major >= 18 {
-        server.execute("ALTER TABLE t ADD CHECK (n < 0) NOT ENFORCED");
-    }
-    let _ = cluster.backup(SOURCE).ok();
-    server.execute("INSERT INTO t VALUES (2)");
-    let time = server.query("SELECT now()");
-    server.execute("INSERT INTO t VALUES (3)");
-    world.archive_all();
+}
 
+fn dry_run_has_no_warning(world: &Archiving) {
+    let (server, cluster) = (&world.server, &world.cluster);
     let (to, options) = (
         world.path("tried").display().to_string(),
         server.options() + " -p 5433",
@@ -74,15 +96,15 @@ fn check_version(major: u32) {
     ];
     let tried = cluster.ctl(dry_run).ok().stderr;
     assert!(!tried.contains("warning"), "{tried}");
+}
 
-    let restored_rows = |name, command: &[&str]| {
-        world
-            .restore_and_start(name, command)
-            .0
-            .number("SELECT count(*) FROM t")
-    };
-    assert_eq!(restored_rows("then", &["restore", SOURCE, "--at", &time]), 2);
-    assert_eq!(restored_rows("now", &["restore", SOURCE]), 3);
+fn archived_wal_is_replayed(world: &Archiving, time: &str) {
+    let cluster = &world.cluster;
+    assert_eq!(
+        restored_rows(world, "then", &["restore", SOURCE, "--at", time]),
+        2
+    );
+    assert_eq!(restored_rows(world, "now", &["restore", SOURCE]), 3);
     let job = cluster
         .ctl(["verify", SOURCE, "--test-restore", "--wait", "-o", "json"])
         .ok()
@@ -91,13 +113,11 @@ fn check_version(major: u32) {
         job["test"]["verdict"] == "ok" && job["test"]["rows"] == 3,
         "{job:#}"
     );
+}
 
-    world.set_streaming("async", "");
-    server.execute("INSERT INTO t VALUES (4)");
-    world.wait_streamed();
-    assert_eq!(restored_rows("streamed", &["restore", SOURCE]), 4);
-
-    // The replication method sends a tablespace as an archive of its own, and the format of archives differs.
+/// The replication method sends a tablespace as an archive of its own, and the format of archives differs.
+fn replication_includes_tablespaces(world: &Archiving) {
+    let (server, cluster) = (&world.server, &world.cluster);
     let (fast, moved) = (
         world.path("fast"),
         format!("fast={}", world.path("moved").display()),
@@ -112,10 +132,16 @@ fn check_version(major: u32) {
     server.execute("INSERT INTO t VALUES (5)");
     world.wait_streamed();
     assert_eq!(
-        restored_rows("sent", &["restore", SOURCE, "--tablespace", &moved]),
+        restored_rows(world, "sent", &["restore", SOURCE, "--tablespace", &moved]),
         5
     );
-    world.server.stop();
+}
+
+fn restored_rows(world: &Archiving, name: &str, command: &[&str]) -> i64 {
+    world
+        .restore_and_start(name, command)
+        .0
+        .number("SELECT count(*) FROM t")
 }
 
 #[test]

@@ -186,9 +186,22 @@ fn a_running_application_is_restored_to_one_time() {
     });
     let run = shop.ctl("backup run --group shop --wait -o json").ok().json();
 
-    // Choose the target while orders are being written. A busy machine can make some times uncertain for Redis.
+    let (at, orders) = choose_time_under_load(&shop);
+    shop.world.server.execute("DROP TABLE orders");
+    shop.cache.run("FLUSHALL");
+    let _ = shop.wait_stored(SOURCE, at).ok();
+
+    missing_uploads_are_reported(&shop, at);
+    let report = covering_snapshot_is_chosen(&shop, at, &run);
+    let _cache = members_agree_on_the_orders(&shop, at, &report, &orders);
+    named_run_provides_the_snapshot(&shop, at, &run);
+    short_stream_is_replayed_partially(&mut shop);
+}
+
+/// Choose the target while orders are being written. A busy machine can make some times uncertain for Redis.
+fn choose_time_under_load(shop: &Shop) -> (u64, Vec<(u64, u64)>) {
     let stop = AtomicBool::new(false);
-    let (at, orders) = std::thread::scope(|scope| {
+    std::thread::scope(|scope| {
         let stopper = StopOnDrop(&stop);
         let workload = scope.spawn(|| {
             let mut orders = vec![(0, 0)];
@@ -208,12 +221,11 @@ fn a_running_application_is_restored_to_one_time() {
         wait::until("later orders", || (now() > at + 2 * CLOCK_ERROR_MS).then_some(()));
         drop(stopper);
         (at, workload.join().unwrap())
-    });
-    shop.world.server.execute("DROP TABLE orders");
-    shop.cache.run("FLUSHALL");
-    let _ = shop.wait_stored(SOURCE, at).ok();
+    })
+}
 
-    // The uploads have not been backed up since the run.
+/// The uploads have not been backed up since the run.
+fn missing_uploads_are_reported(shop: &Shop, at: u64) {
     let early = shop.restore("restored", at, "--dry-run").ok();
     assert!(early.text().contains("no complete one follows"), "{early:?}");
     assert!(early.text().contains("\nspread: "), "{early:?}");
@@ -222,7 +234,9 @@ fn a_running_application_is_restored_to_one_time() {
         "{early:?}"
     );
     assert!(!shop.world.path("restored").exists());
+}
 
+fn covering_snapshot_is_chosen(shop: &Shop, at: u64, run: &Value) -> Value {
     let covering = shop.back_up_uploads();
     let report = shop.restore("restored", at, "-o json").ok().json();
     assert_eq!(fields(&report, "method"), ["replay", "replay", "snapshot"]);
@@ -236,8 +250,11 @@ fn a_running_application_is_restored_to_one_time() {
         (at, at)
     );
     assert_eq!(report["number"], run["number"]);
+    report
+}
 
-    // Each database has the orders that had ended by the target, and none that began after it.
+/// Each database has the orders that had ended by the target, and none that began after it.
+fn members_agree_on_the_orders(shop: &Shop, at: u64, report: &Value, orders: &[(u64, u64)]) -> redis::Server {
     let allowed = |ended_before: u64, began_by: u64| -> RangeInclusive<usize> {
         let ended = orders.iter().filter(|(_, ended)| *ended < ended_before);
         ended.count()..=orders.iter().filter(|(began, _)| *began <= began_by).count()
@@ -257,7 +274,10 @@ fn a_running_application_is_restored_to_one_time() {
         &shop.restored_uploads("restored"),
         0..rows.max(items)
     ));
+    cache
+}
 
+fn named_run_provides_the_snapshot(shop: &Shop, at: u64, run: &Value) {
     let pinned = shop
         .restore("pinned", at, "--run 1 --dry-run -o json")
         .ok()
@@ -265,8 +285,10 @@ fn a_running_application_is_restored_to_one_time() {
     assert_eq!(fields(&pinned, "method"), ["replay", "replay", "snapshot"]);
     assert_eq!(pinned["members"][2]["snapshot"], run["members"][2]["snapshot"]);
     assert_eq!(pinned["spread_ms"], at - millis(&pinned["recovery_point"]));
+}
 
-    // The stream of the second member ends before the target, so it is restored as far as possible.
+/// The stream of the second member ends before the target, so it is restored as far as possible.
+fn short_stream_is_replayed_partially(shop: &mut Shop) {
     shop.world.cluster.kill_agent("app1");
     let late = now() + 2 * CLOCK_ERROR_MS;
     let _ = shop.wait_stored(SOURCE, late).ok();
@@ -297,7 +319,16 @@ fn snapshots_are_chosen_around_the_target_and_missing_wal_is_reported() {
     shop.order(1);
     let at = quiet_time();
 
-    // The server is idle, and the segment with the last order is not archived.
+    missing_wal_is_reported(&shop, at);
+    let second = snapshots_surround_the_target(&shop, at, &run);
+    occupied_target_prevents_the_restore(&shop, at);
+    agent_without_keys_restores_nothing(&shop, at);
+    damaged_snapshots_are_skipped(&shop, &second);
+    group_without_streams_restores_a_run(&shop);
+}
+
+/// The server is idle, and the segment with the last order is not archived.
+fn missing_wal_is_reported(shop: &Shop, at: u64) {
     for options in ["--dry-run", "--dry-run --accept-loss", ""] {
         let output = shop.restore("early", at, options).ok();
         assert!(
@@ -310,8 +341,10 @@ fn snapshots_are_chosen_around_the_target_and_missing_wal_is_reported() {
     assert_eq!(shop.restored_rows("early"), 2);
     let _ = shop.assert_refused(at, "--agent db1", 12, "db1/main, app1/main, app1/uploads");
     shop.world.archive_all();
+}
 
-    // A small deletion does not outweigh the new files. Redis has no stream, and must not get a later state.
+/// A small deletion does not outweigh the new files. Redis has no stream, and must not get a later state.
+fn snapshots_surround_the_target(shop: &Shop, at: u64, run: &Value) -> Value {
     shop.delete_uploads(100..101);
     shop.cache.run("RPUSH orders late");
     let second = shop.ctl("backup run --group shop --wait -o json").ok().json();
@@ -328,15 +361,20 @@ fn snapshots_are_chosen_around_the_target_and_missing_wal_is_reported() {
     );
     assert_eq!(shop.restored_rows("idle"), 3);
     assert!(has_uploads(&shop.restored_uploads("idle"), 0..2));
+    second
+}
 
-    // The last member's directory is occupied, so the others are not written.
+/// The last member's directory is occupied, so the others are not written.
+fn occupied_target_prevents_the_restore(shop: &Shop, at: u64) {
     let occupied = shop.world.path("occupied");
     fs::create_dir_all(occupied.join(UPLOADS)).unwrap();
     fs::write(occupied.join(UPLOADS).join("file"), "").unwrap();
     let _ = shop.restore("occupied", at, "").expect_code(11);
     assert!(!occupied.join("db1").exists() && !occupied.join(CACHE).exists());
+}
 
-    // The agent is not in the database's vault, so it writes none of its own members either.
+/// The agent is not in the database's vault, so it writes none of its own members either.
+fn agent_without_keys_restores_nothing(shop: &Shop, at: u64) {
     let on_agent = shop.world.cluster.dir().join("agent-restores");
     fs::create_dir_all(&on_agent).unwrap();
     let line = format!(
@@ -350,7 +388,9 @@ fn snapshots_are_chosen_around_the_target_and_missing_wal_is_reported() {
         "{refused:?}"
     );
     assert!(!on_agent.join("shop").exists());
+}
 
+fn damaged_snapshots_are_skipped(shop: &Shop, second: &Value) {
     // Returns the reason for which the uploads are restored from `expected`.
     let reason_for = |at: u64, expected: &Value| {
         shop.world.archive_all();
@@ -379,8 +419,10 @@ fn snapshots_are_chosen_around_the_target_and_missing_wal_is_reported() {
     let reason = reason_for(at, &thinned);
     assert!(reason.contains("the next one is suspect"), "{reason}");
     let _ = shop.ctl(&format!("retention accept {UPLOADS}")).ok();
+}
 
-    // Without a continuous member, the newest run that had finished is restored.
+/// Without a continuous member, the newest run that had finished is restored.
+fn group_without_streams_restores_a_run(shop: &Shop) {
     shop.world.cluster.apply(&format!(
         "kind: Group\nname: shop\nmembers: [{CACHE}, {UPLOADS}]\npolicy: none\n"
     ));

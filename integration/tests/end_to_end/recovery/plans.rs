@@ -38,6 +38,20 @@ fn wait_for_status(app: &App, expected: Option<&str>) {
 fn a_plan_is_checked_run_and_undone() {
     let mut app = App::start();
     let document = app.plan();
+    misspelled_key_is_refused(&app, &document);
+    problems_are_reported_in_advance(&mut app, &document);
+
+    let snapshot = app.cluster.snapshots(fixture::SOURCE).remove(0);
+    dry_run_changes_nothing(&app, &snapshot);
+    run_waits_for_approval(&app, &document, &snapshot);
+    run_is_undone_once(&app);
+    missed_objective_is_reported(&app);
+    missing_path_is_reported(&app);
+    let _ = app.ctl("delete plan shop").ok();
+    assert!(app.ctl("plan runs --all -o json").ok().rows().is_empty());
+}
+
+fn misspelled_key_is_refused(app: &App, document: &str) {
     let mistake = app
         .apply("", &document.replace("approval:", "aproval:"))
         .expect_code(2);
@@ -46,38 +60,43 @@ fn a_plan_is_checked_run_and_undone() {
         "{}",
         mistake.stderr
     );
+}
 
-    // Problems are found before a disaster, even without `plan check`.
+/// Problems are found before a disaster, even without `plan check`.
+fn problems_are_reported_in_advance(app: &mut App, document: &str) {
     app.cluster
         .apply(&document.replace("name: start}", "name: missing}"));
-    wait_for_status(&app, Some("has no complete snapshot"));
+    wait_for_status(app, Some("has no complete snapshot"));
     let refused = app.ctl("plan run shop").expect_code(11);
     assert!(refused.stderr.contains("was not started"), "{}", refused.stderr);
     let _ = app.cluster.backup(fixture::SOURCE).ok();
-    wait_for_status(&app, Some("action.missing"));
+    wait_for_status(app, Some("action.missing"));
     assert!(
         app.ctl("plan check shop")
             .expect_code(4)
             .text()
             .contains("step start on app")
     );
-    let _ = app.apply("", &document).ok();
+    let _ = app.apply("", document).ok();
     let _ = app.ctl("diff -f plan.yaml").ok();
     let _ = app.ctl("plan check shop").ok();
-    wait_for_status(&app, None);
+    wait_for_status(app, None);
     assert_eq!(app.ctl("get plans -o json").ok().rows()[0]["readiness"], "ready");
     app.cluster.kill_agent("app");
-    wait_for_status(&app, Some("agent app: it is offline"));
+    wait_for_status(app, Some("agent app: it is offline"));
     let _ = app.ctl("plan check shop").expect_code(4);
     app.restart_agent();
+}
 
-    let snapshot = app.cluster.snapshots(fixture::SOURCE).remove(0);
-    assert!(app.ctl("plan run shop --dry-run").ok().text().contains(&snapshot));
+fn dry_run_changes_nothing(app: &App, snapshot: &str) {
+    assert!(app.ctl("plan run shop --dry-run").ok().text().contains(snapshot));
     let _ = app
         .ctl("plan run shop --dry-run --at 2020-01-01T00:00:00Z")
         .expect_code(4);
     assert!(app.log().is_empty() && !app.target().exists());
+}
 
+fn run_waits_for_approval(app: &App, document: &str, snapshot: &str) {
     let running = app
         .cluster
         .ctl_in_background(&["plan", "run", "shop", "-o", "json"]);
@@ -103,14 +122,18 @@ fn a_plan_is_checked_run_and_undone() {
     assert_eq!(step(&run, "files")["snapshots"][0]["snapshot"], snapshot.as_str());
     assert_eq!(app.log(), ["stop", "prepare", "start", "announce"]);
     app.assert_restored();
+}
 
+fn run_is_undone_once(app: &App) {
     assert!(app.ctl("plan undo shop").ok().text().contains("undone"));
     assert_eq!(app.log()[4..], ["unstart", "unstop"]);
     let _ = app.ctl("plan undo shop").expect_code(11);
     assert_eq!(app.ctl("plan runs -o json").ok().rows().len(), 1);
     assert!(app.ctl("audit").ok().text().contains("plan.step"));
+}
 
-    // A run reports a missed recovery objective.
+/// A run reports a missed recovery objective.
+fn missed_objective_is_reported(app: &App) {
     let restore = format!(
         "{{source: {}, agent: app, to: {:?}}}",
         fixture::SOURCE,
@@ -133,6 +156,9 @@ fn a_plan_is_checked_run_and_undone() {
         "{}",
         unmeasured.stderr
     );
+}
+
+fn missing_path_is_reported(app: &App) {
     let renamed = app
         .restore()
         .replace("/data\"", "/data/renamed\"")
@@ -142,8 +168,6 @@ fn a_plan_is_checked_run_and_undone() {
     )));
     let checked = app.ctl("plan check shop").expect_code(4).text();
     assert!(checked.contains("renamed is not in this snapshot"), "{checked}");
-    let _ = app.ctl("delete plan shop").ok();
-    assert!(app.ctl("plan runs --all -o json").ok().rows().is_empty());
 }
 
 #[test]

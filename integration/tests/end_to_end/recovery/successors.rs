@@ -134,6 +134,52 @@ fn an_application_survives_one_disaster_after_another() {
         &files.join("app.db"),
         "PRAGMA journal_mode = WAL; CREATE TABLE t (i)",
     );
+    let mut postgres = start_postgres(&hosts);
+    let socket = postgres.socket_dir().to_owned();
+    let first_redis = redis::Server::start(&hosts.path("first/redis"), "");
+    let mut cache = RestoredServer(Client {
+        url: first_redis.url.clone(),
+    });
+    protect_application(&hosts, &postgres, &first_redis, &files, &site);
+
+    let (mut group, mut before_the_first_loss) = ("shop".to_owned(), None);
+    for generation in 1..=seed::count(2, 3) {
+        let (old, new) = (format!("h{}", generation - 1), format!("h{generation}"));
+        back_up_new_data(&hosts, &group, &files, &new);
+        before_the_first_loss.get_or_insert_with(now);
+        write_after_the_backup(&hosts, &postgres, &cache, &old);
+
+        hosts.lose(&old);
+        postgres.stop_with("immediate");
+        drop((cache, postgres));
+        // Redis removes its socket last.
+        wait::until("Redis to exit", || {
+            (!site.join("redis/redis.sock").exists()).then_some(())
+        });
+        let _ = fs::remove_dir_all(&site);
+        Server::make_dir(&site);
+        hosts.join(&new, "");
+        postgres = Server::at(&site.join("pg"), &socket).adopt();
+        (cache, files) = (RestoredServer::at(&site.join("redis")), site.join("files"));
+
+        plan_recovers_every_write(&hosts, &postgres, &cache, &files, &old, &new, generation);
+        new_host_succeeds_the_old_one(&hosts, &postgres, &old, &new);
+        group = format!("shop-{new}");
+    }
+
+    let last = hosts.agents.keys().next().unwrap().clone();
+    only_the_last_host_is_reported(&hosts, &last);
+    old_names_lead_to_the_successors(&hosts, &group, &files, &last);
+    // The targets are occupied, so only the selection matters.
+    let earlier = format!(
+        "plan run app --dry-run --agent {last} --at {}",
+        before_the_first_loss.unwrap()
+    );
+    let earlier = hosts.ctl(&earlier).text();
+    assert!(earlier.contains("Snapshot: h0/uploads@"), "{earlier}");
+}
+
+fn start_postgres(hosts: &Hosts) -> Server {
     let mut postgres = Server::init_small(hosts.base.path(), "pg");
     let socket = postgres.socket_dir().to_owned();
     postgres.configure(&format!(
@@ -142,10 +188,16 @@ fn an_application_survives_one_disaster_after_another() {
     ));
     postgres.start();
     postgres.execute("CREATE TABLE t (i int)");
-    let first_redis = redis::Server::start(&hosts.path("first/redis"), "");
-    let mut cache = RestoredServer(Client {
-        url: first_redis.url.clone(),
-    });
+    postgres
+}
+
+fn protect_application(
+    hosts: &Hosts,
+    postgres: &Server,
+    first_redis: &redis::Server,
+    files: &Path,
+    site: &Path,
+) {
     hosts
         .cluster
         .apply("kind: Policy\nname: gold\nschedule: '@daily'\n");
@@ -171,92 +223,95 @@ fn an_application_survives_one_disaster_after_another() {
         site.join("redis"),
         site.join("files")
     ));
+}
 
-    let (mut group, mut before_the_first_loss) = ("shop".to_owned(), None);
-    for generation in 1..=seed::count(2, 3) {
-        let (old, new) = (format!("h{}", generation - 1), format!("h{generation}"));
-        fs::write(files.join(&new), "upload").unwrap();
-        fs::write(files.join("unwanted.tmp"), "").unwrap();
-        sqlite(&files.join("app.db"), "INSERT INTO t VALUES (1)");
-        wait::until("a run of the group", || {
-            (hosts.ctl(&format!("backup run --group {group} --wait")).code == 0).then_some(())
-        });
-        before_the_first_loss.get_or_insert_with(now);
-        // Only the streams have these writes.
-        postgres.execute("INSERT INTO t VALUES (1)");
-        cache.0.run("INCR orders");
-        let end = postgres.query("SELECT pg_current_wal_flush_lsn()");
-        let confirmed = format!("SELECT count(*) FROM pg_stat_replication WHERE replay_lsn >= '{end}'");
-        wait::until("the stream of WAL", || {
-            (postgres.number(&confirmed) > 0).then_some(())
-        });
-        let probe = format!("restore {old}/redis --at {} --to probe --dry-run", now());
-        wait::until("the stream of Redis", || {
-            cache.0.run("INCR clock");
-            let probed = hosts.cluster.ctl(probe.split(' '));
-            (probed.code == 0 || probed.stderr.contains("arrived late")).then_some(())
-        });
+fn back_up_new_data(hosts: &Hosts, group: &str, files: &Path, new: &str) {
+    fs::write(files.join(new), "upload").unwrap();
+    fs::write(files.join("unwanted.tmp"), "").unwrap();
+    sqlite(&files.join("app.db"), "INSERT INTO t VALUES (1)");
+    wait::until("a run of the group", || {
+        (hosts.ctl(&format!("backup run --group {group} --wait")).code == 0).then_some(())
+    });
+}
 
-        hosts.lose(&old);
-        postgres.stop_with("immediate");
-        drop((cache, postgres));
-        // Redis removes its socket last.
-        wait::until("Redis to exit", || {
-            (!site.join("redis/redis.sock").exists()).then_some(())
-        });
-        let _ = fs::remove_dir_all(&site);
-        Server::make_dir(&site);
-        hosts.join(&new, "");
-        postgres = Server::at(&site.join("pg"), &socket).adopt();
-        (cache, files) = (RestoredServer::at(&site.join("redis")), site.join("files"));
+/// Only the streams have these writes.
+fn write_after_the_backup(hosts: &Hosts, postgres: &Server, cache: &RestoredServer, old: &str) {
+    postgres.execute("INSERT INTO t VALUES (1)");
+    cache.0.run("INCR orders");
+    let end = postgres.query("SELECT pg_current_wal_flush_lsn()");
+    let confirmed = format!("SELECT count(*) FROM pg_stat_replication WHERE replay_lsn >= '{end}'");
+    wait::until("the stream of WAL", || {
+        (postgres.number(&confirmed) > 0).then_some(())
+    });
+    let probe = format!("restore {old}/redis --at {} --to probe --dry-run", now());
+    wait::until("the stream of Redis", || {
+        cache.0.run("INCR clock");
+        let probed = hosts.cluster.ctl(probe.split(' '));
+        (probed.code == 0 || probed.stderr.contains("arrived late")).then_some(())
+    });
+}
 
-        let advice = format!("on {new}: holdfast-agent protect recovered");
-        assert_says(
-            hosts.ctl(&format!("plan run app --agent {new}")),
-            0,
-            &[&advice, &format!("{old}/uploads@")],
-        );
-        let expected = generation.to_string();
-        assert_eq!(postgres.query("SELECT count(*) FROM t"), expected);
-        assert_eq!(cache.0.query::<String>("GET orders"), expected);
-        assert_eq!(sqlite(&files.join("app.db"), "SELECT count(*) FROM t"), expected);
-        assert!((1..=generation).all(|number| files.join(format!("h{number}")).exists()));
-        assert!(!files.join("unwanted.tmp").exists());
-        assert_says(
-            hosts.ctl("status --check"),
-            4,
-            &["holdfast-agent protect recovered"],
-        );
+fn plan_recovers_every_write(
+    hosts: &Hosts,
+    postgres: &Server,
+    cache: &RestoredServer,
+    files: &Path,
+    old: &str,
+    new: &str,
+    generation: usize,
+) {
+    let advice = format!("on {new}: holdfast-agent protect recovered");
+    assert_says(
+        hosts.ctl(&format!("plan run app --agent {new}")),
+        0,
+        &[&advice, &format!("{old}/uploads@")],
+    );
+    let expected = generation.to_string();
+    assert_eq!(postgres.query("SELECT count(*) FROM t"), expected);
+    assert_eq!(cache.0.query::<String>("GET orders"), expected);
+    assert_eq!(sqlite(&files.join("app.db"), "SELECT count(*) FROM t"), expected);
+    assert!((1..=generation).all(|number| files.join(format!("h{number}")).exists()));
+    assert!(!files.join("unwanted.tmp").exists());
+    assert_says(
+        hosts.ctl("status --check"),
+        4,
+        &["holdfast-agent protect recovered"],
+    );
+}
 
-        let started = postgres.query("SELECT pg_postmaster_start_time()");
-        assert_says(
-            hosts.protect(&new, "recovered"),
-            0,
-            &[&format!("{new}/postgres instead of h0/postgres")],
-        );
-        assert_eq!(postgres.query("SELECT pg_postmaster_start_time()"), started);
-        group = format!("shop-{new}");
-        let uploads = hosts.ctl(&format!("describe source {new}/uploads"));
-        assert_says(uploads, 0, &["gold", "*.tmp", "on_change"]);
-        assert_eq!(hosts.state(&format!("{old}/redis")), "retired");
-        let _ = hosts.ctl("status --check").ok();
-    }
+fn new_host_succeeds_the_old_one(hosts: &Hosts, postgres: &Server, old: &str, new: &str) {
+    let started = postgres.query("SELECT pg_postmaster_start_time()");
+    assert_says(
+        hosts.protect(new, "recovered"),
+        0,
+        &[&format!("{new}/postgres instead of h0/postgres")],
+    );
+    assert_eq!(postgres.query("SELECT pg_postmaster_start_time()"), started);
 
-    let last = hosts.agents.keys().next().unwrap().clone();
-    assert_says(hosts.protect(&last, "recovered --plan app"), 0, &["is protected"]);
+    let uploads = hosts.ctl(&format!("describe source {new}/uploads"));
+    assert_says(uploads, 0, &["gold", "*.tmp", "on_change"]);
+    assert_eq!(hosts.state(&format!("{old}/redis")), "retired");
+    let _ = hosts.ctl("status --check").ok();
+}
+
+fn only_the_last_host_is_reported(hosts: &Hosts, last: &str) {
+    assert_says(hosts.protect(last, "recovered --plan app"), 0, &["is protected"]);
     let status = hosts.ctl("status --check").ok().text();
     assert!(
         !status.contains("h0/") && !status.contains("start the agent"),
         "{status}"
     );
     assert_says(hosts.ctl("audit"), 0, &[&format!("on {last} instead of h1")]);
+}
+
+fn old_names_lead_to_the_successors(hosts: &Hosts, group: &str, files: &Path, last: &str) {
     assert_says(
         hosts.ctl("restore --group shop --to newest"),
         0,
         &[&format!("group {group} replaced shop")],
     );
-    let newest = hosts.cluster.dir().join("newest").join(&last).join("uploads");
-    assert!(newest.join(files.strip_prefix("/").unwrap()).join(&last).exists());
+    let newest = hosts.cluster.dir().join("newest").join(last).join("uploads");
+    assert!(newest.join(files.strip_prefix("/").unwrap()).join(last).exists());
     for (source, reason) in [
         ("uploads", "replaced h0/uploads"),
         ("postgres", "not a file source"),
@@ -269,13 +324,6 @@ fn an_application_survives_one_disaster_after_another() {
         0,
         &[&format!("{last}/uploads replaced h0/uploads")],
     );
-    // The targets are occupied, so only the selection matters.
-    let earlier = format!(
-        "plan run app --dry-run --agent {last} --at {}",
-        before_the_first_loss.unwrap()
-    );
-    let earlier = hosts.ctl(&earlier).text();
-    assert!(earlier.contains("Snapshot: h0/uploads@"), "{earlier}");
 }
 
 #[test]

@@ -114,25 +114,8 @@ fn files_and_wal_are_restored_across_a_rotation() {
     for dir in [&root, &secondary_store] {
         fs::create_dir(dir).unwrap();
     }
-    let token = create_token(cluster, "web1", AGENT);
-    cluster.rejoin_agent("web1", &token, &[&root]);
-    cluster.start_agent("web1", None);
-    cluster.wait_connected("web1");
-    cluster.apply(&format!(
-        "kind: Store\nname: copy\nsite: standby\nlocation: {secondary_store:?}\n---\nkind: Policy\nname: p\nafter: [standby]\n---\n\
-         kind: Source\nname: {SOURCE}\npolicy: p\npostgres: {{fast_checkpoint: true}}\n---\n{}policy: p\n",
-        holdfast_integration::harness::source_document(FILES, &root, &[])
-    ));
-    // Adds the file `name` and takes a backup. Returns the snapshot's ID and the expected tree.
-    let back_up = |cluster: &Cluster, name: &str| {
-        fs::write(root.join(name), name.repeat(1000)).unwrap();
-        let id = cluster
-            .ctl(["backup", "run", FILES, "--wait", "-o", "name"])
-            .ok()
-            .text();
-        (id.trim().to_owned(), tree::read(&root))
-    };
-    let first = back_up(cluster, "before");
+    add_file_source_to_the_vault(cluster, &root, &secondary_store);
+    let first = back_up_new_file(&root, cluster, "before");
     postgres.server.execute("CREATE TABLE t (n int)");
     let _ = postgres.cluster.backup(SOURCE).ok();
     let base_backup = postgres.cluster.snapshots(SOURCE).remove(0);
@@ -140,8 +123,39 @@ fn files_and_wal_are_restored_across_a_rotation() {
     postgres.archive_all();
     postgres.wait_drained();
 
-    // One agent switches to the new key while it runs, and the other when it reconnects.
-    let cluster = &mut postgres.cluster;
+    let (old_keys, old_packs) = both_agents_adopt_the_new_key(&mut postgres.cluster, &secondary_store);
+
+    let second = back_up_new_file(&root, &postgres.cluster, "after");
+    postgres.server.execute("INSERT INTO t VALUES (2)");
+    let at = postgres
+        .server
+        .query("SELECT to_json(clock_timestamp()) #>> '{}'");
+    postgres.server.execute("INSERT INTO t VALUES (3)");
+    postgres.archive_all();
+    postgres.wait_drained();
+    let mut new_packs = objects(&postgres.cluster.store_dir(), "packs");
+    new_packs.retain(|pack| !old_packs.contains(pack));
+    assert_unreadable(&new_packs, old_keys);
+
+    old_key_cannot_read_new_data(&postgres.cluster);
+    both_epochs_are_restored(&postgres, &root, &secondary_store, &second.0, &base_backup, &at);
+    new_cluster_takes_over_both_epochs(&mut postgres.cluster, &root, &first, &second);
+}
+
+fn add_file_source_to_the_vault(cluster: &mut Cluster, root: &Path, secondary_store: &Path) {
+    let token = create_token(cluster, "web1", AGENT);
+    cluster.rejoin_agent("web1", &token, &[root]);
+    cluster.start_agent("web1", None);
+    cluster.wait_connected("web1");
+    cluster.apply(&format!(
+        "kind: Store\nname: copy\nsite: standby\nlocation: {secondary_store:?}\n---\nkind: Policy\nname: p\nafter: [standby]\n---\n\
+         kind: Source\nname: {SOURCE}\npolicy: p\npostgres: {{fast_checkpoint: true}}\n---\n{}policy: p\n",
+        holdfast_integration::harness::source_document(FILES, root, &[])
+    ));
+}
+
+/// One agent switches to the new key while it runs, and the other when it reconnects.
+fn both_agents_adopt_the_new_key(cluster: &mut Cluster, secondary_store: &Path) -> (VaultKeys, Vec<PathBuf>) {
     assert_output(
         cluster,
         "user create dba --role operator --keys --out dba",
@@ -153,7 +167,7 @@ fn files_and_wal_are_restored_across_a_rotation() {
     cluster.kill_agent("web1");
     let report = key_command(cluster, "rotate", AGENT).expect_code(3).json();
     assert!(report["epoch"] == 2 && report["in_effect"] == false, "{report}");
-    for store in [&cluster.store_dir(), &secondary_store] {
+    for store in [cluster.store_dir().as_path(), secondary_store] {
         assert_eq!(epochs_in(store), [1, 2]);
     }
     assert_eq!(
@@ -166,21 +180,11 @@ fn files_and_wal_are_restored_across_a_rotation() {
     wait_for_state(cluster, "web1", "current");
     let _ = cluster.ctl(["key", "status"]).ok();
     assert!(!cluster.ctl(["status"]).text().contains("key epoch"));
+    (old_keys, old_packs)
+}
 
-    let second = back_up(cluster, "after");
-    postgres.server.execute("INSERT INTO t VALUES (2)");
-    let at = postgres
-        .server
-        .query("SELECT to_json(clock_timestamp()) #>> '{}'");
-    postgres.server.execute("INSERT INTO t VALUES (3)");
-    postgres.archive_all();
-    postgres.wait_drained();
-    let mut new_packs = objects(&postgres.cluster.store_dir(), "packs");
-    new_packs.retain(|pack| !old_packs.contains(pack));
-    assert_unreadable(&new_packs, old_keys);
-
-    let cluster = &postgres.cluster;
-    // A user with the old key can read the base backup, but not the later WAL.
+/// A user with the old key can read the base backup, but not the later WAL.
+fn old_key_cannot_read_new_data(cluster: &Cluster) {
     let dry_run = format!("restore {SOURCE} --to rehearsal --dry-run");
     assert_output(cluster, &dry_run, 0, "would restore");
     for (line, code, part) in [
@@ -191,19 +195,23 @@ fn files_and_wal_are_restored_across_a_rotation() {
     ] {
         assert_output(cluster, &format!("--config-dir dba {line}"), code, part);
     }
+}
 
-    let assert_files = |to: &Path| {
-        for name in ["before", "after"] {
-            let restored = fs::read_to_string(restored_root(to, &root).join(name));
-            assert_eq!(restored.unwrap(), name.repeat(1000));
-        }
-    };
+fn both_epochs_are_restored(
+    postgres: &Archiving,
+    root: &Path,
+    secondary_store: &Path,
+    second: &str,
+    base_backup: &str,
+    at: &str,
+) {
+    let cluster = &postgres.cluster;
     let to = cluster.dir().join("agent-restores/files");
     fs::create_dir_all(to.parent().unwrap()).unwrap();
     let _ = cluster
         .ctl(["restore", FILES, "--agent", "web1", "--to", to.to_str().unwrap()])
         .ok();
-    assert_files(&to);
+    assert_files(root, &to);
     let _ = cluster.ctl(["verify", SOURCE, "--test-restore", "--wait"]).ok();
     let from_secondary = [
         "recover",
@@ -213,20 +221,26 @@ fn files_and_wal_are_restored_across_a_rotation() {
         "kit.txt",
     ];
     let _ = cluster
-        .ctl([&from_secondary[..], &[&second.0, "--to", "recovered"]].concat())
+        .ctl([&from_secondary[..], &[second, "--to", "recovered"]].concat())
         .ok();
-    assert_files(&cluster.dir().join("recovered"));
-    let recover = [&from_secondary[..], &[&base_backup, "--at", &at]].concat();
+    assert_files(root, &cluster.dir().join("recovered"));
+    let recover = [&from_secondary[..], &[base_backup, "--at", at]].concat();
     for (name, command) in [
-        ("restored", &["restore", SOURCE, "--at", &at][..]),
+        ("restored", &["restore", SOURCE, "--at", at][..]),
         ("recovered", &recover),
     ] {
         let (server, _) = postgres.restore_and_start(name, command);
         assert_eq!(server.number("SELECT sum(n) FROM t"), 3, "{name}");
     }
+}
 
-    // A new cluster takes over both epochs with the original kit, and its next rotation starts epoch 3.
-    let cluster = &mut postgres.cluster;
+/// A new cluster takes over both epochs with the original kit, and its next rotation starts epoch 3.
+fn new_cluster_takes_over_both_epochs(
+    cluster: &mut Cluster,
+    root: &Path,
+    first: &(String, tree::Tree),
+    second: &(String, tree::Tree),
+) {
     cluster.kill_agent(AGENT);
     cluster.kill_agent("web1");
     let old_kit = reinit_cluster(cluster);
@@ -235,11 +249,28 @@ fn files_and_wal_are_restored_across_a_rotation() {
         key_command(cluster, "rotate", AGENT).expect_code(3).json()["epoch"],
         3
     );
-    for (id, expected) in [&first, &second] {
-        cluster.assert_restores(&format!("{FILES}@{id}"), &root, expected);
+    for (id, expected) in [first, second] {
+        cluster.assert_restores(&format!("{FILES}@{id}"), root, expected);
     }
     let _ = with_kit(cluster, &cluster.kit(), &["recover", &second.0, "--to", "again"]).ok();
-    assert_files(&cluster.dir().join("again"));
+    assert_files(root, &cluster.dir().join("again"));
+}
+
+/// Adds the file `name` and takes a backup. Returns the snapshot's ID and the expected tree.
+fn back_up_new_file(root: &Path, cluster: &Cluster, name: &str) -> (String, tree::Tree) {
+    fs::write(root.join(name), name.repeat(1000)).unwrap();
+    let id = cluster
+        .ctl(["backup", "run", FILES, "--wait", "-o", "name"])
+        .ok()
+        .text();
+    (id.trim().to_owned(), tree::read(root))
+}
+
+fn assert_files(root: &Path, to: &Path) {
+    for name in ["before", "after"] {
+        let restored = fs::read_to_string(restored_root(to, root).join(name));
+        assert_eq!(restored.unwrap(), name.repeat(1000));
+    }
 }
 
 fn copy_dir(from: &Path, to: &Path) {

@@ -101,6 +101,34 @@ fn secrets_never_appear_in_output_or_logs() {
     scenario.backup();
     scenario.change();
     scenario.backup();
+    let token = join_with_a_token(&mut scenario);
+    let mut all_output = output_of_commands(&scenario.cluster, &token);
+    add_output_of_processes(&scenario.cluster, &token, &mut all_output);
+    assert!(
+        all_output.lines().count() > 100,
+        "expected more than {} lines at log level trace",
+        all_output.lines().count()
+    );
+
+    // sled's trace messages can abort a process while a thread exits.
+    assert!(
+        !all_output.contains("sled::pagecache"),
+        "sled logs at level trace"
+    );
+
+    let ports = serve_metrics(&mut scenario.cluster, AGENT);
+    scenario.backup();
+    for port in ports {
+        all_output += &wait::until("the metrics", || metrics::get(port, "/metrics"));
+    }
+
+    let secret_files = secret_files(&scenario.cluster, token);
+    assert_no_leak(&secret_files, &all_output);
+    assert_private(&secret_files);
+}
+
+/// Returns a copy of the used token.
+fn join_with_a_token(scenario: &mut Scenario) -> PathBuf {
     // Joining deletes the token file, so keep a copy.
     let (token_file, token_copy) = (
         scenario.cluster.dir().join("db1.token"),
@@ -113,13 +141,14 @@ fn secrets_never_appear_in_output_or_logs() {
     fs::copy(&token_file, &token_copy).unwrap();
     scenario.cluster.rejoin_agent("db1", &token_file, &[]);
     assert!(!token_file.exists(), "the used token's file was not deleted");
-    let cluster = &scenario.cluster;
+    token_copy
+}
 
+/// Collects the output and errors of many commands, some of them invalid.
+fn output_of_commands(cluster: &Cluster, token: &Path) -> String {
     let mut all_output = String::new();
-    // Collect the output and errors of many commands, some of them invalid.
     let kit = cluster.kit();
     let kit_path = kit.to_string_lossy().into_owned();
-    let token = token_copy;
     let token_path = token.to_string_lossy().into_owned();
     let store = format!("file://{}", cluster.store_dir().display());
     for args in [
@@ -147,9 +176,13 @@ fn secrets_never_appear_in_output_or_logs() {
         let output = cluster.ctl(args);
         all_output += &format!("{}\n{}\n{}\n", output.call, output.text(), output.stderr);
     }
+    all_output
+}
+
+fn add_output_of_processes(cluster: &Cluster, token: &Path, all_output: &mut String) {
     // A used token is refused, and the error does not echo it.
     let mut command = cluster.command(&cluster.binaries().agent());
-    command.args(["join", "--token-file"]).arg(&token);
+    command.args(["join", "--token-file"]).arg(token);
     command.args([
         "--allow",
         "/nonexistent",
@@ -160,34 +193,18 @@ fn secrets_never_appear_in_output_or_logs() {
     ]);
     let output = Output::of(command);
     assert_ne!(output.code, 0, "a token was used twice");
-    all_output += &format!("{}\n{}\n", output.text(), output.stderr);
+    *all_output += &format!("{}\n{}\n", output.text(), output.stderr);
     for process in [cluster.controller(), cluster.agent_process(AGENT)] {
-        all_output += &process.lines().join("\n");
+        *all_output += &process.lines().join("\n");
         for file in ["cmdline", "environ"] {
             let bytes = fs::read(format!("/proc/{}/{file}", process.pid())).unwrap();
-            all_output += &String::from_utf8_lossy(&bytes);
+            *all_output += &String::from_utf8_lossy(&bytes);
         }
     }
-    assert!(
-        all_output.lines().count() > 100,
-        "expected more than {} lines at log level trace",
-        all_output.lines().count()
-    );
+}
 
-    // sled's trace messages can abort a process while a thread exits.
-    assert!(
-        !all_output.contains("sled::pagecache"),
-        "sled logs at level trace"
-    );
-
-    let ports = serve_metrics(&mut scenario.cluster, AGENT);
-    scenario.backup();
-    for port in ports {
-        all_output += &wait::until("the metrics", || metrics::get(port, "/metrics"));
-    }
-
-    let cluster = &scenario.cluster;
-    let mut secret_files = vec![kit, token];
+fn secret_files(cluster: &Cluster, token: PathBuf) -> Vec<PathBuf> {
+    let mut secret_files = vec![cluster.kit(), token];
     for dir in [
         cluster.controller_dir().join("identity"),
         cluster.agent(AGENT).state_dir.join("identity"),
@@ -195,6 +212,10 @@ fn secrets_never_appear_in_output_or_logs() {
     ] {
         collect_files(&dir, &mut secret_files);
     }
+    secret_files
+}
+
+fn assert_no_leak(secret_files: &[PathBuf], all_output: &str) {
     let mut secrets = BTreeSet::new();
     for file in secret_files.iter().filter(|file| file.exists()) {
         secrets.extend(secrets_of(file));
@@ -210,8 +231,10 @@ fn secrets_never_appear_in_output_or_logs() {
         .map(|(file, _)| file)
         .collect();
     assert!(leaked.is_empty(), "secrets from these files leaked: {leaked:?}");
+}
 
-    // Other users of the machine cannot read the secret files.
+/// Other users of the machine cannot read the secret files.
+fn assert_private(secret_files: &[PathBuf]) {
     use std::os::unix::fs::MetadataExt as _;
     for file in secret_files.iter().filter(|file| file.exists()) {
         let mode = fs::metadata(file).unwrap().mode() & 0o777;

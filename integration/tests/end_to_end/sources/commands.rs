@@ -85,9 +85,18 @@ fn failed_commands_leave_no_snapshot_no_process_and_no_secret() {
         log: Some("info,holdfast=trace".into()),
         ..Options::default()
     });
+    add_agent_with_failing_commands(&mut cluster);
+    let metrics_ports = serve_metrics(&mut cluster, AGENT);
+    each_failure_is_reported(&cluster);
+    cancellation_kills_grandchildren(&cluster);
+    invalid_documents_are_refused(&cluster);
+    secrets_stay_in_the_message_file(&mut cluster, metrics_ports);
+}
+
+fn add_agent_with_failing_commands(cluster: &mut Cluster) {
     fs::write(cluster.dir().join("password"), format!("{SECRET}-file\n")).unwrap();
     add_agent(
-        &mut cluster,
+        cluster,
         &format!(
             r#"
 [command.status]
@@ -120,7 +129,9 @@ backup = 'trap "" TERM; echo data; sleep 600 & echo $! > DIR/pid; wait'
 "#
         ),
     );
-    let metrics_ports = serve_metrics(&mut cluster, AGENT);
+}
+
+fn each_failure_is_reported(cluster: &Cluster) {
     // The source, the exit code of its backup, and a part of the error message.
     let cases = [
         ("status", 1, "exited with status 3; its messages are in"),
@@ -140,7 +151,7 @@ backup = 'trap "" TERM; echo data; sleep 600 & echo $! > DIR/pid; wait'
         ("undefined", 12, "[command.undefined]"),
     ];
     apply(
-        &cluster,
+        cluster,
         &[&cases.map(|(name, ..)| name)[..], &["stubborn"]].concat(),
     );
     for (name, code, reason) in cases {
@@ -148,26 +159,32 @@ backup = 'trap "" TERM; echo data; sleep 600 & echo $! > DIR/pid; wait'
         assert!(!format!("{output:?}").contains(SECRET), "{output:?}");
         assert_reports(output, code, reason);
     }
-    assert_reports(ctl(&cluster, "check db1/missing"), 4, "not an executable file");
+    assert_reports(ctl(cluster, "check db1/missing"), 4, "not an executable file");
     // `check` starts nothing.
-    assert_reports(ctl(&cluster, "check db1/stubborn"), 0, "no problems found");
+    assert_reports(ctl(cluster, "check db1/stubborn"), 0, "no problems found");
     assert!(!cluster.dir().join("pid").exists());
+}
 
+fn cancellation_kills_grandchildren(cluster: &Cluster) {
     let job = cluster.start_backup("db1/stubborn");
     let grandchild = wait_for_pid(&cluster.dir().join("pid"));
     let _ = cluster.ctl(["job", "cancel", &job]).ok();
     wait_for_exit(grandchild);
-    assert!(ctl(&cluster, "get snapshots -o json").ok().rows().is_empty());
+    assert!(ctl(cluster, "get snapshots -o json").ok().rows().is_empty());
+}
 
+fn invalid_documents_are_refused(cluster: &Cluster) {
     let empty = "kind: Source\nname: db1/x\ncommand: {}\nredis:\n";
     fs::write(cluster.dir().join("empty.yaml"), empty).unwrap();
-    assert_reports(ctl(&cluster, "apply -f empty.yaml"), 2, "`redis` has no value");
+    assert_reports(ctl(cluster, "apply -f empty.yaml"), 2, "`redis` has no value");
 
     // A source document cannot supply a command.
     let document = cluster.dir().join("source.yaml");
     fs::write(&document, "kind: Source\nname: db1/x\ncommand: {backup: id}\n").unwrap();
-    assert_reports(ctl(&cluster, "apply -f source.yaml"), 2, "backup");
+    assert_reports(ctl(cluster, "apply -f source.yaml"), 2, "backup");
+}
 
+fn secrets_stay_in_the_message_file(cluster: &mut Cluster, metrics_ports: [u16; 2]) {
     let messages = cluster
         .agent(AGENT)
         .state_dir

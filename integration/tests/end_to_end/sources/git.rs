@@ -90,6 +90,29 @@ fn populate(dir: &Path, trap: &Path) {
 fn repositories_refs_and_bundles_are_restored() {
     // A wrapper records the user of every Git process that Holdfast starts.
     let tools = tempfile::tempdir().unwrap();
+    let mut cluster = start_with_git_wrapper(&tools);
+    cluster.add_git_agent("");
+    let dir = cluster.dir().to_owned();
+    let root = dir.join("git/root");
+    populate(&dir, &tools.path().join("trap"));
+    partial_clones_need_permission(&cluster, &tools, &root);
+    test_restore_and_special_repositories_are_reported(&cluster, &dir);
+    let snapshot = deleted_branch_is_restored_on_the_agent(&cluster, &dir, &root);
+    // Git ran only as an unprivileged user (65531) or as the repository's owner, and never ran the trap.
+    assert!(
+        ran(&tools, "uid-65531")
+            && ran(&tools, &format!("uid-{OWNER}"))
+            && !ran(&tools, "uid-0")
+            && !ran(&tools, "trapped")
+    );
+
+    one_ref_becomes_a_repository(&cluster, &dir, &root);
+    bundles_are_restored(&cluster, &dir, &root);
+    invalid_restores_are_refused(&cluster);
+    everything_is_recovered_with_the_kit(&mut cluster, &dir, &root, &snapshot);
+}
+
+fn start_with_git_wrapper(tools: &tempfile::TempDir) -> Cluster {
     fs::set_permissions(tools.path(), fs::Permissions::from_mode(0o777)).unwrap();
     let (path, tools_dir) = (std::env::var("PATH").unwrap(), tools.path().display());
     write_script(
@@ -97,15 +120,13 @@ fn repositories_refs_and_bundles_are_restored() {
         &format!("touch {tools_dir}/uid-$(id -u)\nPATH='{path}' exec git \"$@\""),
     );
     write_script(&tools.path().join("trap"), &format!("touch {tools_dir}/trapped"));
-    let ran = |name: &str| tools.path().join(name).exists();
-    let mut cluster = Cluster::start_with(Options {
+    Cluster::start_with(Options {
         env: vec![("PATH".into(), format!("{tools_dir}:{path}"))],
         ..Options::default()
-    });
-    cluster.add_git_agent("");
-    let dir = cluster.dir().to_owned();
-    let root = dir.join("git/root");
-    populate(&dir, &tools.path().join("trap"));
+    })
+}
+
+fn partial_clones_need_permission(cluster: &Cluster, tools: &tempfile::TempDir, root: &Path) {
     cluster.apply_git(&format!("roots: [{root:?}]"));
     assert_reports(cluster.ctl(["check", SOURCE]), 4, "partial clone");
     // `check` ran `git version` as root. Remove the record of that.
@@ -113,39 +134,42 @@ fn repositories_refs_and_bundles_are_restored() {
     assert_reports(cluster.backup(SOURCE), 3, "partial clone");
     cluster.apply_git(&format!("roots: [{root:?}], allow_partial_clones: true"));
     assert_reports(cluster.backup(SOURCE), 0, "need their origin");
-    assert!(!ran("uid-0"), "the backup started Git");
-    let restore = |options: &str| ctl(&cluster, &format!("restore {SOURCE} {options}"));
-    let on_agent = |options: &str| restore(&format!("--agent git1 --to {}/{options}", dir.display()));
+    assert!(!ran(tools, "uid-0"), "the backup started Git");
+}
+
+fn test_restore_and_special_repositories_are_reported(cluster: &Cluster, dir: &Path) {
     let tested = cluster.ctl(["verify", SOURCE, "--test-restore", "--wait"]);
     assert_reports(tested.clone(), 0, "7 repositories passed git fsck");
     assert_reports(tested, 0, "need their origin");
     assert_reports(
-        restore("--repository partial --to partial"),
+        restore(cluster, "--repository partial --to partial"),
         0,
         "need their origin",
     );
     assert_reports(
-        restore("--repository partial --bundle --to bundles"),
+        restore(cluster, "--repository partial --bundle --to bundles"),
         2,
         "partial clone",
     );
     assert_reports(
-        restore("--repository checkout --to x --dry-run"),
+        restore(cluster, "--repository checkout --to x --dry-run"),
         0,
         "git worktree prune",
     );
     assert!(entries(&dir.join("scratch")).is_empty());
+}
 
-    // Restore one repository on the agent. A deleted branch is then restored into it, and a rewritten one is not
-    // overwritten.
-    assert_reports(on_agent("forbidden"), 12, "restore_targets");
+/// Restore one repository on the agent. A deleted branch is then restored into it, and a rewritten one is not
+/// overwritten.
+fn deleted_branch_is_restored_on_the_agent(cluster: &Cluster, dir: &Path, root: &Path) -> String {
+    assert_reports(on_agent(cluster, "forbidden"), 12, "restore_targets");
     assert_reports(
-        on_agent("agent-restores/app --repository team/app --dry-run"),
+        on_agent(cluster, "agent-restores/app --repository team/app --dry-run"),
         0,
         "would restore 1 ",
     );
     assert!(!dir.join("agent-restores").exists());
-    let _ = on_agent("agent-restores/app --repository team/app").ok();
+    let _ = on_agent(cluster, "agent-restores/app --repository team/app").ok();
     let (app, live) = (root.join("team/app.git"), dir.join("agent-restores/app"));
     let (main, topic) = (git(&app, "rev-parse main"), git(&app, "rev-parse topic"));
     git(
@@ -160,9 +184,10 @@ fn repositories_refs_and_bundles_are_restored() {
     chown.args(["-R", &format!("{OWNER}:{OWNER}")]).arg(&live);
     let _ = Output::of(chown).ok();
     let add = |name: &str| {
-        on_agent(&format!(
-            "agent-restores/app --in-place --repository team/app --ref {name}"
-        ))
+        on_agent(
+            cluster,
+            &format!("agent-restores/app --in-place --repository team/app --ref {name}"),
+        )
     };
     assert_reports(add("topic"), 0, "LFS objects are not included");
     assert_reports(add("main"), 0, "was not changed");
@@ -180,46 +205,67 @@ fn repositories_refs_and_bundles_are_restored() {
     assert_ne!(git(&live, "rev-parse main"), main);
     assert_eq!(live.join("refs/heads/topic").metadata().unwrap().uid(), OWNER);
     assert!(entries(&dir.join("scratch")).is_empty());
-    // Git ran only as an unprivileged user (65531) or as the repository's owner, and never ran the trap.
-    assert!(ran("uid-65531") && ran(&format!("uid-{OWNER}")) && !ran("uid-0") && !ran("trapped"));
+    snapshot
+}
 
-    // Restore one ref as a new repository, then bundles.
-    let _ = restore("--repository sha256 --ref main --to one-ref").ok();
+/// Restore one ref as a new repository, then bundles.
+fn one_ref_becomes_a_repository(cluster: &Cluster, dir: &Path, root: &Path) {
+    let _ = restore(cluster, "--repository sha256 --ref main --to one-ref").ok();
     assert_eq!(
         checked_refs(&dir.join("one-ref")),
         checked_refs(&root.join("sha256.git"))
     );
     assert_reports(
-        on_agent("agent-restores/new --repository team/fork --ref v1"),
+        on_agent(cluster, "agent-restores/new --repository team/fork --ref v1"),
         0,
         "refs/tags/v1",
     );
     assert_reports(
-        on_agent("agent-restores/new --repository team/fork --ref main --in-place"),
+        on_agent(
+            cluster,
+            "agent-restores/new --repository team/fork --ref main --in-place",
+        ),
         11,
         "belongs to root",
     );
-    let _ = restore("--repository team/app --bundle --to bundles").ok();
-    git(&dir, "clone -q --mirror bundles/app.bundle unbundled.git");
+}
+
+fn bundles_are_restored(cluster: &Cluster, dir: &Path, root: &Path) {
+    let app = root.join("team/app.git");
+    let _ = restore(cluster, "--repository team/app --bundle --to bundles").ok();
+    git(dir, "clone -q --mirror bundles/app.bundle unbundled.git");
     assert_eq!(checked_refs(&dir.join("unbundled.git")), checked_refs(&app));
     assert_reports(
-        restore("--repository team/app --bundle --to bundles"),
+        restore(cluster, "--repository team/app --bundle --to bundles"),
         11,
         "already exists",
     );
-    assert_reports(restore("--repository empty --bundle --to bundles"), 2, "no refs");
     assert_reports(
-        restore("--repository shallow --bundle --to bundles"),
+        restore(cluster, "--repository empty --bundle --to bundles"),
+        2,
+        "no refs",
+    );
+    assert_reports(
+        restore(cluster, "--repository shallow --bundle --to bundles"),
         2,
         "shallow",
     );
     assert_eq!(entries(&dir.join("bundles")).len(), 1);
-    assert_reports(restore("--repository nothing --to x"), 10, "no repository");
-    assert_reports(restore("--to bundles"), 11, "not empty");
-    assert_reports(restore("--to bundles --in-place"), 2, "empty directory");
-    assert_reports(cluster.ctl(["check", SOURCE]), 0, "no problems found");
+}
 
-    // Restore everything from the store and the kit alone.
+fn invalid_restores_are_refused(cluster: &Cluster) {
+    assert_reports(
+        restore(cluster, "--repository nothing --to x"),
+        10,
+        "no repository",
+    );
+    assert_reports(restore(cluster, "--to bundles"), 11, "not empty");
+    assert_reports(restore(cluster, "--to bundles --in-place"), 2, "empty directory");
+    assert_reports(cluster.ctl(["check", SOURCE]), 0, "no problems found");
+}
+
+/// Restore everything from the store and the kit alone.
+fn everything_is_recovered_with_the_kit(cluster: &mut Cluster, dir: &Path, root: &Path, snapshot: &str) {
     let expected = REPOSITORIES.map(|name| {
         (
             checked_refs(&root.join(name)),
@@ -229,7 +275,7 @@ fn repositories_refs_and_bundles_are_restored() {
     cluster.kill_controller();
     fs::remove_dir_all(dir.join("git")).unwrap();
     assert_reports(
-        with_kit(&cluster, &cluster.kit(), &["recover", &snapshot, "--to", "all"]),
+        with_kit(cluster, &cluster.kit(), &["recover", snapshot, "--to", "all"]),
         0,
         "restored 7 ",
     );
@@ -250,6 +296,19 @@ fn repositories_refs_and_bundles_are_restored() {
     assert!(!all.join("team/app.git/refs/heads/main.lock").exists() && !all.join("checkout/a").exists());
     git(&all.join("checkout"), "-c core.fsmonitor= restore .");
     assert_eq!(fs::read(all.join("checkout/c")).unwrap(), b"third");
+}
+
+fn ran(tools: &tempfile::TempDir, name: &str) -> bool {
+    tools.path().join(name).exists()
+}
+
+fn restore(cluster: &Cluster, options: &str) -> Output {
+    ctl(cluster, &format!("restore {SOURCE} {options}"))
+}
+
+fn on_agent(cluster: &Cluster, options: &str) -> Output {
+    let dir = cluster.dir();
+    restore(cluster, &format!("--agent git1 --to {}/{options}", dir.display()))
 }
 
 #[test]

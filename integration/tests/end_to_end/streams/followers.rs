@@ -80,6 +80,28 @@ fn streams_survive_an_outage_in_bounded_memory_with_few_objects() {
     fs::create_dir(&dir).unwrap();
     let path = dir.join("app.log");
     let mut log = File::create(&path).unwrap();
+    start_three_streams(&mut fixture, &redis, &dir, &path, port);
+    let failures = || ["cache", "logs"].map(|source| metric(port, "failures_total", source).unwrap());
+    let (before, failures_before, began) = (count_objects(&fixture.cluster), failures(), Instant::now());
+
+    let mut lines = write_small_changes(&fixture, &redis, &mut log);
+    let objects_for_small_writes = count_objects(&fixture.cluster) - before;
+
+    fill_buffers_during_an_outage(&mut fixture, &redis, &mut log, &mut lines, &mut rng, port);
+    fixture.cluster.start_controller(None);
+    fixture.cluster.wait_ready();
+    fixture.wait_streamed();
+    wait_for_redis(&fixture.cluster);
+    wait::until("every line to be stored once", || {
+        (fixture.cluster.ctl(["logs", "db1/logs"]).text() == lines).then_some(())
+    });
+    assert_eq!(failures(), failures_before, "the outage restarted a follower");
+
+    memory_and_objects_are_bounded(&fixture, before, objects_for_small_writes, began);
+    pages_are_complete_after_a_stop(&mut fixture, &mut log, lines);
+}
+
+fn start_three_streams(fixture: &mut Archiving, redis: &Server, dir: &Path, path: &Path, port: u16) {
     fixture.reconfigure(|text| {
         let telemetry = format!("[telemetry]\nmetrics_listen = \"127.0.0.1:{port}\"\n");
         let text = text.replace("[telemetry]\n", &telemetry);
@@ -99,9 +121,10 @@ fn streams_survive_an_outage_in_bounded_memory_with_few_objects() {
     fixture.server.execute("CREATE TABLE t (words text)");
     fixture.wait_streamed();
     wait_for_redis(&fixture.cluster);
-    let failures = || ["cache", "logs"].map(|source| metric(port, "failures_total", source).unwrap());
-    let (before, failures_before, began) = (count_objects(&fixture.cluster), failures(), Instant::now());
+}
 
+/// Returns the content of the log.
+fn write_small_changes(fixture: &Archiving, redis: &Server, log: &mut File) -> String {
     let mut lines = String::new();
     for round in 0..12 {
         fixture.server.execute("INSERT INTO t VALUES ('small')");
@@ -110,9 +133,18 @@ fn streams_survive_an_outage_in_bounded_memory_with_few_objects() {
         writeln!(log, "small {round}").unwrap();
         wait::pause_for(Duration::from_millis(250));
     }
-    let objects_for_small_writes = count_objects(&fixture.cluster) - before;
+    lines
+}
 
-    // Without a controller, each writer fills its buffer and then waits.
+/// Without a controller, each writer fills its buffer and then waits.
+fn fill_buffers_during_an_outage(
+    fixture: &mut Archiving,
+    redis: &Server,
+    log: &mut File,
+    lines: &mut String,
+    rng: &mut Rng,
+    port: u16,
+) {
     fixture.cluster.kill_controller();
     let written = lines.len();
     while lines.len() < written + OUTAGE_BYTES {
@@ -137,15 +169,14 @@ fn streams_survive_an_outage_in_bounded_memory_with_few_objects() {
         let is_full = |source: &&str| metric(port, "lag_bytes", source) >= Some(10 * MIB);
         ["cache", "logs"].iter().all(is_full).then_some(())
     });
-    fixture.cluster.start_controller(None);
-    fixture.cluster.wait_ready();
-    fixture.wait_streamed();
-    wait_for_redis(&fixture.cluster);
-    wait::until("every line to be stored once", || {
-        (fixture.cluster.ctl(["logs", "db1/logs"]).text() == lines).then_some(())
-    });
-    assert_eq!(failures(), failures_before, "the outage restarted a follower");
+}
 
+fn memory_and_objects_are_bounded(
+    fixture: &Archiving,
+    before: usize,
+    objects_for_small_writes: usize,
+    began: Instant,
+) {
     let agent = fixture.cluster.agent_process(AGENT);
     let (memory, limit) = (peak(agent), agent_limit(agent));
     let stored = count_objects(&fixture.cluster) - before;
@@ -170,8 +201,11 @@ fn streams_survive_an_outage_in_bounded_memory_with_few_objects() {
         objects_for_small_writes <= 2 * (pages_by_time + 1)
             && stored <= 2 * (pages_by_time + pages_by_volume)
     );
+}
 
-    // After a clean stop, the pages alone contain everything.
+/// After a clean stop, the pages alone contain everything.
+fn pages_are_complete_after_a_stop(fixture: &mut Archiving, log: &mut File, lines: String) {
+    let agent = fixture.cluster.agent_process(AGENT);
     lines.push_str("last\n");
     writeln!(log, "last").unwrap();
     wait::until("the last line to be stored", || {

@@ -110,6 +110,22 @@ fn browse_search_and_download_work_and_corruption_aborts() {
     let _ = cluster.backup(SOURCE).ok();
     let old = cluster.snapshots(SOURCE).remove(0);
     let before = files_below(&cluster.store_dir());
+    let large = change_files(&root);
+    let _ = cluster.backup(SOURCE).ok();
+    let console = Console::start(&cluster);
+
+    navigation_reaches_parents_and_older_snapshots(&console, &root, &old);
+    large_directories_are_paged(&console, &root, count);
+    odd_names_are_escaped(&console, &root);
+    versions_and_deleted_files_are_found(&console, &root);
+
+    let extracted = cluster.dir().join("extracted");
+    archive_equals_the_directory(&console, &root, &extracted);
+    corruption_aborts_downloads(&cluster, &console, &root, &extracted, &large, &before);
+}
+
+/// Changes, deletes and adds files. Returns the content of the large one.
+fn change_files(root: &Path) -> Vec<u8> {
     let mut large = vec![0; 12 << 20];
     Rng::new(1).fill(&mut large);
     fs::write(root.join("large"), &large).unwrap();
@@ -124,26 +140,26 @@ fn browse_search_and_download_work_and_corruption_aborts() {
         .set_modified(before_1970)
         .unwrap();
     fs::hard_link(root.join("report.txt"), long.join("hard")).unwrap();
-    let _ = cluster.backup(SOURCE).ok();
-    let console = Console::start(&cluster);
-    let get = |page: &str, name: &str| console.get(&page_url(page, &root.join(name)));
+    large
+}
 
-    // Breadcrumbs lead above the source's root, and the selector leads to older snapshots.
+/// Breadcrumbs lead above the source's root, and the selector leads to older snapshots.
+fn navigation_reaches_parents_and_older_snapshots(console: &Console, root: &Path, old: &str) {
     let top = console
         .get(&format!("/files?source={SOURCE}"))
         .expect(200)
         .shows(&["report.txt", "5 entries"]);
-    assert!(top.html().contains(&old) && !top.text().contains("deleted.txt"));
+    assert!(top.html().contains(old) && !top.text().contains("deleted.txt"));
     let above = console.get(&links(&top, "/files?")[0]).expect(200);
     let _ = above.shows(&[root.to_str().unwrap().trim_start_matches('/'), "1 entry"]);
     let _ = console
         .get(&format!("/files?source={SOURCE}&snapshot={old}"))
         .shows(&["deleted.txt"]);
-    let _ = get("/files", "deleted.txt")
+    let _ = get(console, root, "/files", "deleted.txt")
         .expect(404)
         .shows(&["not in this snapshot"]);
     let _ = console
-        .follow(get("/files", "report.txt"))
+        .follow(get(console, root, "/files", "report.txt"))
         .shows(&["Versions of report.txt"]);
     let _ = console
         .get("/files?source=web1/none")
@@ -152,13 +168,15 @@ fn browse_search_and_download_work_and_corruption_aborts() {
     let _ = console
         .get(&format!("/files?source={SOURCE}&snapshot=x"))
         .expect(400);
-    let _ = get("/files/download", "odd")
+    let _ = get(console, root, "/files/download", "odd")
         .expect(400)
         .shows(&["not a regular file"]);
+}
 
-    // Every entry is on exactly one page.
+/// Every entry is on exactly one page.
+fn large_directories_are_paged(console: &Console, root: &Path, count: usize) {
     let started = Instant::now();
-    let _ = get("/files", "many").expect(200);
+    let _ = get(console, root, "/files", "many").expect(200);
     println!("first page of {count} entries: {:?}", started.elapsed());
     let pages = count.div_ceil(PAGE_LEN);
     for number in (1..=5).chain([pages, pages + 1]) {
@@ -178,61 +196,73 @@ fn browse_search_and_download_work_and_corruption_aborts() {
         );
     }
     assert_eq!(
-        download(&console, &page_url("/files/download", &root.join("many/f000007"))),
+        download(console, &page_url("/files/download", &root.join("many/f000007"))),
         b""
     );
+}
 
-    // Odd names are shown as escaped text, and their links lead to the right file.
-    let odd = get("/files", "odd").shows(&ODD_NAMES.iter().map(|name| name.1).collect::<Vec<_>>());
+/// Odd names are shown as escaped text, and their links lead to the right file.
+fn odd_names_are_escaped(console: &Console, root: &Path) {
+    let odd =
+        get(console, root, "/files", "odd").shows(&ODD_NAMES.iter().map(|name| name.1).collect::<Vec<_>>());
     assert!(!odd.html().contains("<img src=x") && !odd.html().contains(['\u{202e}', '\x1b', '\r']));
     let mut names: Vec<&[u8]> = ODD_NAMES.iter().map(|name| name.0).collect();
     names.sort_unstable();
     let (downloads, versions) = (links(&odd, "/files/download?"), links(&odd, "/files/versions?"));
     for (index, name) in names.into_iter().enumerate() {
-        assert_eq!(download(&console, &downloads[index]), name);
+        assert_eq!(download(console, &downloads[index]), name);
         let page = console.get(&versions[index]).expect(200);
         assert_eq!(links(&page, "/files/download?"), [downloads[index].clone()]);
     }
+}
 
-    let versions = links(&get("/files/versions", "report.txt"), "/files/download?");
-    let contents: Vec<_> = versions.iter().map(|link| download(&console, link)).collect();
+fn versions_and_deleted_files_are_found(console: &Console, root: &Path) {
+    let versions = links(
+        &get(console, root, "/files/versions", "report.txt"),
+        "/files/download?",
+    );
+    let contents: Vec<_> = versions.iter().map(|link| download(console, link)).collect();
     assert_eq!(contents, [&b"second version"[..], b"first"]);
     let search = |name: &str| console.get(&format!("/files/search?source={SOURCE}&name={}", encode(name)));
     let found = search("DELETED").shows(&["1 matching path", "Not in the newest snapshot", "2 snapshots"]);
     assert_eq!(
-        download(&console, &links(&found, "/files/download?")[0]),
+        download(console, &links(&found, "/files/download?")[0]),
         b"deleted"
     );
     let bounded = search("f00*").shows(&["Only the first 500"]);
     assert_eq!(links(&bounded, "/files/download?").len(), 500);
     let _ = search("<none>").expect(200).shows(&["No name matches"]);
     let _ = search("").expect(200);
+}
 
-    let (archive, extracted) = (page_url("/files/archive", &root), cluster.dir().join("extracted"));
-    fs::create_dir(&extracted).unwrap();
-    let extracts = |bytes: &[u8]| {
-        fs::write(extracted.join("archive"), bytes).unwrap();
-        let tar = Command::new("tar")
-            .args(["-xpzf", "archive"])
-            .current_dir(&extracted)
-            .output();
-        tar.unwrap().status.success()
-    };
-    assert!(extracts(&download(&console, &archive)));
+fn archive_equals_the_directory(console: &Console, root: &Path, extracted: &Path) {
+    let archive = page_url("/files/archive", root);
+    fs::create_dir(extracted).unwrap();
+    assert!(extracts(extracted, &download(console, &archive)));
     // An archive has whole seconds.
-    let [original, copy] = [&root, &extracted.join("site")].map(|dir| {
+    let [original, copy] = [root, &extracted.join("site")].map(|dir| {
         let mut tree = tree::read(dir);
         tree.values_mut().for_each(|entry| entry.mtime.1 = 0);
         tree
     });
     tree::assert_same("the archive", &original, &copy);
-    let _ = get("/files/archive", "absent").expect(404);
+    let _ = get(console, root, "/files/archive", "absent").expect(404);
+}
 
-    // A corrupt chunk late in the file ends the transfer before its declared length.
+/// A corrupt chunk late in the file ends the transfer before its declared length.
+fn corruption_aborts_downloads(
+    cluster: &Cluster,
+    console: &Console,
+    root: &Path,
+    extracted: &Path,
+    large: &[u8],
+    before: &BTreeSet<PathBuf>,
+) {
+    let archive = page_url("/files/archive", root);
     let link = page_url("/files/download", &root.join("large"));
-    assert!(download(&console, &link) == large);
+    assert!(download(console, &link) == large);
     let size = |path: &PathBuf| fs::metadata(path).map_or(0, |metadata| metadata.len());
-    let pack = (&files_below(&cluster.store_dir()) - &before)
+    let pack = (&files_below(&cluster.store_dir()) - before)
         .into_iter()
         .max_by_key(size)
         .unwrap();
@@ -245,7 +275,7 @@ fn browse_search_and_download_work_and_corruption_aborts() {
     // fails before it starts.
     let assert_fails = || {
         let response = console.get(&archive);
-        assert!((response.status != 200 || !response.is_complete) && !extracts(&response.body));
+        assert!((response.status != 200 || !response.is_complete) && !extracts(extracted, &response.body));
         let response = console.get(&link);
         println!("status {}, {} bytes", response.status, response.body.len());
         if response.status == 200 {
@@ -257,4 +287,17 @@ fn browse_search_and_download_work_and_corruption_aborts() {
     assert_fails();
     let _ = fs::remove_file(&pack);
     assert_fails();
+}
+
+fn get(console: &Console, root: &Path, page: &str, name: &str) -> Response {
+    console.get(&page_url(page, &root.join(name)))
+}
+
+fn extracts(extracted: &Path, bytes: &[u8]) -> bool {
+    fs::write(extracted.join("archive"), bytes).unwrap();
+    let tar = Command::new("tar")
+        .args(["-xpzf", "archive"])
+        .current_dir(extracted)
+        .output();
+    tar.unwrap().status.success()
 }

@@ -12,11 +12,13 @@ use holdfast_integration::{
 use std::{
     fs,
     os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown},
+    path::{Path, PathBuf},
     process::Command,
 };
 
 /// A zone whose offset is not a whole hour, and whose clocks never change.
 pub(super) const ZONE: &str = "Asia/Kolkata";
+const REDIS_SOURCE: &str = "cache1/main";
 const SUCCEEDED: &[&str] = &["Restore succeeded"];
 
 /// Submits a restore form, starts its preview and returns the result.
@@ -65,7 +67,6 @@ pub(super) fn recoverable_time(cluster: &Cluster, source: &str) -> String {
 
 #[test]
 fn redis_is_recovered_to_a_local_time() {
-    const SOURCE: &str = "cache1/main";
     let mut cluster = Cluster::start_with(Options {
         discovery: true,
         ..Options::default()
@@ -77,33 +78,42 @@ fn redis_is_recovered_to_a_local_time() {
     let server = redis::Server::start(&data, "");
     cluster.add_redis_agent(&format!("[redis.main]\nurl = '{}'", server.url));
     let mut console = Console::start(&cluster);
+    discovered_server_can_be_ignored(&console, &server);
+
+    cluster.apply_redis(REDIS_SOURCE, "continuous: true");
+    recoverable_time(&cluster, REDIS_SOURCE);
+    server.run("SET key good");
+    let time = recoverable_time(&cluster, REDIS_SOURCE);
+    server.run("SET key bad");
+    recoverable_time(&cluster, REDIS_SOURCE);
+
+    choose_time_zone(&mut console);
+    each_target_is_restored_to_a_directory(&cluster, &console, &copy, &time);
+    keys_are_restored_into_the_server(&console, &server, &time);
+    original_location_requires_a_stopped_server(&cluster, &console, server, &data, &copy, &time);
+}
+
+fn discovered_server_can_be_ignored(console: &Console, server: &redis::Server) {
     let id = format!("cache1:redis:{}", server.port);
     let _ = console.get("/discovery").shows(&[&id, "protect redis"]);
     let _ = console.get("/").shows(&["Not covered by any source"]);
     let _ = console
         .follow(console.post("/discovery", &[("id", &id), ("ignore", "true")]))
         .shows(&["Stop ignoring"]);
+}
 
-    cluster.apply_redis(SOURCE, "continuous: true");
-    recoverable_time(&cluster, SOURCE);
-    server.run("SET key good");
-    let time = recoverable_time(&cluster, SOURCE);
-    server.run("SET key bad");
-    recoverable_time(&cluster, SOURCE);
-
+fn choose_time_zone(console: &mut Console) {
     let _ = console.post("/zone", &[("zone", "Mars/Olympus")]).expect(400);
     let chosen = console.post("/zone", &[("zone", ZONE)]).expect(303);
     console.cookie += &format!(
         "; {}",
         chosen.header("set-cookie").unwrap().split(';').next().unwrap()
     );
-    let form = |mode: &str| {
-        console
-            .get(&format!("/restore?source={SOURCE}&mode={mode}"))
-            .expect(200)
-    };
-    let directory = form("").shows(&["Point in time (Asia/Kolkata)", " IST"]);
-    let (to, until, at) = (("to", path_str(&copy)), ("until", "time"), ("at", time.as_str()));
+}
+
+fn each_target_is_restored_to_a_directory(cluster: &Cluster, console: &Console, copy: &Path, time: &str) {
+    let directory = redis_form(console, "").shows(&["Point in time (Asia/Kolkata)", " IST"]);
+    let (to, until, at) = (("to", path_str(copy)), ("until", "time"), ("at", time));
     for (time, reason) in [
         (
             "2025-10-26 02:30",
@@ -116,8 +126,8 @@ fn redis_is_recovered_to_a_local_time() {
         let _ = refused.expect(400).shows(&[reason]);
     }
     let take_copy = || {
-        let value: Option<String> = redis::Server::start(&copy, "").query("GET key");
-        fs::remove_dir_all(&copy).unwrap();
+        let value: Option<String> = redis::Server::start(copy, "").query("GET key");
+        fs::remove_dir_all(copy).unwrap();
         value
     };
     for (changes, shown, expected) in [
@@ -129,14 +139,17 @@ fn redis_is_recovered_to_a_local_time() {
             None,
         ),
     ] {
-        let result = restore(&console, &directory, changes)
+        let result = restore(console, &directory, changes)
             .shows(SUCCEEDED)
             .shows(&[shown]);
         assert_eq!(take_copy().as_deref(), expected);
-        run_command(&cluster, &result);
+        run_command(cluster, &result);
         assert_eq!(take_copy().as_deref(), expected);
     }
+}
 
+fn keys_are_restored_into_the_server(console: &Console, server: &redis::Server, time: &str) {
+    let (until, at) = (("until", "time"), ("at", time));
     let keys = [
         until,
         at,
@@ -144,19 +157,33 @@ fn redis_is_recovered_to_a_local_time() {
         ("keys", "k*"),
         ("replace", "on"),
     ];
-    let _ = console.submit(&form("server"), &keys).expect(303);
+    let _ = console.submit(&redis_form(console, "server"), &keys).expect(303);
     assert_eq!(server.query::<String>("GET key"), "bad");
-    let _ = restore(&console, &form("server"), &keys).shows(SUCCEEDED);
+    let _ = restore(console, &redis_form(console, "server"), &keys).shows(SUCCEEDED);
     assert_eq!(server.query::<String>("GET key"), "good");
+}
 
+fn original_location_requires_a_stopped_server(
+    cluster: &Cluster,
+    console: &Console,
+    server: redis::Server,
+    data: &Path,
+    copy: &Path,
+    time: &str,
+) {
+    let (to, until, at) = (("to", path_str(copy)), ("until", "time"), ("at", time));
     server.run("SET key worse; SAVE");
-    let (local, in_place) = (form("original"), [until, at, ("existing", "replace")]);
-    let _ = restore(&console, &local, &in_place).shows(&["Restore failed", "Agent cache1"]);
+    let (local, in_place) = (
+        redis_form(console, "original"),
+        [until, at, ("existing", "replace")],
+    );
+    let _ = restore(console, &local, &in_place).shows(&["Restore failed", "Agent cache1"]);
 
     // A server that listens on all interfaces may be behind a container's published port.
     server.run("CONFIG SET bind 0.0.0.0");
-    let _ = cluster.backup(SOURCE).ok();
-    let uncertain = form("original").shows(&[&format!("127.0.0.1:{}", server.port), path_str(&data)]);
+    let _ = cluster.backup(REDIS_SOURCE).ok();
+    let uncertain =
+        redis_form(console, "original").shows(&[&format!("127.0.0.1:{}", server.port), path_str(data)]);
     assert_eq!(uncertain.field("to"), "");
     let _ = console
         .submit(&uncertain, &[to])
@@ -164,9 +191,15 @@ fn redis_is_recovered_to_a_local_time() {
         .shows(&["Choose a host."]);
 
     drop(server);
-    let result = restore(&console, &local, &in_place).shows(SUCCEEDED);
+    let result = restore(console, &local, &in_place).shows(SUCCEEDED);
     assert!(!result.text().contains("note: 20"), "{}", result.text());
-    assert_eq!(redis::Server::start(&data, "").query::<String>("GET key"), "good");
+    assert_eq!(redis::Server::start(data, "").query::<String>("GET key"), "good");
+}
+
+fn redis_form(console: &Console, mode: &str) -> Response {
+    console
+        .get(&format!("/restore?source={REDIS_SOURCE}&mode={mode}"))
+        .expect(200)
 }
 
 #[test]
@@ -188,14 +221,7 @@ fn the_other_kinds_return_to_their_original_locations() {
         let _ = chown(parent, Some(1234), Some(1234));
         fs::set_permissions(parent, fs::Permissions::from_mode(0o751)).unwrap();
     }
-    let attributes = || {
-        parents.each_ref().map(|dir| {
-            fs::metadata(dir)
-                .ok()
-                .map(|dir| (dir.uid(), dir.gid(), dir.mode()))
-        })
-    };
-    let recorded = attributes();
+    let recorded = attributes(&parents);
     git::commit(&repository, "file", "saved");
     git::commit(&root.join("git/survivor"), "file", "saved");
     let (refs, dir) = (git::checked_refs(&repository.join(".git")), root.display());
@@ -206,6 +232,29 @@ fn the_other_kinds_return_to_their_original_locations() {
     );
     cluster.add_agent_with("web1", Some("agent-restores"), &sections);
     let console = Console::start(&cluster);
+    add_sources_in_the_console(&cluster, &console, &root);
+    files_are_replaced_only_on_request(&console, &a, &b);
+
+    // Missing directories below, at and above a root get their recorded attributes.
+    for (removed, path, count) in [("m/a/u", path_str(&a), 5), ("m", path_str(&a), 4), ("m", "", 5)] {
+        fs::remove_dir_all(root.join(removed)).unwrap();
+        restore_successfully(&console, &format!("files&mode=original&path={path}"), &[]);
+        assert_eq!(
+            attributes(&parents,)[..count],
+            recorded[..count],
+            "{removed} {path}"
+        );
+    }
+
+    repository_is_restored_once(&console, &repository, &refs);
+    dropped_table_is_restored(&console, &database);
+    command_output_is_restored(&cluster, &console, &loaded);
+    log_is_restored(&cluster, &console, &log);
+    download_needs_approval(&cluster, &console);
+}
+
+fn add_sources_in_the_console(cluster: &Cluster, console: &Console, root: &Path) {
+    let dir = root.display();
     for (kind, field, value) in [
         ("logs", "logs.files", format!("{dir}/*.log")),
         ("files", "files.roots", format!("{dir}/m/a\r\n{dir}/m/n/b")),
@@ -216,7 +265,7 @@ fn the_other_kinds_return_to_their_original_locations() {
         let name = kind.trim_start_matches("postgres_");
         let form = console.get(&format!("/settings/source?type={kind}"));
         let _ = super::settings::apply(
-            &console,
+            console,
             &form,
             &[("name", name), ("policy", "none"), (field, &value)],
         );
@@ -224,58 +273,58 @@ fn the_other_kinds_return_to_their_original_locations() {
             let _ = cluster.backup(&format!("web1/{name}")).ok();
         }
     }
-    let run = |query: &str, changes: &[(&str, &str)]| {
-        let form = console.get(&format!("/restore?source=web1/{query}")).expect(200);
-        let _ = restore(&console, &form, changes).shows(SUCCEEDED);
-    };
-    let read = |path: &std::path::Path| fs::read_to_string(path).unwrap();
+}
 
-    // By default, only missing files are restored.
-    fs::remove_file(&a).unwrap();
-    fs::write(&b, "edited").unwrap();
-    run("files&mode=original", &[]);
-    assert_eq!([read(&a), read(&b)], ["saved\n", "edited"]);
-    run(
+/// By default, only missing files are restored.
+fn files_are_replaced_only_on_request(console: &Console, a: &Path, b: &Path) {
+    fs::remove_file(a).unwrap();
+    fs::write(b, "edited").unwrap();
+    restore_successfully(console, "files&mode=original", &[]);
+    assert_eq!([read(a), read(b)], ["saved\n", "edited"]);
+    restore_successfully(
+        console,
         &format!("files&mode=original&path={}", b.display()),
         &[("existing", "replace")],
     );
-    assert_eq!(read(&b), "saved\n");
+    assert_eq!(read(b), "saved\n");
+}
 
-    // Missing directories below, at and above a root get their recorded attributes.
-    for (removed, path, count) in [("m/a/u", path_str(&a), 5), ("m", path_str(&a), 4), ("m", "", 5)] {
-        fs::remove_dir_all(root.join(removed)).unwrap();
-        run(&format!("files&mode=original&path={path}"), &[]);
-        assert_eq!(attributes()[..count], recorded[..count], "{removed} {path}");
-    }
-
-    fs::remove_dir_all(&repository).unwrap();
+fn repository_is_restored_once(console: &Console, repository: &Path, refs: &str) {
+    fs::remove_dir_all(repository).unwrap();
     let form = console.get("/restore?source=web1/git&mode=original");
     let _ = console
         .submit(&form, &[])
         .expect(400)
         .shows(&["Choose a repository."]);
     for expected in ["Restore succeeded", "not empty; restore to a new directory"] {
-        let _ = restore(&console, &form, &[("repository", path_str(&repository))]).shows(&[expected]);
+        let _ = restore(console, &form, &[("repository", path_str(repository))]).shows(&[expected]);
         assert_eq!(git::checked_refs(&repository.join(".git")), refs);
     }
+}
 
+fn dropped_table_is_restored(console: &Console, database: &harness::Server) {
     database.execute("DROP TABLE orders");
-    run(
+    restore_successfully(
+        console,
         "dump&mode=original",
         &[("database", "postgres"), ("table", "public.orders")],
     );
     assert_eq!(database.number("SELECT count(*) FROM orders"), 1);
+}
 
-    run("command&mode=original", &[]);
-    assert_eq!(read(&loaded), "saved\n");
+fn command_output_is_restored(cluster: &Cluster, console: &Console, loaded: &Path) {
+    restore_successfully(console, "command&mode=original", &[]);
+    assert_eq!(read(loaded), "saved\n");
     let plain = cluster.dir().join("plain");
-    run("command&mode=files", &[("to", path_str(&plain))]);
+    restore_successfully(console, "command&mode=files", &[("to", path_str(&plain))]);
     assert!(
         super::files::files_below(&plain)
             .iter()
             .any(|file| read(file) == "saved\n")
     );
+}
 
+fn log_is_restored(cluster: &Cluster, console: &Console, log: &Path) {
     wait::until("the stored line", || {
         cluster
             .ctl(["logs", "web1/logs"])
@@ -284,13 +333,15 @@ fn the_other_kinds_return_to_their_original_locations() {
             .then_some(())
     });
     let logs = cluster.dir().join("restored-logs");
-    run("logs", &[("to", path_str(&logs))]);
-    assert_eq!(read(&restored_root(&logs, &log)), "saved\n");
+    restore_successfully(console, "logs", &[("to", path_str(&logs))]);
+    assert_eq!(read(&restored_root(&logs, log)), "saved\n");
     let _ = console
         .get("/audit")
         .shows(&[&format!("web1/logs to {}", logs.display())]);
+}
 
-    // With approval for reads, a download succeeds only after its approval.
+/// With approval for reads, a download succeeds only after its approval.
+fn download_needs_approval(cluster: &Cluster, console: &Console) {
     let _ = cluster
         .ctl(["user", "create", "bob", "--role", "admin", "--out", "bob"])
         .ok();
@@ -302,4 +353,22 @@ fn the_other_kinds_return_to_their_original_locations() {
         .ctl(["--config-dir", "bob", "approve", id.trim(), "--yes"])
         .ok();
     assert!(download().expect(200).is_complete);
+}
+
+/// The owner, group and mode of each directory that exists.
+fn attributes(parents: &[PathBuf; 5]) -> [Option<(u32, u32, u32)>; 5] {
+    parents.each_ref().map(|dir| {
+        fs::metadata(dir)
+            .ok()
+            .map(|dir| (dir.uid(), dir.gid(), dir.mode()))
+    })
+}
+
+fn restore_successfully(console: &Console, query: &str, changes: &[(&str, &str)]) {
+    let form = console.get(&format!("/restore?source=web1/{query}")).expect(200);
+    let _ = restore(console, &form, changes).shows(SUCCEEDED);
+}
+
+fn read(path: &Path) -> String {
+    fs::read_to_string(path).unwrap()
 }

@@ -54,61 +54,74 @@ fn files_are_restored_exactly_as_previewed() {
     let _ = cluster.backup(SOURCE).ok();
     let console = Console::start(&cluster);
     let (docs, to) = (root.join("docs"), cluster.dir().join("it's here"));
-    let read = |path: &Path| fs::read_to_string(path).unwrap();
-    let preview_docs = |to: &Path, extra_fields: &[(&str, &str)]| {
-        let fields = [
-            ("source", SOURCE),
-            ("path", path_str(&docs)),
-            ("layout", "direct"),
-            ("to", path_str(to)),
-        ];
-        preview(&console, &[&fields, extra_fields].concat())
-    };
 
-    // A backup after the preview does not change what is restored, and a preview starts only once.
+    preview_determines_the_restore(&cluster, &console, &docs, &to);
+    invalid_input_returns_to_the_form(&console, &docs, &to);
+    later_change_is_not_replaced(&console, &docs, &to);
+    odd_names_are_restored(&cluster, &console, &root);
+
+    a_local_restore_stops_on_request_and_with_the_console(&cluster);
+
+    let on_agent = cluster.dir().join("agent-restores/docs");
+    agent_restores_only_to_allowed_targets(&cluster, &console, &docs, &on_agent);
+    users_need_keys_rights_and_approval(&cluster, &root);
+    queued_job_is_cancelled(&mut cluster, &console, &docs, &on_agent);
+}
+
+/// A backup after the preview does not change what is restored, and a preview starts only once.
+fn preview_determines_the_restore(cluster: &Cluster, console: &Console, docs: &Path, to: &Path) {
     let _ = console
-        .get(&page_url("/restore", &docs))
+        .get(&page_url("/restore", docs))
         .expect(200)
-        .shows(&[path_str(&docs), "Agent web1"]);
-    let (address, page) = preview_docs(&to, &[]);
+        .shows(&[path_str(docs), "Agent web1"]);
+    let (address, page) = preview_docs(console, docs, to, &[]);
     let page = page.shows(&["2 files", &cluster.snapshots(SOURCE)[0]]);
     assert!(!to.exists());
     fs::write(docs.join("a"), "the second").unwrap();
     let _ = cluster.backup(SOURCE).ok();
-    let _ = start_and_wait(&console, &address).shows(&["Restore succeeded", "2 files"]);
+    let _ = start_and_wait(console, &address).shows(&["Restore succeeded", "2 files"]);
     assert_eq!(read(&to.join("a")), "first");
-    fs::remove_dir_all(&to).unwrap();
+    fs::remove_dir_all(to).unwrap();
     let _ = console.post(&format!("{address}/start"), &[]).expect(409);
     assert!(!to.exists());
-    run_command(&cluster, &page);
+    run_command(cluster, &page);
     assert_eq!(read(&to.join("a")), "first");
+}
 
-    // Invalid input returns to the form, with the entered value still filled in.
-    for (target, status) in [("relative", 400), (path_str(&to), 409)] {
+/// Invalid input returns to the form, with the entered value still filled in.
+fn invalid_input_returns_to_the_form(console: &Console, docs: &Path, to: &Path) {
+    for (target, status) in [("relative", 400), (path_str(to), 409)] {
         let refused = console.post("/restore/preview", &[("source", SOURCE), ("to", target)]);
         assert_eq!(refused.expect(status).field("to"), target);
     }
     let pattern = [
         ("source", SOURCE),
-        ("to", path_str(&to)),
-        ("path", &format!("{}/*", path_str(&docs))),
+        ("to", path_str(to)),
+        ("path", &format!("{}/*", path_str(docs))),
     ];
     let _ = console.post("/restore/preview", &pattern).expect(404);
+}
 
-    // A file that changes after the preview is not replaced.
-    let (address, page) = preview_docs(&to, &[("existing", "replace")]);
+/// A file that changes after the preview is not replaced.
+fn later_change_is_not_replaced(console: &Console, docs: &Path, to: &Path) {
+    let (address, page) = preview_docs(console, docs, to, &[("existing", "replace")]);
     let _ = page.shows(&["Existing files will be replaced", "docs/a"]);
     fs::write(to.join("b"), "new work").unwrap();
-    let _ = start_and_wait(&console, &address).shows(&["Restore failed", "changed since the preview"]);
+    let _ = start_and_wait(console, &address).shows(&["Restore failed", "changed since the preview"]);
     assert_eq!([read(&to.join("a")), read(&to.join("b"))], ["first", "new work"]);
-    let _ = start_and_wait(&console, &preview_docs(&to, &[("existing", "replace")]).0)
-        .shows(&["Restore succeeded"]);
+    let _ = start_and_wait(
+        console,
+        &preview_docs(console, docs, to, &[("existing", "replace")]).0,
+    )
+    .shows(&["Restore succeeded"]);
     assert_eq!(
         [read(&to.join("a")), read(&to.join("b"))],
         ["the second", "first"]
     );
+}
 
-    // Odd names survive the link, the form and the shell.
+/// Odd names survive the link, the form and the shell.
+fn odd_names_are_restored(cluster: &Cluster, console: &Console, root: &Path) {
     let odd = links(&console.get(&page_url("/files", &root.join("odd"))), "/odd/");
     let odd: Vec<_> = odd.iter().filter(|link| link.contains("/restore?")).collect();
     assert_eq!(odd.len(), ODD_NAMES.len());
@@ -123,7 +136,7 @@ fn files_are_restored_exactly_as_previewed() {
             ("layout", "direct"),
             ("to", path_str(&to)),
         ];
-        let (address, page) = preview(&console, &fields);
+        let (address, page) = preview(console, &fields);
         let take_restored_file = || {
             let [file] = &entries(&to)[..] else {
                 panic!("{path}")
@@ -135,35 +148,49 @@ fn files_are_restored_exactly_as_previewed() {
             fs::remove_dir_all(&to).unwrap();
             file.clone()
         };
-        let _ = start_and_wait(&console, &address).shows(&["Restore succeeded"]);
+        let _ = start_and_wait(console, &address).shows(&["Restore succeeded"]);
         let restored = take_restored_file();
-        run_command(&cluster, &page);
+        run_command(cluster, &page);
         assert_eq!(take_restored_file(), restored);
     }
+}
 
-    a_local_restore_stops_on_request_and_with_the_console(&cluster);
-
-    // On an agent: a dry run, a restore, a target that it does not allow, and a cancellation.
-    let on_agent = cluster.dir().join("agent-restores/docs");
-    fs::create_dir_all(&on_agent).unwrap();
+fn agent_restores_only_to_allowed_targets(
+    cluster: &Cluster,
+    console: &Console,
+    docs: &Path,
+    on_agent: &Path,
+) {
+    fs::create_dir_all(on_agent).unwrap();
     let agent = ("agent", "web1");
-    let _ = start_and_wait(&console, &preview_docs(&on_agent, &[agent, ("dry_run", "on")]).0)
-        .shows(&["Dry run succeeded"]);
-    assert!(entries(&on_agent).is_empty());
-    let _ = start_and_wait(&console, &preview_docs(&on_agent, &[agent]).0)
+    let _ = start_and_wait(
+        console,
+        &preview_docs(console, docs, on_agent, &[agent, ("dry_run", "on")]).0,
+    )
+    .shows(&["Dry run succeeded"]);
+    assert!(entries(on_agent).is_empty());
+    let _ = start_and_wait(console, &preview_docs(console, docs, on_agent, &[agent]).0)
         .shows(&["Restore succeeded", "Show job"]);
     assert_eq!(read(&on_agent.join("a")), "the second");
     let outside = cluster.dir().join("outside");
-    let (address, page) = preview_docs(&outside, &[agent]);
+    let (address, page) = preview_docs(console, docs, &outside, &[agent]);
     let _ = page.shows(&[
         "Host web1 refuses this restore",
         "restore_targets",
         "Start anyway",
     ]);
-    let _ = start_and_wait(&console, &address).shows(&["Restore failed", "Not permitted"]);
+    let _ = start_and_wait(console, &address).shows(&["Restore failed", "Not permitted"]);
     assert!(!outside.exists());
-    users_need_keys_rights_and_approval(&cluster, &root);
-    let (address, _) = preview_docs(&on_agent, &[agent, ("existing", "replace"), ("dry_run", "on")]);
+}
+
+fn queued_job_is_cancelled(cluster: &mut Cluster, console: &Console, docs: &Path, on_agent: &Path) {
+    let agent = ("agent", "web1");
+    let (address, _) = preview_docs(
+        console,
+        docs,
+        on_agent,
+        &[agent, ("existing", "replace"), ("dry_run", "on")],
+    );
     cluster.kill_agent("web1");
     let _ = console.post(&format!("{address}/start"), &[]).expect(303);
     wait::until("the queued job", || {
@@ -174,7 +201,26 @@ fn files_are_restored_exactly_as_previewed() {
             .then_some(())
     });
     let _ = console.post(&format!("{address}/cancel"), &[]).expect(303);
-    let _ = wait_until_finished(&console, &address).shows(&["Dry run was interrupted"]);
+    let _ = wait_until_finished(console, &address).shows(&["Dry run was interrupted"]);
+}
+
+fn read(path: &Path) -> String {
+    fs::read_to_string(path).unwrap()
+}
+
+fn preview_docs(
+    console: &Console,
+    docs: &Path,
+    to: &Path,
+    extra_fields: &[(&str, &str)],
+) -> (String, Response) {
+    let fields = [
+        ("source", SOURCE),
+        ("path", path_str(docs)),
+        ("layout", "direct"),
+        ("to", path_str(to)),
+    ];
+    preview(console, &[&fields, extra_fields].concat())
 }
 
 /// Suspending the controller keeps each restore running until the test interrupts it.
@@ -245,17 +291,7 @@ fn postgres_is_recovered_to_a_chosen_time() {
     let mut archiving = Archiving::start("");
     let (cluster, server) = (&archiving.cluster, &archiving.server);
     let (to, socket) = (archiving.path("copy"), archiving.path("copy.socket"));
-    // The restored server reads these settings; the running one has its own on its command line.
-    let mut settings = fs::File::options()
-        .append(true)
-        .open(server.data().join("postgresql.conf"))
-        .unwrap();
-    writeln!(
-        settings,
-        "listen_addresses = ''\nunix_socket_directories = '{}'",
-        socket.display()
-    )
-    .unwrap();
+    set_socket_of_restored_server(server, &socket);
     server.execute("CREATE TABLE rows AS SELECT 1 AS i");
     let _ = cluster.backup(archiving::SOURCE).ok();
     server.execute("INSERT INTO rows VALUES (2)");
@@ -267,6 +303,30 @@ fn postgres_is_recovered_to_a_chosen_time() {
     let copy = Server::at(&to, &socket).adopt();
     let fields = [("source", archiving::SOURCE), ("to", path_str(&to))];
 
+    invalid_targets_are_refused(&console, &fields, &time);
+    chosen_time_is_previewed_and_restored(&console, &fields, &time, &to);
+    assert_eq!(copy.number("SELECT count(*) FROM rows"), 2);
+
+    running_server_is_not_overwritten(&console, server);
+    table_is_restored_into_the_server(&console, server, &time);
+    no_host_is_proposed_for_members(&mut archiving.cluster, &console, server);
+}
+
+/// The restored server reads these settings; the running one has its own on its command line.
+fn set_socket_of_restored_server(server: &Server, socket: &Path) {
+    let mut settings = fs::File::options()
+        .append(true)
+        .open(server.data().join("postgresql.conf"))
+        .unwrap();
+    writeln!(
+        settings,
+        "listen_addresses = ''\nunix_socket_directories = '{}'",
+        socket.display()
+    )
+    .unwrap();
+}
+
+fn invalid_targets_are_refused(console: &Console, fields: &[(&str, &str)], time: &str) {
     let form = console
         .get("/restore?source=db1/main&at=2030-01-01T00:00:00Z")
         .expect(200);
@@ -274,15 +334,18 @@ fn postgres_is_recovered_to_a_chosen_time() {
     for (until, at, status, reason) in [
         ("time", "2020-01-01 10:00", 400, "time zone"),
         ("time", "2020-01-01 10:00 UTC", 404, "before the target"),
-        ("latest", time.as_str(), 400, "another recovery target"),
+        ("latest", time, 400, "another recovery target"),
     ] {
         let refused = console.post(
             "/restore/preview",
-            &[&fields[..], &[("until", until), ("at", at)]].concat(),
+            &[fields, &[("until", until), ("at", at)]].concat(),
         );
         let _ = refused.expect(status).shows(&[reason]);
     }
-    let preview_with = |extra_fields: &[(&str, &str)]| preview(&console, &[&fields, extra_fields].concat());
+}
+
+fn chosen_time_is_previewed_and_restored(console: &Console, fields: &[(&str, &str)], time: &str, to: &Path) {
+    let preview_with = |extra_fields: &[(&str, &str)]| preview(console, &[fields, extra_fields].concat());
     let _ = preview_with(&[("until", "backup")])
         .1
         .shows(&["The end of the backup"]);
@@ -292,12 +355,7 @@ fn postgres_is_recovered_to_a_chosen_time() {
         "Host db1 refuses this restore",
         "--latest",
     ]);
-    let (address, page) = preview_with(&[
-        ("until", "time"),
-        ("at", &time),
-        ("start", "on"),
-        ("port", "5432"),
-    ]);
+    let (address, page) = preview_with(&[("until", "time"), ("at", time), ("start", "on"), ("port", "5432")]);
     let _ = page.shows(&[
         "PostgreSQL cluster",
         "on timeline 1",
@@ -305,14 +363,15 @@ fn postgres_is_recovered_to_a_chosen_time() {
         "'--server-options=-c port=5432' --start",
     ]);
     assert!(!to.exists());
-    let _ = start_and_wait(&console, &address).shows(&[
+    let _ = start_and_wait(console, &address).shows(&[
         "Restore succeeded",
         "accepts writes",
         "archiving and subscriptions",
     ]);
-    assert_eq!(copy.number("SELECT count(*) FROM rows"), 2);
+}
 
-    // The original location is the data directory, which is refused while its server runs.
+/// The original location is the data directory, which is refused while its server runs.
+fn running_server_is_not_overwritten(console: &Console, server: &Server) {
     let form = console.get("/restore?source=db1/main&mode=original");
     assert_eq!(form.field("to"), path_str(server.data()));
     let _ = console
@@ -321,20 +380,24 @@ fn postgres_is_recovered_to_a_chosen_time() {
     let _ = console
         .follow(console.submit(&form, &[]))
         .shows(&["until you return the server to production"]);
+}
 
+fn table_is_restored_into_the_server(console: &Console, server: &Server, time: &str) {
     let form = console.get("/restore?source=db1/main&mode=server");
     let table = [
         ("into", &*server.connection()),
         ("database", "postgres"),
         ("table", "public.rows"),
         ("until", "time"),
-        ("at", &time),
+        ("at", time),
     ];
-    let _ = super::kinds::restore(&console, &form, &table).shows(&["Restore succeeded"]);
+    let _ = super::kinds::restore(console, &form, &table).shows(&["Restore succeeded"]);
     assert_eq!(server.number("SELECT count(*) FROM rows"), 2);
+}
 
-    // With members, no host is proposed.
-    let (token, cluster) = (cluster.dir().join("db2.token"), &mut archiving.cluster);
+/// With members, no host is proposed.
+fn no_host_is_proposed_for_members(cluster: &mut Cluster, console: &Console, server: &Server) {
+    let token = cluster.dir().join("db2.token");
     let _ = cluster
         .ctl([
             "token",

@@ -11,11 +11,15 @@ use std::{fs, process::Command};
 #[test]
 fn each_snapshot_replays_the_wal_of_its_own_history() {
     let mut fixture = Archiving::start("");
-    let write = |fixture: &Archiving, word: &str| {
-        fixture
-            .server
-            .execute(&format!("INSERT INTO t VALUES ('{word}')"))
-    };
+    let times = write_two_histories(&mut fixture);
+    divergence_is_reported(&mut fixture);
+    reset_resumes_archiving(&fixture);
+    let ids = each_history_is_restored(&fixture, &times);
+    takeover_keeps_both_histories(&mut fixture, &ids);
+}
+
+/// Returns the time after each word of the first history.
+fn write_two_histories(fixture: &mut Archiving) -> [String; 4] {
     fixture.server.execute("CREATE TABLE t (word text)");
     let _ = fixture.cluster.backup(SOURCE).ok();
     fixture.server.stop();
@@ -27,7 +31,7 @@ fn each_snapshot_replays_the_wal_of_its_own_history() {
     fixture.server.start();
     // Write enough WAL that both histories have segments with the same names after the second backup.
     let times = ["a", "b", "c", "d"].map(|word| {
-        write(&fixture, word);
+        insert_word(fixture, word);
         fixture.archive_all();
         fixture.server.query("SELECT now()")
     });
@@ -36,9 +40,12 @@ fn each_snapshot_replays_the_wal_of_its_own_history() {
     fs::remove_dir_all(fixture.server.data()).unwrap();
     rustix::fs::rename(fixture.path("image"), fixture.server.data()).unwrap();
     fixture.server.start();
-    write(&fixture, "x");
+    insert_word(fixture, "x");
     fixture.server.execute("SELECT pg_switch_wal()");
+    times
+}
 
+fn divergence_is_reported(fixture: &mut Archiving) {
     let cluster = &fixture.cluster;
     let suggests_reset = |command: &[&str]| {
         cluster
@@ -64,16 +71,23 @@ fn each_snapshot_replays_the_wal_of_its_own_history() {
         "{stderr}"
     );
     fixture.server.start();
+}
 
+fn reset_resumes_archiving(fixture: &Archiving) {
+    let cluster = &fixture.cluster;
     let _ = cluster.ctl(["journal", "reset", SOURCE]).ok();
-    write(&fixture, "y");
+    insert_word(fixture, "y");
     fixture.archive_all();
     wait::until("status to report no problem", || {
         (cluster.ctl(["status", "--check"]).code == 0).then_some(())
     });
     let _ = cluster.ctl(["gc"]).ok();
     let _ = cluster.ctl(["verify", SOURCE]).ok();
+}
 
+/// Returns the IDs of the snapshots, oldest first.
+fn each_history_is_restored(fixture: &Archiving, times: &[String]) -> Vec<String> {
+    let cluster = &fixture.cluster;
     // Restores and starts a copy, and returns the words in its table, sorted and concatenated.
     let words = |name, command: &[&str]| {
         fixture
@@ -108,8 +122,11 @@ fn each_snapshot_replays_the_wal_of_its_own_history() {
             "{stderr}"
         );
     }
+    ids
+}
 
-    // A controller that takes over the store also keeps the two histories separate.
+/// A controller that takes over the store also keeps the two histories separate.
+fn takeover_keeps_both_histories(fixture: &mut Archiving, ids: &[String]) {
     let journals = |fixture: &Archiving| {
         let list = |id| {
             fixture
@@ -120,9 +137,15 @@ fn each_snapshot_replays_the_wal_of_its_own_history() {
         };
         ids.iter().map(list).collect::<Vec<_>>()
     };
-    let before = journals(&fixture);
+    let before = journals(fixture);
     assert_ne!(before[0], before[1]);
     let old_kit = reinit_cluster(&mut fixture.cluster);
     let _ = with_kit(&fixture.cluster, &old_kit, &["takeover"]).ok();
-    assert_eq!(journals(&fixture), before);
+    assert_eq!(journals(fixture), before);
+}
+
+fn insert_word(fixture: &Archiving, word: &str) {
+    fixture
+        .server
+        .execute(&format!("INSERT INTO t VALUES ('{word}')"))
 }

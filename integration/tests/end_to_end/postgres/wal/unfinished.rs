@@ -10,7 +10,10 @@ use holdfast_integration::{
     wait,
 };
 use serde_json::json;
-use std::{fs, path::Path};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
 
 /// Starts a server that has no `archive_command` and whose WAL is streamed asynchronously. Takes a backup that contains
 /// row 1.
@@ -96,7 +99,16 @@ fn restores_reach_targets_inside_the_unfinished_segment() {
         "{segment} is finished"
     );
 
-    // Heartbeats make a time after the last commit recoverable.
+    wait_for_heartbeat(&fixture, &after_last);
+    restores_reach_each_target(&fixture, &after_second, &position, &after_last);
+    test_restore_replays_the_segment(&fixture, &position);
+    plan_replays_the_segment(&fixture, &after_last, &segment);
+    table_is_restored_from_the_segment(&fixture, &after_second);
+    damage_and_gaps_are_reported(&mut fixture, &snapshot, &segment, early_pages);
+}
+
+/// Heartbeats make a time after the last commit recoverable.
+fn wait_for_heartbeat(fixture: &Archiving, after_last: &str) {
     wait::until("a heartbeat after the last commit", || {
         let status = fixture.cluster.ctl(["status", "-o", "json"]).json();
         let found = &status["recoverable"][0];
@@ -105,10 +117,13 @@ fn restores_reach_targets_inside_the_unfinished_segment() {
         let is_later = format!("SELECT '{until}'::timestamptz > '{after_last}'");
         (fixture.server.query(&is_later) == "t").then_some(())
     });
+}
+
+fn restores_reach_each_target(fixture: &Archiving, after_second: &str, position: &str, after_last: &str) {
     for (name, target, row) in [
-        ("inside", ["--at", &after_second], 2),
-        ("position", ["--lsn", &position], 2),
-        ("idle", ["--at", &after_last], 4),
+        ("inside", ["--at", after_second], 2),
+        ("position", ["--lsn", position], 2),
+        ("idle", ["--at", after_last], 4),
     ] {
         let (copy, _) = fixture.restore_and_start(name, &["restore", SOURCE, target[0], target[1]]);
         assert_eq!(last_row(&copy), row, "{name}");
@@ -116,7 +131,9 @@ fn restores_reach_targets_inside_the_unfinished_segment() {
     let (early, _) = fixture.restore_and_start("early", &["restore", SOURCE, "--in-place"]);
     assert_eq!(last_row(&early), 4, "the shorter local segment was preferred");
     drop(early);
+}
 
+fn test_restore_replays_the_segment(fixture: &Archiving, position: &str) {
     let tested = fixture
         .cluster
         .ctl(["verify", SOURCE, "--test-restore", "--wait", "-o", "json"]);
@@ -130,8 +147,10 @@ fn restores_reach_targets_inside_the_unfinished_segment() {
             == "t"
     };
     assert!(words.any(is_after), "{tested}");
+}
 
-    // A recovery plan reports a recovery point after the last commit.
+/// A recovery plan reports a recovery point after the last commit.
+fn plan_replays_the_segment(fixture: &Archiving, after_last: &str, segment: &str) {
     let to = fixture.path("restores/planned");
     let steps = json!([{"name": "restore", "restore": {"source": SOURCE, "agent": AGENT, "to": to}}]);
     fixture
@@ -146,8 +165,10 @@ fn restores_reach_targets_inside_the_unfinished_segment() {
     let is_later = format!("SELECT '{point}'::timestamptz >= '{after_last}'");
     assert_eq!(fixture.server.query(&is_later), "t", "{report}");
     assert!(to.join(format!("pg_wal/archive_status/{segment}.done")).exists());
+}
 
-    // A table restore reaches a target inside the segment too.
+/// A table restore reaches a target inside the segment too.
+fn table_is_restored_from_the_segment(fixture: &Archiving, after_second: &str) {
     let connection = fixture.server.connection();
     let mut table_restore = fixture.cluster.command(&fixture.cluster.binaries().ctl());
     table_restore.env("TMPDIR", fixture.base.path());
@@ -159,11 +180,18 @@ fn restores_reach_targets_inside_the_unfinished_segment() {
         "--as",
         "public.earlier",
     ]);
-    table_restore.args(["--into", &connection, "--at", &after_second]);
+    table_restore.args(["--into", &connection, "--at", after_second]);
     let _ = Output::of(table_restore).ok();
     assert_eq!(fixture.server.number("SELECT max(i) FROM earlier"), 2);
+}
 
-    // A damaged stream tail is not mistaken for the end of the WAL.
+/// A damaged stream tail is not mistaken for the end of the WAL.
+fn damage_and_gaps_are_reported(
+    fixture: &mut Archiving,
+    snapshot: &str,
+    segment: &str,
+    early_pages: Vec<PathBuf>,
+) {
     fixture.cluster.kill_agent(AGENT);
     fixture.cluster.kill_controller();
     let store = fixture.cluster.store_dir();
@@ -175,7 +203,7 @@ fn restores_reach_targets_inside_the_unfinished_segment() {
             "kit.txt",
             "--from",
             from,
-            &snapshot,
+            snapshot,
             "--latest",
             "--to",
             to.to_str().unwrap(),
@@ -201,7 +229,7 @@ fn restores_reach_targets_inside_the_unfinished_segment() {
         fs::remove_file(page).unwrap();
     }
     let refused = recover("hole", &[]).expect_code(10);
-    assert!(refused.stderr.contains(&segment), "{refused:?}");
+    assert!(refused.stderr.contains(segment), "{refused:?}");
 }
 
 #[test]

@@ -187,13 +187,25 @@ fn check_day(major: u32) {
     let midnight = current_second() + HOUR;
     let world = start(major, midnight - 23 * HOUR);
     let (cluster, server, clock) = (&world.cluster, &world.server, world.path("clock"));
-    let client = |name: &str, arguments: &[&str]| {
-        let mut command = server.client(programs_of(major).join(name).to_str().unwrap());
-        command.args(arguments);
-        let _ = Output::of(command).ok();
-    };
-    let sign_up =
-        |rows: u32| format!("INSERT INTO users (email) SELECT random() FROM generate_series(1, {rows})");
+    prepare_previous_day(&world, &clock, midnight);
+    let since = jiff::Timestamp::try_from(holdfast_core::now())
+        .unwrap()
+        .to_string();
+    let small_change_at = current_second() + 1;
+    set_clock(&clock, small_change_at);
+    run(server, "DELETE FROM members WHERE id = 7");
+    run_day(server, major, &clock, midnight);
+    world.archive_all();
+
+    let listing = incidents(cluster, &["--since", &since]);
+    let accidents = jobs_and_accidents_are_distinguished(&listing);
+    let purges = filters_select_events(cluster, &accidents, small_change_at);
+    advised_undo_succeeds(&world, &accidents, &purges);
+    both_drops_are_advised(&world, &clock, midnight);
+}
+
+fn prepare_previous_day(world: &Archiving, clock: &Path, midnight: i64) {
+    let (cluster, server) = (&world.cluster, &world.server);
     server.execute(SETUP);
     run(server, "CREATE DATABASE dump");
     run(server, &format!("dump: {APPLICATION} | {}", sign_up(1)));
@@ -202,26 +214,23 @@ fn check_day(major: u32) {
     run(server, &format!("app: {}", sign_up(500)));
 
     // The previous nightly load precedes the backup at which the search starts.
-    set_clock(&clock, midnight - 22 * HOUR);
+    set_clock(clock, midnight - 22 * HOUR);
     run(server, NIGHTLY_LOAD);
     run(server, "VACUUM FULL pg_attribute | VACUUM FULL pg_constraint");
     let _ = cluster.backup(SOURCE).ok();
-    let since = jiff::Timestamp::try_from(holdfast_core::now())
-        .unwrap()
-        .to_string();
-    let small_change_at = current_second() + 1;
-    set_clock(&clock, small_change_at);
-    run(server, "DELETE FROM members WHERE id = 7");
+}
+
+fn run_day(server: &Server, major: u32, clock: &Path, midnight: i64) {
     for hour in 0..24 {
-        set_clock(&clock, midnight + hour * HOUR + hour % 3 * 20);
+        set_clock(clock, midnight + hour * HOUR + hour % 3 * 20);
         run(server, if hour == 2 { NIGHTLY_LOAD } else { "" });
         run(server, HOURLY_WORK);
-        set_clock(&clock, midnight + hour * HOUR + HOUR / 2);
+        set_clock(clock, midnight + hour * HOUR + HOUR / 2);
         match ACCIDENTS.get(usize::try_from(hour).unwrap()) {
             Some(("", ..)) => {
                 let archive = server.socket_dir().join("dump").display().to_string();
-                client("pg_dump", &["-Fc", "-f", &archive, "dump"]);
-                client("pg_restore", &["--clean", "-d", "app", &archive]);
+                run_client(server, major, "pg_dump", &["-Fc", "-f", &archive, "dump"]);
+                run_client(server, major, "pg_restore", &["--clean", "-d", "app", &archive]);
                 run(server, &format!("app: {}", sign_up(3)));
             }
             Some((reset, ..)) if reset.starts_with("app: ") => {
@@ -231,9 +240,9 @@ fn check_day(major: u32) {
             None => {}
         }
     }
-    world.archive_all();
+}
 
-    let listing = incidents(cluster, &["--since", &since]);
+fn jobs_and_accidents_are_distinguished(listing: &Listing) -> Vec<Accident<'_>> {
     let (jobs, accidents): (Vec<_>, Vec<_>) = listing
         .summary()
         .into_iter()
@@ -277,7 +286,11 @@ fn check_day(major: u32) {
         Vec::from_iter(inserts(9).chain(inserts(10))),
         ["insert app.public.users 1"]
     );
+    accidents
+}
 
+/// Returns the listing of the hourly purges.
+fn filters_select_events(cluster: &Cluster, accidents: &[Accident<'_>], small_change_at: i64) -> Listing {
     // The released list still has each transaction. The incident starts before the first dropped table.
     let released = Listing::of(cluster, SOURCE, &["--table", "users"]);
     let restore = &accidents[9].1["id"];
@@ -295,11 +308,14 @@ fn check_day(major: u32) {
     assert_eq!(purges.items().len(), 25);
     let around = incidents(cluster, &["--around", &time(small_change_at - 100)]);
     assert_eq!(around.summary(), ["delete postgres.public.members"]);
+    purges
+}
 
-    // The advice skips the later purges, and its command keeps the application's deletion.
+/// The advice skips the later purges, and its command keeps the application's deletion.
+fn advised_undo_succeeds(world: &Archiving, accidents: &[Accident<'_>], purges: &Listing) {
+    let (cluster, server) = (&world.cluster, &world.server);
     let (id, into) = (accidents[14].1["id"].as_str().unwrap(), server.connection());
-    let advice = |id: &str| format!("next: holdfastctl undo {SOURCE} {id}\n");
-    assert_reports(cluster.ctl(["events", SOURCE]), 0, &advice(id));
+    assert_reports(cluster.ctl(["events", SOURCE]), 0, &undo_advice(id));
     let purge = cluster.ctl(["undo", SOURCE, purges.id(24), "--into", &into, "--yes"]);
     assert_reports(purge, 11, "repeat the command with --recurring");
     let _ = cluster.ctl(["undo", SOURCE, id, "--into", &into, "--yes"]).ok();
@@ -312,10 +328,13 @@ fn check_day(major: u32) {
     let output = cluster.ctl(["events", SOURCE]).ok();
     assert!(output.text().contains("undone at"), "{}", output.text());
     assert!(output.stderr.contains("not searched: "), "{}", output.stderr);
-    assert_reports(output, 0, &advice(accidents[13].1["id"].as_str().unwrap()));
+    assert_reports(output, 0, &undo_advice(accidents[13].1["id"].as_str().unwrap()));
+}
 
-    // The second drop destroys only what was written since the first.
-    set_clock(&clock, midnight + 24 * HOUR);
+/// The second drop destroys only what was written since the first.
+fn both_drops_are_advised(world: &Archiving, clock: &Path, midnight: i64) {
+    let (cluster, server) = (&world.cluster, &world.server);
+    set_clock(clock, midnight + 24 * HOUR);
     run(
         server,
         "DROP TABLE members | CREATE TABLE members AS SELECT 1 id | DROP TABLE members",
@@ -324,11 +343,28 @@ fn check_day(major: u32) {
     let drops = incidents(cluster, &["--table", "members"]);
     let both = format!(
         "{}then: holdfastctl undo {SOURCE} {}\n",
-        advice(drops.id(0)),
+        undo_advice(drops.id(0)),
         drops.id(1)
     );
     assert_reports(cluster.ctl(["events", SOURCE]), 0, &both);
 }
+
+fn run_client(server: &Server, major: u32, name: &str, arguments: &[&str]) {
+    let mut command = server.client(programs_of(major).join(name).to_str().unwrap());
+    command.args(arguments);
+    let _ = Output::of(command).ok();
+}
+
+fn sign_up(rows: u32) -> String {
+    format!("INSERT INTO users (email) SELECT random() FROM generate_series(1, {rows})")
+}
+
+fn undo_advice(id: &str) -> String {
+    format!("next: holdfastctl undo {SOURCE} {id}\n")
+}
+
+/// The summary of an incident, and its item in the listing.
+type Accident<'l> = (String, &'l Value);
 
 #[test]
 fn a_day_of_jobs_and_accidents_is_listed_as_incidents() {

@@ -11,7 +11,7 @@ use holdfast_integration::{
     seed::{self, Rng},
     wait,
 };
-use std::{env, path::PathBuf, process::Command};
+use std::{env, ops::RangeInclusive, path::PathBuf, process::Command};
 
 /// The tables that exist at the backup.
 const SETUP: &str = "
@@ -195,20 +195,7 @@ fn check_version(major: u32, wal_level: &str, compression: &[&str]) {
         &format!("max_prepared_transactions = 2\nwal_level = {wal_level}\nfsync = off"),
     );
     let (cluster, server) = (&world.cluster, &world.server);
-    transfers::create_tables(server, "");
-    server.execute(SETUP);
-    run(server, "CREATE DATABASE old | CREATE DATABASE moved");
-    run(
-        server,
-        "old: CREATE SCHEMA app; CREATE TABLE app.kept AS SELECT generate_series(1, 1500)",
-    );
-    run(
-        server,
-        &format!(
-            "CREATE TABLESPACE fast LOCATION '{}'",
-            world.path("fast").display()
-        ),
-    );
+    create_objects(&world);
     // This rename begins before the backup and commits after it.
     run(
         server,
@@ -225,7 +212,43 @@ fn check_version(major: u32, wal_level: &str, compression: &[&str]) {
         "mass-delete postgres.shop.\"Users\", mass-delete postgres.shop.renamed",
     );
     let accidents: Vec<_> = ACCIDENTS.into_iter().chain([last]).collect();
-    // For each accident, the state before it, and the least and the most transfers that precede it.
+    let expected = cause_accidents(server, &accidents, compression);
+    transfers::stop(server, &workload);
+    world.archive_all();
+
+    let listing = Listing::of(cluster, SOURCE, &[]);
+    let events: Vec<_> = accidents.iter().map(|(_, _, event)| *event).collect();
+    accidents_are_listed(cluster, &listing, &events, &early);
+    restores_stop_before_the_accident(&world, &listing, &events, &expected);
+    if major == 15 {
+        table_is_restored_before_its_event(cluster, server, &listing);
+    }
+}
+
+fn create_objects(world: &Archiving) {
+    let server = &world.server;
+    transfers::create_tables(server, "");
+    server.execute(SETUP);
+    run(server, "CREATE DATABASE old | CREATE DATABASE moved");
+    run(
+        server,
+        "old: CREATE SCHEMA app; CREATE TABLE app.kept AS SELECT generate_series(1, 1500)",
+    );
+    run(
+        server,
+        &format!(
+            "CREATE TABLESPACE fast LOCATION '{}'",
+            world.path("fast").display()
+        ),
+    );
+}
+
+/// Returns, for each accident, the state before it, and the least and the most transfers that precede it.
+fn cause_accidents(
+    server: &Server,
+    accidents: &[(&str, &str, &str)],
+    compression: &[&str],
+) -> Vec<(String, RangeInclusive<i64>)> {
     let mut expected = Vec::new();
     for (index, (preparation, accident, _)) in accidents.iter().enumerate() {
         let method = compression[index % compression.len()];
@@ -250,11 +273,10 @@ fn check_version(major: u32, wal_level: &str, compression: &[&str]) {
         run(server, accident);
         expected.push((before, least..=transfers::count(server) + 1));
     }
-    transfers::stop(server, &workload);
-    world.archive_all();
+    expected
+}
 
-    let listing = Listing::of(cluster, SOURCE, &[]);
-    let events: Vec<_> = accidents.iter().map(|(_, _, event)| *event).collect();
+fn accidents_are_listed(cluster: &Cluster, listing: &Listing, events: &[&str], early: &str) {
     assert_eq!(listing.summary(), events, "{}", listing.not_scanned());
     assert!(
         !listing.not_scanned().contains("decoded"),
@@ -272,10 +294,17 @@ fn check_version(major: u32, wal_level: &str, compression: &[&str]) {
     let counts = [0, 2, 3, 4, 5, 7].map(|index| listing.items()[index]["count"].as_u64().unwrap());
     assert_eq!(counts, [1500, 1200, 1500, 200, 1100, 1500]);
     assert!(listing.items()[1]["bytes"].as_u64() > Some(40_000));
+}
 
-    // The prepared transaction and the dropped database are always restored.
+/// The prepared transaction and the dropped database are always restored.
+fn restores_stop_before_the_accident(
+    world: &Archiving,
+    listing: &Listing,
+    events: &[&str],
+    expected: &[(String, RangeInclusive<i64>)],
+) {
     let mut rng = Rng::new(seed::of_run("accidents_are_listed_and_undone"));
-    let mut chosen = rng.subset(&Vec::from_iter(0..accidents.len()), 1);
+    let mut chosen = rng.subset(&Vec::from_iter(0..events.len()), 1);
     chosen.extend([6, 14]);
     chosen.sort_unstable();
     chosen.dedup();
@@ -298,29 +327,30 @@ fn check_version(major: u32, wal_level: &str, compression: &[&str]) {
         assert_eq!(state(&copy), *before, "{}", events[index]);
         assert!(transfers.contains(&transfers::count(&copy)), "{}", events[index]);
     }
-    if major == 15 {
-        let (id, connection) = (listing.id(6), server.connection());
-        let restore = |table| {
-            cluster.ctl([
-                "restore",
-                SOURCE,
-                "--before",
-                id,
-                "--table",
-                table,
-                "--into",
-                &connection,
-            ])
-        };
-        // A shell has removed the double quotes.
-        assert_reports(restore("postgres.shop.Users"), 2, "ambiguous without quotes");
-        assert_reports(restore("copy.shop.f"), 2, "with --database");
-        let elsewhere = format!("{connection} dbname=template1");
-        let options = ["--before", id, "--table", "shop.f", "--into", &elsewhere];
-        let refused = cluster.ctl([&["restore", SOURCE], &options[..]].concat());
-        assert_reports(refused, 2, "is in database \"postgres\"");
-        assert_reports(restore("postgres.shop.f"), 0, "with 1500 rows");
-    }
+}
+
+fn table_is_restored_before_its_event(cluster: &Cluster, server: &Server, listing: &Listing) {
+    let (id, connection) = (listing.id(6), server.connection());
+    let restore = |table| {
+        cluster.ctl([
+            "restore",
+            SOURCE,
+            "--before",
+            id,
+            "--table",
+            table,
+            "--into",
+            &connection,
+        ])
+    };
+    // A shell has removed the double quotes.
+    assert_reports(restore("postgres.shop.Users"), 2, "ambiguous without quotes");
+    assert_reports(restore("copy.shop.f"), 2, "with --database");
+    let elsewhere = format!("{connection} dbname=template1");
+    let options = ["--before", id, "--table", "shop.f", "--into", &elsewhere];
+    let refused = cluster.ctl([&["restore", SOURCE], &options[..]].concat());
+    assert_reports(refused, 2, "is in database \"postgres\"");
+    assert_reports(restore("postgres.shop.f"), 0, "with 1500 rows");
 }
 
 #[test]

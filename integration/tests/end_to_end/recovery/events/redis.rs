@@ -4,12 +4,13 @@ use super::Listing;
 use crate::sources::redis::{SOURCE, assert_reports, ctl};
 use holdfast_integration::{
     harness::{
-        Cluster,
+        Cluster, Output,
         console::Console,
         redis::{AGENT, Server},
     },
     wait,
 };
+use std::path::{Path, PathBuf};
 
 #[test]
 fn every_flush_is_listed_and_restored_to_the_preceding_command() {
@@ -20,18 +21,8 @@ fn every_flush_is_listed_and_restored_to_the_preceding_command() {
     cluster.apply_redis(SOURCE, "continuous: true");
     let parent = cluster.dir().join("agent-restores");
     std::fs::create_dir_all(&parent).unwrap();
-    let restore = |name: &str, options: &str| {
-        let dir = parent.join(name);
-        (
-            ctl(
-                &cluster,
-                &format!("restore {SOURCE} --to {} {options}", dir.display()),
-            ),
-            dir,
-        )
-    };
     wait::until("the first base", || {
-        restore("unused", "--dry-run")
+        restore(&cluster, &parent, "unused", "--dry-run")
             .0
             .text()
             .contains("would replay")
@@ -47,6 +38,30 @@ fn every_flush_is_listed_and_restored_to_the_preceding_command() {
             "flushall all databases",
         ),
     ];
+    let digests = flush_between_writes(&cluster, &server, &accidents);
+    let listing = wait::until("all flushes", || {
+        Some(Listing::of(&cluster, SOURCE, &[])).filter(|listing| listing.items().len() >= accidents.len())
+    });
+    assert_eq!(listing.summary(), accidents.map(|(_, expected)| expected));
+    assert_eq!(listing.not_scanned(), "[]");
+
+    state_before_each_flush_is_restored(&cluster, &parent, &listing, &digests);
+    let empty = Server::start(&cluster.dir().join("empty"), "");
+    let id = listing.id(0);
+    let _ = ctl(
+        &cluster,
+        &format!("restore {SOURCE} --before {id} --keys * --into {}", empty.url),
+    )
+    .ok();
+    assert_eq!(empty.digest(), digests[0]);
+
+    invalid_targets_are_refused(&cluster, &parent, id);
+    let _console = console_previews_the_restore(&cluster, &parent, id);
+    hint_skips_a_repeated_flush(&cluster, &server, &listing);
+}
+
+/// Returns the digest of the data before each flush.
+fn flush_between_writes(cluster: &Cluster, server: &Server, accidents: &[(&str, &str)]) -> Vec<String> {
     let mut digests = Vec::new();
     for (index, (commands, _)) in accidents.iter().enumerate() {
         if index == 2 {
@@ -58,12 +73,15 @@ fn every_flush_is_listed_and_restored_to_the_preceding_command() {
         server.run(commands);
         server.run("SET after 1");
     }
-    let listing = wait::until("all flushes", || {
-        Some(Listing::of(&cluster, SOURCE, &[])).filter(|listing| listing.items().len() >= accidents.len())
-    });
-    assert_eq!(listing.summary(), accidents.map(|(_, expected)| expected));
-    assert_eq!(listing.not_scanned(), "[]");
+    digests
+}
 
+fn state_before_each_flush_is_restored(
+    cluster: &Cluster,
+    parent: &Path,
+    listing: &Listing,
+    digests: &[String],
+) {
     for (index, digest) in digests.iter().enumerate() {
         let agent = if index == 1 {
             format!("--agent {AGENT}")
@@ -71,6 +89,8 @@ fn every_flush_is_listed_and_restored_to_the_preceding_command() {
             String::new()
         };
         let (output, dir) = restore(
+            cluster,
+            parent,
             &index.to_string(),
             &format!("--before {} {agent}", listing.id(index)),
         );
@@ -81,25 +101,31 @@ fn every_flush_is_listed_and_restored_to_the_preceding_command() {
             "{index}"
         );
     }
-    let empty = Server::start(&cluster.dir().join("empty"), "");
-    let id = listing.id(0);
-    let _ = ctl(
-        &cluster,
-        &format!("restore {SOURCE} --before {id} --keys * --into {}", empty.url),
-    )
-    .ok();
-    assert_eq!(empty.digest(), digests[0]);
+}
 
+fn invalid_targets_are_refused(cluster: &Cluster, parent: &Path, id: &str) {
     let (head, offset) = id.rsplit_once('-').unwrap();
     let mistyped = format!("--before {head}-{}", offset.parse::<u64>().unwrap() + 1);
-    assert_reports(restore("unused", &mistyped).0, 10, "do not contain event");
     assert_reports(
-        restore("unused", &format!("--before {id} --layout files")).0,
+        restore(cluster, parent, "unused", &mistyped).0,
+        10,
+        "do not contain event",
+    );
+    assert_reports(
+        restore(
+            cluster,
+            parent,
+            "unused",
+            &format!("--before {id} --layout files"),
+        )
+        .0,
         2,
         "replay no changes",
     );
+}
 
-    let console = Console::start(&cluster);
+fn console_previews_the_restore(cluster: &Cluster, parent: &Path, id: &str) -> Console {
+    let console = Console::start(cluster);
     let page = console.get(&format!("/source?source={SOURCE}&events=1"));
     assert!(
         page.links()
@@ -115,12 +141,26 @@ fn every_flush_is_listed_and_restored_to_the_preceding_command() {
         &format!("--before {id}"),
         "replay 400 commands",
     ]);
+    console
+}
 
-    // The hint skips a repeated flush.
+/// The hint skips a repeated flush.
+fn hint_skips_a_repeated_flush(cluster: &Cluster, server: &Server, listing: &Listing) {
     server.run("FLUSHALL");
     let text = wait::until("the repeated flush", || {
         Some(cluster.ctl(["events", SOURCE]).stderr).filter(|text| text.contains("5 events"))
     });
     assert!(text.contains(&format!("--before {} ", listing.id(3))), "{text}");
     assert!(text.contains("only FLUSHALL and FLUSHDB"), "{text}");
+}
+
+fn restore(cluster: &Cluster, parent: &Path, name: &str, options: &str) -> (Output, PathBuf) {
+    let dir = parent.join(name);
+    (
+        ctl(
+            cluster,
+            &format!("restore {SOURCE} --to {} {options}", dir.display()),
+        ),
+        dir,
+    )
 }

@@ -79,6 +79,25 @@ fn rows_and_files_agree_at_the_consistent_point() {
     });
     let shop = Shop::start(world, "streaming: async", "continuous: true");
     let cluster = &shop.world.cluster;
+    add_other_file_sources_and_back_up(&shop);
+
+    // Orders 0 to 2 have their files in a backup outside the group's run. Orders 3 and 4 do not.
+    place_orders(&shop, 1..3);
+    let _ = (shop.back_up_uploads(), cluster.backup(AVATARS).ok());
+    shop.settle();
+    place_orders(&shop, 3..5);
+
+    let newer = "newer than the files of app1/uploads";
+    newer_database_is_reported(&shop, newer);
+    let _cache = group_is_restored_consistently(&shop);
+    plan_reports_the_difference(&shop, newer);
+    watcher_extends_an_old_backup(&shop);
+    idle_database_reaches_the_point(&shop);
+    later_deletion_is_not_restored(&shop);
+}
+
+fn add_other_file_sources_and_back_up(shop: &Shop) {
+    let cluster = &shop.world.cluster;
     for (source, settings) in [(THEME, ", on_change: 1s"), (AVATARS, "")] {
         let root = cluster.dir().join(source);
         fs::create_dir_all(&root).unwrap();
@@ -92,20 +111,9 @@ fn rows_and_files_agree_at_the_consistent_point() {
         (output.text().contains("would replay") && !cluster.snapshots(THEME).is_empty()).then_some(())
     });
     let _ = shop.ctl("backup run --group shop --wait").ok();
+}
 
-    // Orders 0 to 2 have their files in a backup outside the group's run. Orders 3 and 4 do not.
-    let place = |numbers: Range<usize>| {
-        for n in numbers {
-            shop.order(n);
-        }
-        shop.settle();
-    };
-    place(1..3);
-    let _ = (shop.back_up_uploads(), cluster.backup(AVATARS).ok());
-    shop.settle();
-    place(3..5);
-
-    let newer = "newer than the files of app1/uploads";
+fn newer_database_is_reported(shop: &Shop, newer: &str) {
     let alone = shop.ctl(&format!("restore {SOURCE} --to unused --dry-run")).ok();
     assert!(alone.stderr.contains(newer), "{alone:?}");
     let latest = shop.restore("unused", now() - 1, "--dry-run -o json").ok();
@@ -114,7 +122,9 @@ fn rows_and_files_agree_at_the_consistent_point() {
         latest.json()["database_ahead_ms"].as_u64() > Some(0),
         "{latest:?}"
     );
+}
 
+fn group_is_restored_consistently(shop: &Shop) -> redis::Server {
     let to = shop.world.path("group");
     let restored = shop
         .ctl(&format!(
@@ -128,8 +138,12 @@ fn rows_and_files_agree_at_the_consistent_point() {
     let cache = redis::Server::start(&to.join(CACHE), "--appendonly yes");
     assert_eq!(cache.query::<usize>("LLEN orders"), 3);
     assert!(has_uploads(&shop.restored_uploads("group"), 0..3));
+    cache
+}
 
-    // By default, a plan restores every row, and states the difference.
+/// By default, a plan restores every row, and states the difference.
+fn plan_reports_the_difference(shop: &Shop, newer: &str) {
+    let cluster = &shop.world.cluster;
     apply_plan(cluster, "latest", "", &shop.restores("latest", &[]));
     let checked = shop.ctl("plan check latest").ok().text();
     assert!(checked.contains(newer), "{checked}");
@@ -141,8 +155,11 @@ fn rows_and_files_agree_at_the_consistent_point() {
     let (report, counts, uploads) = shop.run_plan("latest", "");
     assert!(counts == [5, 5] && !has_uploads(&uploads, 3..4), "{counts:?}");
     assert!(report["findings"].to_string().contains(newer), "{report}");
+}
 
-    // The theme's backup is older than order 1, but its watcher has seen no change since.
+/// The theme's backup is older than order 1, but its watcher has seen no change since.
+fn watcher_extends_an_old_backup(shop: &Shop) {
+    let cluster = &shop.world.cluster;
     apply_plan(
         cluster,
         "steps",
@@ -166,8 +183,11 @@ fn rows_and_files_agree_at_the_consistent_point() {
         millis(&report["recovery_point"]) <= millis(&report["consistent_point"]),
         "{report}"
     );
+}
 
-    // The database is idle after this backup, so no commit marks the point.
+/// The database is idle after this backup, so no commit marks the point.
+fn idle_database_reaches_the_point(shop: &Shop) {
+    let cluster = &shop.world.cluster;
     let _ = (shop.back_up_uploads(), cluster.backup(AVATARS).ok());
     shop.settle();
     let group = json!({"group": "shop", "members": shop.restores("idle", &[])});
@@ -177,8 +197,11 @@ fn rows_and_files_agree_at_the_consistent_point() {
         counts == [5, 5] && has_uploads(&uploads, 0..5),
         "{counts:?}: {report}"
     );
+}
 
-    // The avatars hold the point back. Order 4 existed then, so the newest uploads, which lack its file, are not used.
+/// The avatars hold the point back. Order 4 existed then, so the newest uploads, which lack its file, are not used.
+fn later_deletion_is_not_restored(shop: &Shop) {
+    let cluster = &shop.world.cluster;
     let _ = shop.back_up_uploads();
     shop.settle();
     shop.world.server.execute("DELETE FROM orders WHERE n = 4");
@@ -196,6 +219,14 @@ fn rows_and_files_agree_at_the_consistent_point() {
         counts == [5, 5] && has_uploads(&uploads, 0..5),
         "{counts:?}: {report}"
     );
+}
+
+/// Places the orders, and waits until they are stored.
+fn place_orders(shop: &Shop, numbers: Range<usize>) {
+    for n in numbers {
+        shop.order(n);
+    }
+    shop.settle();
 }
 
 #[test]

@@ -38,12 +38,31 @@ fn a_standby_is_built_monitored_and_promoted() {
     fixture.archive_all();
     join_standby_agent(&mut fixture, &[("standby", &standby), ("forced", &forced)]);
     let (cluster, primary) = (&fixture.cluster, &fixture.server);
-    let build =
-        |name: &str| format!("{{name: {name}, standby: {{agent: db2, name: {name}, source: db1/main}}}}");
+    standbys_are_built(cluster, &standby);
+    paused_replay_is_reported(cluster, primary, &standby);
+    promotion_is_refused_while_the_primary_runs(cluster, &standby);
+    promote_stale(&fixture, &forced);
+    wait::until("the warning about two primaries", || {
+        let status = cluster.ctl(["status", "-o", "json"]).text();
+        status
+            .contains("its old primary still accepts writes")
+            .then_some(())
+    });
+    fork_archive(&fixture, &forced, &standby);
+
+    promotion_succeeds_without_the_primary(cluster, &mut fixture.server, &standby);
+    promoted_server_is_not_overwritten(cluster, &mut standby);
+}
+
+fn standbys_are_built(cluster: &Cluster, standby: &Server) {
     apply(
         cluster,
         "build",
-        &format!("{{parallel: [{}, {}]}}", build("standby"), build("forced")),
+        &format!(
+            "{{parallel: [{}, {}]}}",
+            build_step("standby"),
+            build_step("forced")
+        ),
     );
     apply(
         cluster,
@@ -65,7 +84,10 @@ fn a_standby_is_built_monitored_and_promoted() {
         "succeeded",
         "streams",
     );
-    // Paused replay shows as lag, as a warning and as a finding of the plan check.
+}
+
+/// Paused replay shows as lag, as a warning and as a finding of the plan check.
+fn paused_replay_is_reported(cluster: &Cluster, primary: &Server, standby: &Server) {
     standby.execute("SELECT pg_wal_replay_pause()");
     wait::until("replay to pause", || {
         (standby.query("SELECT pg_get_wal_replay_pause_state()") == "paused").then_some(())
@@ -81,7 +103,9 @@ fn a_standby_is_built_monitored_and_promoted() {
     wait_for_status(cluster, |row| row["lag_bytes"] == 0 && row["lag_ms"] == 0);
     let text = cluster.ctl(["status", "-o", "wide"]).ok().text();
     assert!(text.contains("db2/standby of db1/main: "), "{text}");
+}
 
+fn promotion_is_refused_while_the_primary_runs(cluster: &Cluster, standby: &Server) {
     assert_step(
         &plan(cluster, &["run", "promote"]),
         "promote",
@@ -97,22 +121,16 @@ fn a_standby_is_built_monitored_and_promoted() {
     assert_step(&run, "a", "failed", "still streams");
     assert_step(&run, "b", "failed", "a standby of a running server");
     assert_eq!(standby.query("SELECT pg_is_in_recovery()"), "t");
-    promote_stale(&fixture, &forced);
-    wait::until("the warning about two primaries", || {
-        let status = cluster.ctl(["status", "-o", "json"]).text();
-        status
-            .contains("its old primary still accepts writes")
-            .then_some(())
-    });
-    fork_archive(&fixture, &forced, &standby);
+}
 
-    // Once the primary has stopped, the promotion succeeds.
+/// Once the primary has stopped, the promotion succeeds.
+fn promotion_succeeds_without_the_primary(cluster: &Cluster, primary: &mut Server, standby: &Server) {
     let before = primary.query("SELECT date_trunc('second', clock_timestamp())");
     primary.execute("INSERT INTO orders VALUES (4)");
     wait::until("the last row to arrive", || {
         (standby.number(COUNT_ORDERS) == 4).then_some(())
     });
-    fixture.server.stop();
+    primary.stop();
     let stopped = standby.query("SELECT clock_timestamp()");
     wait_for_status(cluster, |row| {
         row["state"] == "disconnected" && row["lag_bytes"].is_null()
@@ -133,10 +151,12 @@ fn a_standby_is_built_monitored_and_promoted() {
     );
     assert_eq!(standby.query(&is_plausible), "t", "{point} {before} {stopped}");
     standby.execute("INSERT INTO orders VALUES (5)");
+}
 
-    // The promoted server has the only copy of the last row.
+/// The promoted server has the only copy of the last row.
+fn promoted_server_is_not_overwritten(cluster: &Cluster, standby: &mut Server) {
     standby.stop();
-    apply(cluster, "again", &build("standby"));
+    apply(cluster, "again", &build_step("standby"));
     assert_step(
         &plan(cluster, &["run", "again"]),
         "standby",
@@ -145,6 +165,10 @@ fn a_standby_is_built_monitored_and_promoted() {
     );
     standby.start();
     assert_eq!(standby.number(COUNT_ORDERS), 5);
+}
+
+fn build_step(name: &str) -> String {
+    format!("{{name: {name}, standby: {{agent: db2, name: {name}, source: db1/main}}}}")
 }
 
 #[test]

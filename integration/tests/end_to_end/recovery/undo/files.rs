@@ -12,7 +12,7 @@ use std::{
     ffi::OsStr,
     fs,
     os::unix::{ffi::OsStrExt as _, fs::symlink},
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 const SOURCE: &str = "web1/data";
@@ -54,65 +54,86 @@ fn only_the_deleted_files_are_restored_and_none_is_replaced() {
         cluster.dir().join("agent-restores/data"),
         cluster.dir().join("outside"),
     );
-    let write = |name: &str, content: &[u8]| {
-        let path = root.join(name);
-        fs::create_dir_all(path.parent().unwrap()).unwrap();
-        fs::write(path, content).unwrap();
-    };
-    let remove = |name: &str| fs::remove_file(root.join(name)).unwrap();
-    let read = |name: &str| fs::read_to_string(root.join(name)).ok();
+    let unusual = create_files(&root, count);
+    fs::create_dir(&outside).unwrap();
+    (0..20).for_each(|number| fs::write(outside.join(number.to_string()), "").unwrap());
+    cluster.add_agent("web1", &[&root, &outside]);
+    cluster.apply_source(SOURCE, &root);
+    delete_and_change_files(&cluster, &root);
+
+    let id = events(&cluster, SOURCE).remove(0);
+    let undone = deleted_files_are_restored(&cluster, &root, &id, &unusual, count);
+    advice_recovers_the_old_versions(&cluster, &root, &undone);
+    remove(&root, "lost.db-wal");
+    assert_eq!(
+        counts(&undo(&cluster, &id, "--yes --again -o json").ok().json()),
+        [2, count, 1]
+    );
+    assert!(read(&root, "uploads/1").is_some() && read(&root, "lost.db").is_some());
+    assert_reports(cluster.ctl(["audit"]), 0, "restore.run");
+
+    undo_respects_restore_targets(&cluster, &outside);
+}
+
+/// Returns the path of a file whose name is not valid UTF-8.
+fn create_files(root: &Path, count: u64) -> PathBuf {
     for number in 0..count {
-        write(&format!("uploads/{number}"), number.to_string().as_bytes());
+        write(root, &format!("uploads/{number}"), number.to_string().as_bytes());
     }
     for name in ["earlier", "later", "photos/moved", "live.db-wal", "index"] {
-        write(name, name.as_bytes());
+        write(root, name, name.as_bytes());
     }
     for name in ["live.db", "lost.db"] {
-        write(name, &[0; 512]);
+        write(root, name, &[0; 512]);
     }
     let unusual = root.join("uploads").join(OsStr::from_bytes(b"caf\xe9 *"));
     fs::write(&unusual, "unusual").unwrap();
     fs::create_dir(root.join("uploads/empty")).unwrap();
     symlink("0", root.join("uploads/link")).unwrap();
-    fs::create_dir(&outside).unwrap();
-    (0..20).for_each(|number| fs::write(outside.join(number.to_string()), "").unwrap());
-    cluster.add_agent("web1", &[&root, &outside]);
-    cluster.apply_source(SOURCE, &root);
-    // A backup that finds most files missing exits with a warning.
-    let backup = || drop(cluster.backup(SOURCE));
-    remove("earlier");
-    backup();
+    unusual
+}
+
+fn delete_and_change_files(cluster: &Cluster, root: &Path) {
+    remove(root, "earlier");
+    back_up(cluster);
 
     fs::remove_dir_all(root.join("uploads")).unwrap();
-    remove("live.db-wal");
-    remove("lost.db");
-    write("index", b"recreated before the next backup");
+    remove(root, "live.db-wal");
+    remove(root, "lost.db");
+    write(root, "index", b"recreated before the next backup");
     #[expect(clippy::disallowed_methods, reason = "the test needs no durability")]
     fs::rename(root.join("photos"), root.join("pictures")).unwrap();
-    backup();
-    write("uploads/1", b"temporary");
-    backup();
-    remove("uploads/1");
-    backup();
+    back_up(cluster);
+    write(root, "uploads/1", b"temporary");
+    back_up(cluster);
+    remove(root, "uploads/1");
+    back_up(cluster);
     assert_eq!(cluster.snapshots(SOURCE).len(), 4);
-    remove("later");
-    write("uploads/2", b"recreated");
-    write("lost.db-wal", b"\x37\x7f\x06\x82 with later commits");
+    remove(root, "later");
+    write(root, "uploads/2", b"recreated");
+    write(root, "lost.db-wal", b"\x37\x7f\x06\x82 with later commits");
+}
 
-    let id = events(&cluster, SOURCE).remove(0);
-    let undo = |options: &str| ctl(&cluster, &format!("undo {SOURCE} {id} {options}"));
-    assert_eq!(counts(&undo("--dry-run -o json").ok().json()), [count, 0, 2]);
+fn deleted_files_are_restored(cluster: &Cluster, root: &Path, id: &str, unusual: &Path, count: u64) -> Value {
+    assert_eq!(
+        counts(&undo(cluster, id, "--dry-run -o json").ok().json()),
+        [count, 0, 2]
+    );
     assert_eq!(entries(&root.join("uploads")).len(), 1);
     let conflicts = cluster.dir().join("conflicts");
-    let undone = undo(&format!("--yes -o json --conflicts {}", conflicts.display()))
-        .ok()
-        .json();
+    let undone = undo(
+        cluster,
+        id,
+        &format!("--yes -o json --conflicts {}", conflicts.display()),
+    )
+    .ok()
+    .json();
     assert_eq!(counts(&undone), [count, 0, 2]);
     assert!(fs::read_to_string(conflicts).unwrap().contains("/uploads/2\""));
     assert_eq!(entries(&root.join("uploads")).len() as u64, count + 2);
     assert!(unusual.is_file() && root.join("uploads/empty").is_dir());
-    assert_eq!(read("uploads/link").unwrap(), "0");
-    assert_eq!(read("uploads/2").unwrap(), "recreated");
+    assert_eq!(read(root, "uploads/link").unwrap(), "0");
+    assert_eq!(read(root, "uploads/2").unwrap(), "recreated");
     for name in [
         "earlier",
         "later",
@@ -123,36 +144,63 @@ fn only_the_deleted_files_are_restored_and_none_is_replaced() {
     ] {
         assert!(!root.join(name).exists(), "{name}");
     }
-    assert_eq!(counts(&undo("--yes -o json").ok().json()), [0, count, 2]);
-
-    let old = cluster.dir().join("old");
-    run_advice(&cluster, &undone["notes"], "to get the old version", &old);
     assert_eq!(
-        fs::read(restored_root(&old, &root).join("uploads/2")).unwrap(),
+        counts(&undo(cluster, id, "--yes -o json").ok().json()),
+        [0, count, 2]
+    );
+    undone
+}
+
+fn advice_recovers_the_old_versions(cluster: &Cluster, root: &Path, undone: &Value) {
+    let old = cluster.dir().join("old");
+    run_advice(cluster, &undone["notes"], "to get the old version", &old);
+    assert_eq!(
+        fs::read(restored_root(&old, root).join("uploads/2")).unwrap(),
         b"2"
     );
     let old = cluster.dir().join("older");
     run_advice(
-        &cluster,
+        cluster,
         &undone["notes"],
         "not restored: 1 file that the next",
         &old,
     );
     assert_eq!(
-        fs::read(restored_root(&old, &root).join("index")).unwrap(),
+        fs::read(restored_root(&old, root).join("index")).unwrap(),
         b"index"
     );
-    remove("lost.db-wal");
-    assert_eq!(counts(&undo("--yes --again -o json").ok().json()), [2, count, 1]);
-    assert!(read("uploads/1").is_some() && read("lost.db").is_some());
-    assert_reports(cluster.ctl(["audit"]), 0, "restore.run");
+}
 
-    cluster.apply_source("web1/outside", &outside);
+fn undo_respects_restore_targets(cluster: &Cluster, outside: &Path) {
+    cluster.apply_source("web1/outside", outside);
     let _ = cluster.backup("web1/outside").ok();
     (1..20).for_each(|number| fs::remove_file(outside.join(number.to_string())).unwrap());
     let _ = cluster.backup("web1/outside");
-    let id = events(&cluster, "web1/outside").remove(0);
+    let id = events(cluster, "web1/outside").remove(0);
     let refused = cluster.ctl(["undo", "web1/outside", &id, "--yes"]);
     assert_reports(refused, code(ErrorKind::Denied), "restore_targets");
-    assert_eq!(entries(&outside).len(), 1);
+    assert_eq!(entries(outside).len(), 1);
+}
+
+fn write(root: &Path, name: &str, content: &[u8]) {
+    let path = root.join(name);
+    fs::create_dir_all(path.parent().unwrap()).unwrap();
+    fs::write(path, content).unwrap();
+}
+
+fn remove(root: &Path, name: &str) {
+    fs::remove_file(root.join(name)).unwrap()
+}
+
+fn read(root: &Path, name: &str) -> Option<String> {
+    fs::read_to_string(root.join(name)).ok()
+}
+
+/// A backup that finds most files missing exits with a warning.
+fn back_up(cluster: &Cluster) {
+    drop(cluster.backup(SOURCE))
+}
+
+fn undo(cluster: &Cluster, id: &str, options: &str) -> Output {
+    ctl(cluster, &format!("undo {SOURCE} {id} {options}"))
 }

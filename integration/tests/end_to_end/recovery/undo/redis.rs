@@ -8,12 +8,13 @@ use crate::sources::redis::{SOURCE, assert_reports, ctl};
 use holdfast_core::ErrorKind;
 use holdfast_integration::{
     harness::{
-        Cluster,
+        Cluster, Output,
         redis::{RestoredServer, Server},
     },
     wait,
 };
-use std::fs;
+use serde_json::Value;
+use std::{fs, path::Path};
 
 #[test]
 fn flushes_are_undone_and_later_writes_are_kept() {
@@ -30,21 +31,32 @@ fn flushes_are_undone_and_later_writes_are_kept() {
         );
         preview.text().contains("would replay").then_some(())
     });
-    let both = |commands: &str| [&server, &twin].map(|server| server.run(commands));
-    // A flush of an unused database shows how far the stream is stored.
-    let stored_events = |count: usize| {
-        server.run("SELECT 9; SET marker 1; FLUSHDB");
-        wait::until("the stream", || {
-            Some(events(&cluster, SOURCE)).filter(|ids| ids.len() == count)
-        })
-    };
-    let undo = |id: &str, options: &str| {
-        ctl(
-            &cluster,
-            &format!("undo {SOURCE} {id} --into {} {options}", server.url),
-        )
-    };
 
+    flush_between_writes(&server, &twin);
+    let first = stored_events(&cluster, &server, 3).remove(0);
+
+    let preview = refusals_change_nothing(&cluster, &server, &twin, &first);
+    let restored = undo_skips_recreated_keys(&cluster, &server, &twin, &first, &preview);
+    let repeated = repeated_undo_changes_nothing(&cluster, &server, &first, restored);
+    let _old = advice_recovers_the_old_values(&cluster, &server, &repeated, &unused);
+
+    let complete = server.digest();
+    server.run("FLUSHALL");
+    let _ = undo(
+        &cluster,
+        &server,
+        &stored_events(&cluster, &server, 6)[4],
+        "--yes",
+    )
+    .ok();
+    server.assert_data(&complete, "a");
+
+    agent_refuses_a_restarted_counter(&cluster, &server, &complete);
+}
+
+/// The twin receives the same writes, but no flush.
+fn flush_between_writes(server: &Server, twin: &Server) {
+    let both = |commands: &str| [server, twin].map(|server| server.run(commands));
     server.populate(0, "a");
     twin.populate(0, "a");
     both("SET early 1; DEL early; SET session 1; SET changed 1; SELECT 3; SET other 1; SET spare 1");
@@ -52,26 +64,40 @@ fn flushes_are_undone_and_later_writes_are_kept() {
     both("SET between 1; SET changed 2");
     server.run("FLUSHDB");
     both("RPUSH queue[1] new; SET later 1; SET session 2; DEL session; SELECT 3; DEL spare");
-    let first = stored_events(3).remove(0);
+}
 
+fn refusals_change_nothing(cluster: &Cluster, server: &Server, twin: &Server, first: &str) -> Value {
     let refused = ctl(
-        &cluster,
+        cluster,
         &format!("undo {SOURCE} {first} --into {} --yes", twin.url),
     );
     assert_reports(refused, code(ErrorKind::Conflict), "not the event's server");
     let damaged = server.digest();
     assert_reports(
-        undo(&first, "--yes"),
+        undo(cluster, server, first, "--yes"),
         code(ErrorKind::Conflict),
         "--skip-conflicts",
     );
-    let preview = undo(&first, "--dry-run --skip-conflicts -o json").ok().json();
-    assert_reports(undo(&first, "--skip-conflicts"), 2, "--yes");
+    let preview = undo(cluster, server, first, "--dry-run --skip-conflicts -o json")
+        .ok()
+        .json();
+    assert_reports(undo(cluster, server, first, "--skip-conflicts"), 2, "--yes");
     assert_eq!(server.digest(), damaged);
+    preview
+}
 
+fn undo_skips_recreated_keys(
+    cluster: &Cluster,
+    server: &Server,
+    twin: &Server,
+    first: &str,
+    preview: &Value,
+) -> u64 {
     let conflicts = cluster.dir().join("conflicts");
     let undone = undo(
-        &first,
+        cluster,
+        server,
+        first,
         &format!(
             "--yes --skip-conflicts -o json --conflicts {}",
             conflicts.display()
@@ -79,7 +105,7 @@ fn flushes_are_undone_and_later_writes_are_kept() {
     );
     let undone = undone.ok().json();
     server.assert_data(&twin.digest(), "a");
-    assert_eq!(counts(&undone), counts(&preview));
+    assert_eq!(counts(&undone), counts(preview));
     let [restored, _, recreated] = counts(&undone);
     assert_eq!(recreated, 2);
     let listed = fs::read_to_string(conflicts).unwrap();
@@ -87,46 +113,72 @@ fn flushes_are_undone_and_later_writes_are_kept() {
         listed.contains("\"queue[1]\"") && listed.contains("\"changed\""),
         "{listed}"
     );
+    restored
+}
 
-    // A restored key that has been consumed stays absent.
+/// A restored key that has been consumed stays absent.
+fn repeated_undo_changes_nothing(cluster: &Cluster, server: &Server, first: &str, restored: u64) -> Value {
     server.run("LTRIM {a}list 1 0");
-    let _ = stored_events(4);
+    let _ = stored_events(cluster, server, 4);
     let consumed = server.digest();
-    let repeated = undo(&first, "--yes --skip-conflicts -o json").ok().json();
+    let repeated = undo(cluster, server, first, "--yes --skip-conflicts -o json")
+        .ok()
+        .json();
     assert!(
         matches!(counts(&repeated), [0, already, 1] if already == restored),
         "{repeated}"
     );
     assert_eq!(server.digest(), consumed);
+    repeated
+}
 
+fn advice_recovers_the_old_values(
+    cluster: &Cluster,
+    server: &Server,
+    repeated: &Value,
+    unused: &Path,
+) -> RestoredServer {
     let old = cluster.dir().join("old");
-    run_advice(&cluster, &repeated["notes"], "to read the old values", &old);
+    run_advice(cluster, &repeated["notes"], "to read the old values", &old);
     let old = RestoredServer::at(&old);
     assert_eq!(
         old.0.query::<Vec<String>>("LRANGE queue[1] 0 -1"),
         ["old1", "old2"]
     );
-    run_advice(&cluster, &repeated["notes"], "to overwrite one", &unused);
+    run_advice(cluster, &repeated["notes"], "to overwrite one", unused);
     assert_eq!(
         server.query::<Vec<String>>("LRANGE queue[1] 0 -1"),
         ["old1", "old2"]
     );
+    old
+}
 
-    let complete = server.digest();
-    server.run("FLUSHALL");
-    let _ = undo(&stored_events(6)[4], "--yes").ok();
-    server.assert_data(&complete, "a");
-
-    super::allow_undo(&cluster, SOURCE, &[]);
+fn agent_refuses_a_restarted_counter(cluster: &Cluster, server: &Server, complete: &str) {
+    super::allow_undo(cluster, SOURCE, &[]);
     server.run("SET counter 500; FLUSHALL; INCR counter");
-    let on_agent = format!("undo {SOURCE} {} --yes", stored_events(8)[6]);
+    let on_agent = format!("undo {SOURCE} {} --yes", stored_events(cluster, server, 8)[6]);
     assert_reports(
-        ctl(&cluster, &on_agent),
+        ctl(cluster, &on_agent),
         code(ErrorKind::Conflict),
         "a number below the old one",
     );
     server.run("SET counter 500");
-    let _ = ctl(&cluster, &on_agent).ok();
+    let _ = ctl(cluster, &on_agent).ok();
     server.run("DEL counter");
-    server.assert_data(&complete, "a");
+    server.assert_data(complete, "a");
+}
+
+/// A flush of an unused database shows how far the stream is stored.
+fn stored_events(cluster: &Cluster, server: &Server, count: usize) -> Vec<String> {
+    server.run("SELECT 9; SET marker 1; FLUSHDB");
+    wait::until("the stream", || {
+        Some(events(cluster, SOURCE)).filter(|ids| ids.len() == count)
+    })
+}
+
+fn undo(cluster: &Cluster, server: &Server, id: &str, options: &str) -> Output {
+    ctl(
+        cluster,
+        &format!("undo {SOURCE} {id} --into {} {options}", server.url),
+    )
 }

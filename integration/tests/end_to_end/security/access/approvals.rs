@@ -99,19 +99,6 @@ fn the_kit_revokes_an_administrator(cluster: &Cluster, renew: &str) {
 }
 
 pub(super) fn every_destructive_command_needs_approval(cluster: &Cluster) {
-    let apply = |name: &str, document: String| apply_file(cluster, name, &document);
-    let policy = |daily: u32| format!("kind: Policy\nname: keep\nkeep: {{daily: {daily}}}\n");
-    let source = |name: &str, policy: &str| {
-        format!(
-            "{}policy: {policy}\n",
-            source_document(name, &cluster.dir().join("own-data"), &[])
-        )
-    };
-    let store = |more: &str| {
-        let location = cluster.dir().join("second-store");
-        fs::create_dir_all(&location).unwrap();
-        format!("kind: Store\nname: second\nsite: second\nlocation: {location:?}\n{more}")
-    };
     let snapshots = cluster.snapshots(OWN);
     let (held, other) = (&snapshots[0], &snapshots[1]);
     let _ = admin(cluster, "approve --enable").ok();
@@ -119,11 +106,42 @@ pub(super) fn every_destructive_command_needs_approval(cluster: &Cluster) {
         "restore {OWN} --agent own --to {}/agent-restores/approved",
         cluster.dir().display()
     );
+    harmless_commands_need_no_approval(cluster, held, &restore);
+    destructive_commands_request_approval(cluster, held, other, &restore);
+    assert_eq!(cluster.snapshots(OWN), snapshots);
+    assert!(!cluster.dir().join("agent-restores/approved").exists());
+
+    less_protection_needs_approval(cluster);
+    approver_is_warned_about_important_snapshots(cluster, other);
+    approval_covers_one_request(cluster, held, &restore);
+
+    run_with_approval(cluster, "gc --ignore-undo-period");
+    expect_approval_request(admin(cluster, "gc --ignore-undo-period"));
+
+    let own_request = own_requests_cannot_be_approved(cluster);
+
+    // The recovery kit can replace a second administrator who is no longer available.
+    let renew = format!(
+        "admin renew --kit kit.txt --address {} --admin rescue",
+        cluster.address()
+    );
+    let _ = as_user(cluster, "rescue", &renew).ok();
+    let _ = as_user(cluster, "rescue", &format!("approve {own_request} --yes")).ok();
+    let _ = admin(cluster, "approve --disable").ok();
+    let _ = admin(cluster, &format!("snapshot delete {other}")).ok();
+    the_kit_revokes_an_administrator(cluster, &renew);
+}
+
+fn harmless_commands_need_no_approval(cluster: &Cluster, held: &str, restore: &str) {
     for harmless in [
-        apply("new.yaml", policy(7)),
-        apply("longer.yaml", policy(9)),
-        apply("source.yaml", source("own/empty", "keep")),
-        apply("store.yaml", store("")),
+        apply_line(cluster, "new.yaml", policy_document(7)),
+        apply_line(cluster, "longer.yaml", policy_document(9)),
+        apply_line(
+            cluster,
+            "source.yaml",
+            source_with_policy(cluster, "own/empty", "keep"),
+        ),
+        apply_line(cluster, "store.yaml", store_document(cluster, "")),
         format!("snapshot hold {held} --reason audit"),
         format!("{restore} --dry-run"),
         "gc --ignore-undo-period --dry-run".into(),
@@ -131,6 +149,9 @@ pub(super) fn every_destructive_command_needs_approval(cluster: &Cluster) {
     ] {
         let _ = admin(cluster, &harmless).ok();
     }
+}
+
+fn destructive_commands_request_approval(cluster: &Cluster, held: &str, other: &str, restore: &str) {
     for destructive in [
         format!("snapshot delete {other}"),
         format!("snapshot release {held}"),
@@ -142,27 +163,31 @@ pub(super) fn every_destructive_command_needs_approval(cluster: &Cluster) {
         "store prune second --yes".into(),
         "store claim second".into(),
         format!("takeover --from {} --kit kit.txt", cluster.store_dir().display()),
-        apply("changed.yaml", store("removable: true\n")),
+        apply_line(
+            cluster,
+            "changed.yaml",
+            store_document(cluster, "removable: true\n"),
+        ),
         "gc --ignore-undo-period".into(),
         "gc --discard-unknown".into(),
         "retention resume".into(),
         "cluster remove ctl1".into(),
-        apply("shorter.yaml", policy(8)),
-        apply("assigned.yaml", source(OWN, "keep")),
-        apply(
+        apply_line(cluster, "shorter.yaml", policy_document(8)),
+        apply_line(cluster, "assigned.yaml", source_with_policy(cluster, OWN, "keep")),
+        apply_line(
+            cluster,
             "standard.yaml",
             "kind: Policy\nname: standard\nkeep: {daily: 1}\n".into(),
         ),
-        restore.clone(),
+        restore.to_owned(),
         "user create puppet --role admin --out puppet".into(),
         "approve --disable".into(),
     ] {
         expect_approval_request(admin(cluster, &destructive));
     }
-    assert_eq!(cluster.snapshots(OWN), snapshots);
-    assert!(!cluster.dir().join("agent-restores/approved").exists());
+}
 
-    less_protection_needs_approval(cluster);
+fn approver_is_warned_about_important_snapshots(cluster: &Cluster, other: &str) {
     let details = |snapshot: &str| {
         let id = expect_approval_request(admin(cluster, &format!("snapshot delete {snapshot}")));
         as_user(cluster, "bob", &format!("approve {id}")).ok().text()
@@ -178,9 +203,11 @@ pub(super) fn every_destructive_command_needs_approval(cluster: &Cluster) {
     let _ = as_user(cluster, "bob", &format!("approve {id} --yes")).ok();
     let _ = cluster.backup(FOREIGN).ok();
     let _ = admin(cluster, &delete).ok();
+}
 
-    // An approval covers neither other parameters nor another requester.
-    let id = expect_approval_request(admin(cluster, &restore));
+/// An approval covers neither other parameters nor another requester.
+fn approval_covers_one_request(cluster: &Cluster, held: &str, restore: &str) {
+    let id = expect_approval_request(admin(cluster, restore));
     let shown = as_user(cluster, "bob", &format!("approve {id}")).ok().text();
     assert!(
         shown.contains(held) && shown.contains("\"in_place\": false"),
@@ -191,19 +218,18 @@ pub(super) fn every_destructive_command_needs_approval(cluster: &Cluster) {
         expect_approval_request(admin(cluster, &format!("{restore} --in-place"))),
         id
     );
-    let operator_request = expect_approval_request(as_user(cluster, "own-operator", &restore));
+    let operator_request = expect_approval_request(as_user(cluster, "own-operator", restore));
     let listed = as_user(cluster, "own-operator", "approve -o name").ok().text();
     assert_eq!(listed.trim(), operator_request);
-    let _ = admin(cluster, &restore).ok();
-    let again = expect_approval_request(admin(cluster, &restore));
+    let _ = admin(cluster, restore).ok();
+    let again = expect_approval_request(admin(cluster, restore));
     let _ = as_user(cluster, "bob", &format!("approve {again} --reject")).ok();
     let _ = as_user(cluster, "bob", &format!("approve {again} --yes")).expect_code(10);
+}
 
-    run_with_approval(cluster, "gc --ignore-undo-period");
-    expect_approval_request(admin(cluster, "gc --ignore-undo-period"));
-
-    // An administrator cannot approve their own request, either directly or through a user that they created. Nor can
-    // they approve that user's requests.
+/// An administrator cannot approve their own request, either directly or through a user that they created. Nor can
+/// they approve that user's requests.
+fn own_requests_cannot_be_approved(cluster: &Cluster) -> String {
     run_with_approval(cluster, "user create puppet --role admin --out puppet");
     let own_request = expect_approval_request(admin(cluster, "approve --disable"));
     let refused = admin(cluster, &format!("approve {own_request} --yes")).expect_code(DENIED);
@@ -211,17 +237,28 @@ pub(super) fn every_destructive_command_needs_approval(cluster: &Cluster) {
     let _ = as_user(cluster, "puppet", &format!("approve {own_request} --yes")).expect_code(DENIED);
     let puppet_request = expect_approval_request(as_user(cluster, "puppet", "approve --disable"));
     let _ = admin(cluster, &format!("approve {puppet_request} --yes")).expect_code(DENIED);
+    own_request
+}
 
-    // The recovery kit can replace a second administrator who is no longer available.
-    let renew = format!(
-        "admin renew --kit kit.txt --address {} --admin rescue",
-        cluster.address()
-    );
-    let _ = as_user(cluster, "rescue", &renew).ok();
-    let _ = as_user(cluster, "rescue", &format!("approve {own_request} --yes")).ok();
-    let _ = admin(cluster, "approve --disable").ok();
-    let _ = admin(cluster, &format!("snapshot delete {other}")).ok();
-    the_kit_revokes_an_administrator(cluster, &renew);
+fn apply_line(cluster: &Cluster, name: &str, document: String) -> String {
+    apply_file(cluster, name, &document)
+}
+
+fn policy_document(daily: u32) -> String {
+    format!("kind: Policy\nname: keep\nkeep: {{daily: {daily}}}\n")
+}
+
+fn source_with_policy(cluster: &Cluster, name: &str, policy: &str) -> String {
+    format!(
+        "{}policy: {policy}\n",
+        source_document(name, &cluster.dir().join("own-data"), &[])
+    )
+}
+
+fn store_document(cluster: &Cluster, more: &str) -> String {
+    let location = cluster.dir().join("second-store");
+    fs::create_dir_all(&location).unwrap();
+    format!("kind: Store\nname: second\nsite: second\nlocation: {location:?}\n{more}")
 }
 
 #[test]

@@ -1,9 +1,10 @@
 //! A host can register only its own sources, only with permission, and cannot weaken their protection unnoticed.
 
 use super::{OWN, connect_with, start};
-use holdfast_integration::harness::{Options, entries};
-use holdfast_net::pki::TlsIdentity;
+use holdfast_integration::harness::{Cluster, Options, Output, entries};
+use holdfast_net::{client::Connection, pki::TlsIdentity};
 use holdfast_proto::v1::{self, registration_service_client::RegistrationServiceClient};
+use serde_json::Value;
 use tokio::runtime::Runtime;
 use tonic::Code;
 
@@ -20,74 +21,63 @@ fn a_host_can_only_add_protection() {
         cluster.address(),
         &identity,
     )));
-    let request = |name: &str, kind: &str, root: &str| v1::RegisterSourceRequest {
-        name: name.into(),
-        kind: kind.into(),
-        roots: vec![root.into()],
-        continuous: matches!(kind, "postgres" | "redis"),
-        ..Default::default()
-    };
-    let register = |request: v1::RegisterSourceRequest| {
-        let result = runtime.block_on(client.clone().register_source(request));
-        result
-            .map(|response| response.into_inner().created)
-            .map_err(|status| status.code())
-    };
-    let withdraw = |name: &str| {
-        let request = v1::WithdrawSourceRequest {
-            name: name.into(),
-            dry_run: false,
-        };
-        let result = runtime.block_on(client.clone().withdraw_source(request));
-        result
-            .map(|response| response.into_inner().retained)
-            .map_err(|status| status.code())
-    };
-    let sources = || cluster.ctl(["get", "sources", "-o", "json"]).ok();
-    let own = || {
-        cluster
-            .ctl(["get", "sources", OWN, "-o", "json"])
-            .ok()
-            .rows()
-            .remove(0)
-    };
-    let before = own();
+    let host = Host { client, runtime };
+    let before = own_source(&cluster);
     let root = before["document"]["files"]["roots"][0].as_str().unwrap();
 
+    registration_needs_permission_and_valid_input(&cluster, &host);
+    existing_source_is_not_changed(&cluster, &host, root);
+    documents_equal_those_of_apply(&cluster, &host);
+    unused_source_is_withdrawn(&cluster, &host);
+}
+
+fn registration_needs_permission_and_valid_input(cluster: &Cluster, host: &Host) {
     assert_eq!(
-        register(request("new", "files", "/srv")),
+        register(host, request("new", "files", "/srv")),
         Err(Code::PermissionDenied)
     );
-    assert_eq!(withdraw("files"), Err(Code::PermissionDenied));
+    assert_eq!(withdraw(host, "files"), Err(Code::PermissionDenied));
     let _ = cluster.ctl(["agent", "allow-protect", "own"]).ok();
     for (name, kind, root) in [
         ("foreign/new", "files", "/srv"),
         ("new", "command", "/srv"),
         ("new", "files", "/srv/../etc"),
     ] {
-        assert_eq!(register(request(name, kind, root)), Err(Code::InvalidArgument));
+        assert_eq!(
+            register(host, request(name, kind, root)),
+            Err(Code::InvalidArgument)
+        );
     }
     assert_eq!(
-        register(v1::RegisterSourceRequest {
-            dry_run: true,
-            ..request("new", "files", "/srv")
-        }),
+        register(
+            host,
+            v1::RegisterSourceRequest {
+                dry_run: true,
+                ..request("new", "files", "/srv")
+            }
+        ),
         Ok(true)
     );
-    assert_eq!(sources().rows().len(), 2);
+    assert_eq!(sources(cluster,).rows().len(), 2);
+}
 
-    // An existing source keeps its settings and its policy, and the host cannot displace its backups.
+/// An existing source keeps its settings and its policy, and the host cannot displace its backups.
+fn existing_source_is_not_changed(cluster: &Cluster, host: &Host, root: &str) {
+    let Host { client, runtime } = host;
     cluster.apply("kind: Policy\nname: brief\nkeep: {last: 1}\n");
     cluster.apply(&format!(
         "kind: Source\nname: {OWN}\npolicy: standard\nfiles: {{roots: [{root}]}}\n"
     ));
-    let scheduled = own();
-    assert!(register(request("files", "files", "/srv")).is_err());
+    let scheduled = own_source(cluster);
+    assert!(register(host, request("files", "files", "/srv")).is_err());
     assert_eq!(
-        register(v1::RegisterSourceRequest {
-            policy: "brief".into(),
-            ..request("files", "files", root)
-        }),
+        register(
+            host,
+            v1::RegisterSourceRequest {
+                policy: "brief".into(),
+                ..request("files", "files", root)
+            }
+        ),
         Ok(false)
     );
     let backup = v1::StartOwnJobRequest {
@@ -102,8 +92,8 @@ fn a_host_can_only_add_protection() {
             .job
             .is_empty()
     );
-    assert_eq!(withdraw("files"), Ok(true));
-    assert_eq!(own(), scheduled);
+    assert_eq!(withdraw(host, "files"), Ok(true));
+    assert_eq!(own_source(cluster,), scheduled);
     assert!(
         cluster
             .ctl(["status", "--check"])
@@ -111,29 +101,86 @@ fn a_host_can_only_add_protection() {
             .text()
             .contains("stopped protecting")
     );
-    assert_eq!(register(request("files", "files", root)), Ok(false));
+    assert_eq!(register(host, request("files", "files", root)), Ok(false));
     let _ = cluster.ctl(["status", "--check"]).ok();
+}
 
-    // The controller writes the documents that `apply` would.
+/// The controller writes the documents that `apply` would.
+fn documents_equal_those_of_apply(cluster: &Cluster, host: &Host) {
     for kind in ["files", "git", "postgres", "redis"] {
-        assert_eq!(register(request(&format!("new-{kind}"), kind, "/srv")), Ok(true));
+        assert_eq!(
+            register(host, request(&format!("new-{kind}"), kind, "/srv")),
+            Ok(true)
+        );
     }
     let listed = cluster.dir().join("sources.json");
-    std::fs::write(&listed, sources().text()).unwrap();
+    std::fs::write(&listed, sources(cluster).text()).unwrap();
     let applied = cluster.ctl(["apply", "-f", listed.to_str().unwrap()]).ok().text();
     assert_eq!(applied.matches("unchanged").count(), 6, "{applied}");
+}
 
-    // Without the permission, the host can still remove its own unused source.
+/// Without the permission, the host can still remove its own unused source.
+fn unused_source_is_withdrawn(cluster: &Cluster, host: &Host) {
     let _ = cluster.ctl(["agent", "deny-protect", "own"]).ok();
     assert_eq!(
-        register(request("new", "files", "/srv")),
+        register(host, request("new", "files", "/srv")),
         Err(Code::PermissionDenied)
     );
-    assert_eq!(withdraw("new-git"), Ok(false));
-    assert_eq!(sources().rows().len(), 5);
+    assert_eq!(withdraw(host, "new-git"), Ok(false));
+    assert_eq!(sources(cluster,).rows().len(), 5);
     let audit = cluster.ctl(["audit"]).ok().text();
     assert!(
         audit.contains("source.register") && audit.contains("source.withdraw"),
         "{audit}"
     );
+}
+
+fn request(name: &str, kind: &str, root: &str) -> v1::RegisterSourceRequest {
+    v1::RegisterSourceRequest {
+        name: name.into(),
+        kind: kind.into(),
+        roots: vec![root.into()],
+        continuous: matches!(kind, "postgres" | "redis"),
+        ..Default::default()
+    }
+}
+
+/// Returns whether the source was created.
+fn register(host: &Host, request: v1::RegisterSourceRequest) -> Result<bool, Code> {
+    let Host { client, runtime } = host;
+    let result = runtime.block_on(client.clone().register_source(request));
+    result
+        .map(|response| response.into_inner().created)
+        .map_err(|status| status.code())
+}
+
+/// Returns whether the source was retained.
+fn withdraw(host: &Host, name: &str) -> Result<bool, Code> {
+    let Host { client, runtime } = host;
+    let request = v1::WithdrawSourceRequest {
+        name: name.into(),
+        dry_run: false,
+    };
+    let result = runtime.block_on(client.clone().withdraw_source(request));
+    result
+        .map(|response| response.into_inner().retained)
+        .map_err(|status| status.code())
+}
+
+fn sources(cluster: &Cluster) -> Output {
+    cluster.ctl(["get", "sources", "-o", "json"]).ok()
+}
+
+fn own_source(cluster: &Cluster) -> Value {
+    cluster
+        .ctl(["get", "sources", OWN, "-o", "json"])
+        .ok()
+        .rows()
+        .remove(0)
+}
+
+/// A connection with the certificate of the agent `own`.
+struct Host {
+    client: RegistrationServiceClient<Connection>,
+    runtime: Runtime,
 }

@@ -245,7 +245,16 @@ fn revoked_administrators_and_disabled_rules_do_not_return_after_a_lost_catalog(
 fn users_rules_and_logs_survive_takeovers_from_stores_of_different_ages() {
     let mut cluster = start(Options::default());
     let (primary, copy) = (cluster.store_dir(), cluster.dir().join("copy"));
-    fs::create_dir(&copy).unwrap();
+    let users = add_store_users_and_rules(&cluster, &copy);
+    let first_log = lose_cluster_with_outdated_primary(&mut cluster, &primary, &copy);
+    takeover_suspends_users(&cluster, &primary);
+    administrator_reissues_credentials(&cluster, &users);
+    newer_store_adds_the_revocation(&cluster, &primary, &copy, &first_log);
+    second_takeover_keeps_both_logs(&mut cluster, &primary, first_log);
+}
+
+fn add_store_users_and_rules(cluster: &Cluster, copy: &Path) -> Vec<Value> {
+    fs::create_dir(copy).unwrap();
     cluster.apply(&format!(
         "kind: Store\nname: copy\nsite: standby\nlocation: {}\n",
         copy.display()
@@ -254,57 +263,65 @@ fn users_rules_and_logs_survive_takeovers_from_stores_of_different_ages() {
     cluster.apply(&format!(
         "kind: Policy\nname: ours\nsites: [standby]\n---\n{source}policy: ours\n"
     ));
-    create_user(&cluster, "bob", "--role admin");
+    create_user(cluster, "bob", "--role admin");
     for user in ["ann", "early", "late", "unwanted"] {
-        create_user(&cluster, user, "--role operator --vault own --keys --expires 9d");
+        create_user(cluster, user, "--role operator --vault own --keys --expires 9d");
     }
-    let _ = admin(&cluster, "user revoke early").ok();
-    let _ = admin(&cluster, "approve --enable --reads").ok();
-    let users = admin(&cluster, "user list -o json").ok().rows();
+    let _ = admin(cluster, "user revoke early").ok();
+    let _ = admin(cluster, "approve --enable --reads").ok();
+    let users = admin(cluster, "user list -o json").ok().rows();
     wait::until("the copy", || {
-        (admin(&cluster, "get stores copy -o json").ok().rows()[0]["state"] == "ok").then_some(())
+        (admin(cluster, "get stores copy -o json").ok().rows()[0]["state"] == "ok").then_some(())
     });
+    users
+}
 
-    // Only the secondary store learns of the second revocation.
-    let _ = admin(&cluster, "doctor");
-    let old_objects: Vec<_> = audit_objects(&primary)
+/// Only the secondary store learns of the second revocation.
+fn lose_cluster_with_outdated_primary(cluster: &mut Cluster, primary: &Path, copy: &Path) -> String {
+    let _ = admin(cluster, "doctor");
+    let old_objects: Vec<_> = audit_objects(primary)
         .into_iter()
         .map(|path| (fs::read(&path).unwrap(), path))
         .collect();
-    let _ = admin(&cluster, "user revoke late").ok();
-    let first_log = wait_for_copy(&cluster, &copy);
-    reinit_cluster(&mut cluster);
-    audit_objects(&primary)
+    let _ = admin(cluster, "user revoke late").ok();
+    let first_log = wait_for_copy(cluster, copy);
+    reinit_cluster(cluster);
+    audit_objects(primary)
         .iter()
         .for_each(|path| fs::remove_file(path).unwrap());
     old_objects
         .iter()
         .for_each(|(bytes, path)| fs::write(path, bytes).unwrap());
+    first_log
+}
 
-    assert_eq!(take_over(&cluster, &primary)["approvals_enabled"], true);
+fn takeover_suspends_users(cluster: &Cluster, primary: &Path) {
+    assert_eq!(take_over(cluster, primary)["approvals_enabled"], true);
     assert_eq!(
-        user_states(&cluster),
+        user_states(cluster),
         "ann=suspended bob=suspended early=revoked late=suspended unwanted=suspended"
     );
-    assert_ne!(as_user(&cluster, "late", "status").code, 0);
-    let _ = admin(&cluster, "user reissue early --out early2").expect_code(11);
-    let _ = admin(&cluster, "user revoke unwanted").ok();
+    assert_ne!(as_user(cluster, "late", "status").code, 0);
+    let _ = admin(cluster, "user reissue early --out early2").expect_code(11);
+    let _ = admin(cluster, "user revoke unwanted").ok();
+}
 
-    // The rules apply, but the only administrator can recover.
-    expect_approval_request(admin(&cluster, "gc --ignore-undo-period"));
-    expect_approval_request(admin(&cluster, "user create ann --role admin --out other"));
-    let _ = admin(&cluster, &format!("restore {OWN} --to local")).ok();
-    let _ = admin(&cluster, "token create own --replace").ok();
+/// The rules apply, but the only administrator can recover.
+fn administrator_reissues_credentials(cluster: &Cluster, users: &[Value]) {
+    expect_approval_request(admin(cluster, "gc --ignore-undo-period"));
+    expect_approval_request(admin(cluster, "user create ann --role admin --out other"));
+    let _ = admin(cluster, &format!("restore {OWN} --to local")).ok();
+    let _ = admin(cluster, "token create own --replace").ok();
     assert!(
-        admin(&cluster, "status -o json")
+        admin(cluster, "status -o json")
             .ok()
             .text()
             .contains("without approval")
     );
-    let _ = admin(&cluster, "approve --enable").expect_code(11);
+    let _ = admin(cluster, "approve --enable").expect_code(11);
     fs::remove_dir_all(cluster.dir().join("bob")).unwrap();
     for (name, out) in [("ann", "ann2"), ("bob", "bob"), ("late", "late2")] {
-        let new = admin(&cluster, &format!("user reissue {name} --out {out} -o json"))
+        let new = admin(cluster, &format!("user reissue {name} --out {out} -o json"))
             .ok()
             .json();
         let old = users.iter().find(|user| user["name"] == name).unwrap();
@@ -313,40 +330,44 @@ fn users_rules_and_logs_survive_takeovers_from_stores_of_different_ages() {
         }
         assert!(new["expires_at"].as_str() <= old["expires_at"].as_str());
     }
-    expect_approval_request(as_user(&cluster, "ann2", &format!("ls {OWN}")));
+    expect_approval_request(as_user(cluster, "ann2", &format!("ls {OWN}")));
+}
 
-    // The newer store revokes the reissued credentials, and the older one does not undo that.
-    assert_eq!(take_over(&cluster, &copy)["revoked_users"], json!(["late"]));
-    assert_eq!(take_over(&cluster, &primary)["audit_records"], 0);
-    let _ = as_user(&cluster, "late2", "status").expect_code(DENIED);
+/// The newer store revokes the reissued credentials, and the older one does not undo that.
+fn newer_store_adds_the_revocation(cluster: &Cluster, primary: &Path, copy: &Path, first_log: &str) {
+    assert_eq!(take_over(cluster, copy)["revoked_users"], json!(["late"]));
+    assert_eq!(take_over(cluster, primary)["audit_records"], 0);
+    let _ = as_user(cluster, "late2", "status").expect_code(DENIED);
     assert_eq!(
-        user_states(&cluster),
+        user_states(cluster),
         "ann=active bob=active early=revoked late=revoked unwanted=revoked"
     );
-    assert_eq!(admin(&cluster, "audit export --log 1").ok().text(), first_log);
-    let _ = admin(&cluster, "store claim copy").ok();
-    let _ = admin(&cluster, "approve --enable").ok();
-    run_with_approval(&cluster, &format!("ls {OWN}"));
+    assert_eq!(admin(cluster, "audit export --log 1").ok().text(), first_log);
+    let _ = admin(cluster, "store claim copy").ok();
+    let _ = admin(cluster, "approve --enable").ok();
+    run_with_approval(cluster, &format!("ls {OWN}"));
+}
 
-    // A second takeover needs only the second kit.
-    let second_log = wait_for_copy(&cluster, &primary);
-    reinit_cluster(&mut cluster);
-    take_over(&cluster, &primary);
+/// A second takeover needs only the second kit.
+fn second_takeover_keeps_both_logs(cluster: &mut Cluster, primary: &Path, first_log: String) {
+    let second_log = wait_for_copy(cluster, primary);
+    reinit_cluster(cluster);
+    take_over(cluster, primary);
     assert_eq!(
-        user_states(&cluster),
+        user_states(cluster),
         "ann=suspended bob=suspended early=revoked late=revoked unwanted=revoked"
     );
     assert_eq!(
-        admin(&cluster, "approve -o json").ok().json()["reads_required"],
+        admin(cluster, "approve -o json").ok().json()["reads_required"],
         true
     );
     for (number, log) in [(1, first_log), (2, second_log)] {
         assert_eq!(
-            admin(&cluster, &format!("audit export --log {number}"))
+            admin(cluster, &format!("audit export --log {number}"))
                 .ok()
                 .text(),
             log
         );
-        let _ = admin(&cluster, &format!("audit verify --log {number}")).ok();
+        let _ = admin(cluster, &format!("audit verify --log {number}")).ok();
     }
 }

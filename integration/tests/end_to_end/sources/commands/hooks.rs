@@ -3,7 +3,7 @@
 use super::{AGENT, SECRET, add_agent, apply, assert_no_secret, wait_for_exit, wait_for_pid};
 use crate::sources::redis::{assert_reports, ctl};
 use holdfast_integration::{harness::Cluster, wait};
-use std::fs;
+use std::{fs, path::Path};
 
 const SOURCE: &str = "db1/site";
 
@@ -19,39 +19,50 @@ fn the_post_hook_always_runs_and_its_failure_is_reported() {
         ),
     );
     cluster.apply_source(SOURCE, &dir.join("files/made"));
-    let set_hooks = |pre: &str, post: &str| {
-        for (name, script) in [("pre", pre), ("post", post)] {
-            fs::write(dir.join(name), format!("cd {}; {script}", dir.display())).unwrap();
-        }
-        fs::write(dir.join("calls"), "").unwrap();
-        let _ = fs::remove_file(dir.join("pid"));
-    };
-    let calls = || fs::read_to_string(dir.join("calls")).unwrap();
-    let status = |cluster: &Cluster| ctl(cluster, "status").text();
 
+    misspelled_section_is_reported(&cluster);
+    post_hook_runs_after_a_failure(&cluster, &dir);
+    failed_post_hook_keeps_the_snapshot(&cluster, &dir);
+    post_hook_runs_after_a_cancellation(&cluster, &dir);
+
+    let marker = cluster.agent(AGENT).state_dir.join("commands/site.post-pending");
+    post_hook_runs_after_a_restart(&mut cluster, &dir, &marker);
+    killed_post_hook_is_repeated(&mut cluster, &dir, &marker);
+
+    cluster.stop_controller();
+    assert_no_secret(&cluster.controller_dir());
+    assert_no_secret(&cluster.store_dir());
+}
+
+fn misspelled_section_is_reported(cluster: &Cluster) {
     wait::until("the misspelled section to be reported", || {
-        let text = ctl(&cluster, "doctor").text();
+        let text = ctl(cluster, "doctor").text();
         assert!(!text.contains("[hooks.site]"), "{text}");
         text.contains("[hooks.stie] in agent.toml matches no source")
             .then_some(())
     });
+}
 
-    set_hooks("echo $TOKEN; exit 3", "echo $TOKEN >&2; exit 4");
+fn post_hook_runs_after_a_failure(cluster: &Cluster, dir: &Path) {
+    set_hooks(dir, "echo $TOKEN; exit 3", "echo $TOKEN >&2; exit 4");
     let failed = cluster.backup(SOURCE);
     assert!(
         failed.stderr.contains("the post-hook exited with status 4"),
         "{failed:?}"
     );
     assert_reports(failed, 1, "the pre-hook exited with status 3");
-    assert_eq!(calls(), "db1/site failed\n");
+    assert_eq!(calls(dir,), "db1/site failed\n");
 
     // The source's directory does not exist yet, so the backup itself fails.
-    set_hooks("true", "true");
+    set_hooks(dir, "true", "true");
     assert_ne!(cluster.backup(SOURCE).code, 0);
-    assert_eq!(calls(), "db1/site failed\n");
+    assert_eq!(calls(dir,), "db1/site failed\n");
     assert!(cluster.snapshots(SOURCE).is_empty());
+}
 
+fn failed_post_hook_keeps_the_snapshot(cluster: &Cluster, dir: &Path) {
     set_hooks(
+        dir,
         "mkdir files/made; echo dump > files/made/dump",
         "echo $TOKEN; exit 5",
     );
@@ -61,7 +72,7 @@ fn the_post_hook_always_runs_and_its_failure_is_reported() {
         "created a snapshot, but the post-hook exited with status 5",
     );
     assert_eq!(
-        calls(),
+        calls(dir,),
         format!("db1/site succeeded {}\n", cluster.snapshots(SOURCE)[0])
     );
     let path = dir.join("files/made/dump");
@@ -69,50 +80,71 @@ fn the_post_hook_always_runs_and_its_failure_is_reported() {
         cluster.ctl(["cat", SOURCE, path.to_str().unwrap()]).ok().text(),
         "dump\n"
     );
-    assert!(status(&cluster).contains("post-hook"), "{}", status(&cluster));
+    assert!(status(cluster).contains("post-hook"), "{}", status(cluster));
+}
 
+fn post_hook_runs_after_a_cancellation(cluster: &Cluster, dir: &Path) {
     let blocking_script = "sleep 600 & echo $! > pid; wait";
-    set_hooks(blocking_script, "true");
+    set_hooks(dir, blocking_script, "true");
     let job = cluster.start_backup(SOURCE);
     let pid = wait_for_pid(&dir.join("pid"));
     let _ = cluster.ctl(["job", "cancel", &job]).ok();
     wait_for_exit(pid);
     wait::until("the post-hook", || {
-        (calls() == "db1/site interrupted\n").then_some(())
+        (calls(dir) == "db1/site interrupted\n").then_some(())
     });
     assert!(!cluster.agent_process(AGENT).lines().concat().contains(SECRET));
+}
 
-    // After the agent is killed, its next start runs the post-hook before the backup is repeated.
-    let marker = cluster.agent(AGENT).state_dir.join("commands/site.post-pending");
+/// After the agent is killed, its next start runs the post-hook before the backup is repeated.
+fn post_hook_runs_after_a_restart(cluster: &mut Cluster, dir: &Path, marker: &Path) {
     wait::until("the post-hook to finish", || (!marker.exists()).then_some(()));
-    set_hooks("echo $$ > pid; while kill -0 $PPID; do sleep 0.1; done", "true");
+    set_hooks(
+        dir,
+        "echo $$ > pid; while kill -0 $PPID; do sleep 0.1; done",
+        "true",
+    );
     let job = cluster.start_backup(SOURCE);
     let pid = wait_for_pid(&dir.join("pid"));
     cluster.kill_agent(AGENT);
     wait_for_exit(pid);
-    set_hooks("true", "true");
+    set_hooks(dir, "true", "true");
     cluster.start_agent(AGENT, None);
     let _ = cluster.ctl(["job", "watch", &job]).ok();
     assert!(
-        calls().starts_with("db1/site interrupted\ndb1/site succeeded"),
+        calls(dir,).starts_with("db1/site interrupted\ndb1/site succeeded"),
         "{}",
-        calls()
+        calls(dir,)
     );
-    assert!(!status(&cluster).contains("post-hook"));
+    assert!(!status(cluster).contains("post-hook"));
+}
 
-    // A post-hook that is killed is repeated immediately, and again when the agent next starts.
-    set_hooks("true", "kill -TERM $$");
+/// A post-hook that is killed is repeated immediately, and again when the agent next starts.
+fn killed_post_hook_is_repeated(cluster: &mut Cluster, dir: &Path, marker: &Path) {
+    set_hooks(dir, "true", "kill -TERM $$");
     assert_reports(cluster.backup(SOURCE), 4, "killed by signal 15");
-    assert_eq!(calls().lines().count(), 2);
+    assert_eq!(calls(dir,).lines().count(), 2);
     cluster.kill_agent(AGENT);
-    set_hooks("true", "true");
+    set_hooks(dir, "true", "true");
     cluster.start_agent(AGENT, None);
     wait::until("the post-hook to finish", || (!marker.exists()).then_some(()));
-    assert_eq!(calls(), "db1/site interrupted\n");
+    assert_eq!(calls(dir,), "db1/site interrupted\n");
+}
 
-    cluster.stop_controller();
-    assert_no_secret(&cluster.controller_dir());
-    assert_no_secret(&cluster.store_dir());
+fn set_hooks(dir: &Path, pre: &str, post: &str) {
+    for (name, script) in [("pre", pre), ("post", post)] {
+        fs::write(dir.join(name), format!("cd {}; {script}", dir.display())).unwrap();
+    }
+    fs::write(dir.join("calls"), "").unwrap();
+    let _ = fs::remove_file(dir.join("pid"));
+}
+
+fn calls(dir: &Path) -> String {
+    fs::read_to_string(dir.join("calls")).unwrap()
+}
+
+fn status(cluster: &Cluster) -> String {
+    ctl(cluster, "status").text()
 }
 
 #[test]

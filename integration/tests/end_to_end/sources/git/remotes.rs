@@ -31,18 +31,7 @@ fn remotes_are_mirrored_and_fail_independently() {
     let mut cluster = Cluster::start();
     let dir = cluster.dir().to_owned();
     let (work, app) = (dir.join("work"), dir.join("served/app.git"));
-    commit(&work, "a", "first");
-    git(&work, "notes add -m note; branch doomed; checkout -qb trunk");
-    git(
-        &dir,
-        "clone -q --mirror work served/app.git; init -q --bare served/empty.git",
-    );
-    commit(&dir.join("deep"), "a", "first");
-    commit(&dir.join("deep"), "a", "second");
-    git(
-        &dir,
-        "clone -q --bare --no-local --depth 1 deep served/shallow.git",
-    );
+    create_repositories(&dir, &work);
     let (port, silent) = (free_port(), TcpListener::bind("127.0.0.1:0").unwrap());
     let mut daemon = cluster.command(&Path::new(&git(&dir, "--exec-path")).join("git-daemon"));
     daemon.args(["--export-all", "--listen=127.0.0.1", &format!("--port={port}")]);
@@ -58,27 +47,53 @@ fn remotes_are_mirrored_and_fail_independently() {
             + &section("silent", silent_port)),
     );
 
+    only_configured_remotes_are_backed_up(&cluster);
+
+    let caches = entries(&cluster.agent(AGENT).state_dir.join("cache"));
+    let mirrors = caches.iter().find(|path| path.is_dir()).unwrap();
+    rewritten_history_is_mirrored(&cluster, &dir, &work, &app, mirrors);
+    damaged_mirror_is_repaired(&cluster, &dir, &app, mirrors);
+    lost_remotes_are_reported(&cluster, &dir, mirrors);
+    cancellation_stops_git(&cluster, &silent);
+}
+
+fn create_repositories(dir: &Path, work: &Path) {
+    commit(work, "a", "first");
+    git(work, "notes add -m note; branch doomed; checkout -qb trunk");
+    git(
+        dir,
+        "clone -q --mirror work served/app.git; init -q --bare served/empty.git",
+    );
+    commit(&dir.join("deep"), "a", "first");
+    commit(&dir.join("deep"), "a", "second");
+    git(
+        dir,
+        "clone -q --bare --no-local --depth 1 deep served/shallow.git",
+    );
+}
+
+fn only_configured_remotes_are_backed_up(cluster: &Cluster) {
     cluster.apply_git("remotes: [unknown]");
     assert_reports(cluster.backup(SOURCE), 12, "[git.unknown]");
     cluster.apply_git("remotes: [app, empty, shallow]");
     assert_reports(cluster.ctl(["check", SOURCE]), 0, "no problems found");
     let _ = cluster.backup(SOURCE).ok();
+}
 
-    // A lock from a killed fetch must not block the next one.
-    let caches = entries(&cluster.agent(AGENT).state_dir.join("cache"));
-    let mirrors = caches.iter().find(|path| path.is_dir()).unwrap();
+/// A lock from a killed fetch must not block the next one.
+fn rewritten_history_is_mirrored(cluster: &Cluster, dir: &Path, work: &Path, app: &Path, mirrors: &Path) {
     fs::write(mirrors.join("app.git/refs/heads/trunk.lock"), "").unwrap();
     git(
-        &work,
+        work,
         "commit -q --amend -m rewritten; push -qf ../served/app.git trunk :doomed",
     );
     let _ = cluster.backup(SOURCE).ok();
     assert_reports(
-        ctl(&cluster, &format!("restore {SOURCE} --to all")),
+        ctl(cluster, &format!("restore {SOURCE} --to all")),
         0,
         "lfs.storage: /holdfast-git/remotes/empty.git",
     );
-    assert_eq!(checked_refs(&dir.join("all/app.git")), checked_refs(&app));
+    assert_eq!(checked_refs(&dir.join("all/app.git")), checked_refs(app));
     assert_eq!(git(&dir.join("all/empty.git"), "for-each-ref"), "");
     assert_eq!(
         checked_refs(&dir.join("all/shallow.git")),
@@ -86,12 +101,14 @@ fn remotes_are_mirrored_and_fail_independently() {
     );
     let first = cluster.snapshots(SOURCE).pop().unwrap();
     let old = ctl(
-        &cluster,
+        cluster,
         &format!("restore {SOURCE}@{first} --repository app --ref doomed --to old"),
     );
-    assert_reports(old, 0, &git(&work, "rev-parse doomed"));
+    assert_reports(old, 0, &git(work, "rev-parse doomed"));
+}
 
-    // A mirror that has lost files is repaired, although the remote has not changed.
+/// A mirror that has lost files is repaired, although the remote has not changed.
+fn damaged_mirror_is_repaired(cluster: &Cluster, dir: &Path, app: &Path, mirrors: &Path) {
     for (number, lost) in ["objects/pack", "refs/notes", "config"].into_iter().enumerate() {
         let lost = mirrors.join("app.git").join(lost);
         fs::remove_file(&lost)
@@ -99,18 +116,20 @@ fn remotes_are_mirrored_and_fail_independently() {
             .unwrap();
         let _ = cluster.backup(SOURCE).ok();
         let _ = ctl(
-            &cluster,
+            cluster,
             &format!("restore {SOURCE} --repository app --to repaired{number}"),
         )
         .ok();
         assert_eq!(
             checked_refs(&dir.join(format!("repaired{number}"))),
-            checked_refs(&app)
+            checked_refs(app)
         );
     }
+}
 
+fn lost_remotes_are_reported(cluster: &Cluster, dir: &Path, mirrors: &Path) {
     fs::remove_dir_all(dir.join("served/shallow.git")).unwrap();
-    git(&dir, "init -q --bare served/shallow.git");
+    git(dir, "init -q --bare served/shallow.git");
     assert_reports(cluster.backup(SOURCE), 3, "lost all its refs");
     fs::remove_dir_all(mirrors.join("shallow.git")).unwrap();
     let _ = cluster.backup(SOURCE).ok();
@@ -120,8 +139,10 @@ fn remotes_are_mirrored_and_fail_independently() {
     assert_reports(cluster.backup(SOURCE), 3, "cannot fetch it");
     cluster.apply_git("remotes: [empty]");
     assert_reports(cluster.backup(SOURCE), 1, "all of them failed");
+}
 
-    // Cancelling the job stops a Git process that is waiting for a server.
+/// Cancelling the job stops a Git process that is waiting for a server.
+fn cancellation_stops_git(cluster: &Cluster, silent: &TcpListener) {
     cluster.apply_git("remotes: [silent]");
     let job = cluster.start_backup(SOURCE);
     silent.set_nonblocking(true).unwrap();
@@ -135,6 +156,7 @@ fn remotes_are_mirrored_and_fail_independently() {
 
 /// The UID of `nobody`. Gitea refuses to run as root.
 const GITEA_USER: u32 = 65534;
+const GREP_NO_MATCH: i32 = 1;
 const PASSWORD: &str = "planted $ecret \"of\" Gitea";
 
 fn gitea(home: &Path, arguments: &[&str]) -> Command {
@@ -156,11 +178,28 @@ fn gitea_serves_its_restored_repositories() {
     let mut cluster = Cluster::start();
     let (dir, port, ssh_port) = (cluster.dir().to_owned(), free_port(), free_port());
     let (home, repositories) = (dir.join("git/home"), dir.join("git/repositories"));
-    for path in [&home, &repositories] {
+    configure_gitea(&dir, &home, &repositories, port, ssh_port);
+    let server = serve("gitea", gitea(&home, &["web"]), port);
+
+    let encoded: String = PASSWORD.bytes().map(|byte| format!("%{byte:02x}")).collect();
+    let url = format!("http://dev:{encoded}@127.0.0.1:{port}/dev/app.git");
+    let work = dir.join("work");
+    push_large_files(&work, &url);
+    private_remote_is_mirrored(&mut cluster, &dir, &home, port, ssh_port);
+    wrong_password_is_not_revealed(&cluster, &dir);
+    whole_server_is_restored(&cluster, &server, &home, &repositories);
+    let _server = serve("gitea", gitea(&home, &["web"]), port);
+    assert_serves(&dir, &url, "restored");
+    commit(&work, "large.bin", large(3));
+    git(&work, "push -q origin main");
+}
+
+fn configure_gitea(dir: &Path, home: &Path, repositories: &Path, port: u16, ssh_port: u16) {
+    for path in [home, repositories] {
         fs::create_dir_all(path).unwrap();
         std::os::unix::fs::chown(path, Some(GITEA_USER), Some(GITEA_USER)).unwrap();
     }
-    fs::set_permissions(&dir, fs::Permissions::from_mode(0o755)).unwrap();
+    fs::set_permissions(dir, fs::Permissions::from_mode(0o755)).unwrap();
     let settings = format!(
         "RUN_USER=nobody\n[server]\nHTTP_ADDR=127.0.0.1\nHTTP_PORT={port}\nROOT_URL=http://127.0.0.1:{port}/\n\
          START_SSH_SERVER=true\nSSH_LISTEN_HOST=127.0.0.1\nSSH_PORT={ssh_port}\nOFFLINE_MODE=true\nLFS_START_SERVER=true\n\
@@ -170,10 +209,9 @@ fn gitea_serves_its_restored_repositories() {
     );
     fs::write(home.join("app.ini"), settings).unwrap();
     std::os::unix::fs::chown(home.join("app.ini"), Some(GITEA_USER), Some(GITEA_USER)).unwrap();
-    let run = |command| Output::of(command).ok();
-    let _ = run(gitea(&home, &["migrate"]));
+    let _ = run(gitea(home, &["migrate"]));
     let mut create = gitea(
-        &home,
+        home,
         &[
             "admin",
             "user",
@@ -184,29 +222,21 @@ fn gitea_serves_its_restored_repositories() {
     );
     create.args(["--must-change-password=false", "--password", PASSWORD]);
     let _ = run(create);
-    let server = serve("gitea", gitea(&home, &["web"]), port);
+}
 
-    let encoded: String = PASSWORD.bytes().map(|byte| format!("%{byte:02x}")).collect();
-    let url = format!("http://dev:{encoded}@127.0.0.1:{port}/dev/app.git");
-    let (work, large) = (dir.join("work"), |version: u8| vec![version; 3 << 20]);
-    commit(&work, "README", "first");
+fn push_large_files(work: &Path, url: &str) {
+    commit(work, "README", "first");
     git(
-        &work,
+        work,
         &format!("remote add origin {url}; push -q origin main; lfs install --local; lfs track *.bin; add ."),
     );
-    commit(&work, "large.bin", large(1));
-    commit(&work, "large.bin", large(2));
-    git(&work, "push -q origin main");
-    let assert_serves = |url: &str, name: &str| {
-        git(&dir, &format!("clone -q {url} {name}"));
-        let clone = dir.join(name);
-        git(&clone, "fsck --full; lfs install --local; lfs pull");
-        assert!(fs::read(clone.join("large.bin")).unwrap() == large(2));
-        git(&clone, "checkout -q HEAD~");
-        assert!(fs::read(clone.join("large.bin")).unwrap() == large(1));
-    };
+    commit(work, "large.bin", large(1));
+    commit(work, "large.bin", large(2));
+    git(work, "push -q origin main");
+}
 
-    // Back up the repository as a private remote, over HTTP and SSH.
+/// Back up the repository as a private remote, over HTTP and SSH.
+fn private_remote_is_mirrored(cluster: &mut Cluster, dir: &Path, home: &Path, port: u16, ssh_port: u16) {
     let mut keygen = Command::new("ssh-keygen");
     keygen
         .args(["-q", "-t", "ed25519", "-N", "", "-f"])
@@ -242,10 +272,13 @@ fn gitea_serves_its_restored_repositories() {
     ));
     cluster.apply_git("remotes: [http, ssh]");
     let _ = cluster.backup(SOURCE).ok();
-    let _ = ctl(&cluster, &format!("restore {SOURCE} --to mirrors")).ok();
+    let _ = ctl(cluster, &format!("restore {SOURCE} --to mirrors")).ok();
     for name in ["http", "ssh"] {
-        assert_serves(&format!("file://{}/mirrors/{name}.git", dir.display()), name);
+        assert_serves(dir, &format!("file://{}/mirrors/{name}.git", dir.display()), name);
     }
+}
+
+fn wrong_password_is_not_revealed(cluster: &Cluster, dir: &Path) {
     fs::write(dir.join("password"), format!("{PASSWORD}, but wrong")).unwrap();
     let rejected = cluster.backup(SOURCE);
     assert_reports(rejected.clone(), 3, "Authentication failed");
@@ -253,25 +286,40 @@ fn gitea_serves_its_restored_repositories() {
     search
         .args(["-rF", "planted"])
         .args([dir.join("mirrors"), dir.join("agents"), cluster.controller_dir()]);
-    // `grep` exits with 1 if the password occurs nowhere.
-    let _ = Output::of(search).expect_code(1);
-    assert!(!format!("{rejected:?} {:?}", cluster.agent_process(AGENT).lines()).contains("planted"));
 
-    // Back up and restore the whole server: its database and LFS store as files, then its repositories.
-    cluster.apply_source("git1/data", &home);
+    let _ = Output::of(search).expect_code(GREP_NO_MATCH);
+    assert!(!format!("{rejected:?} {:?}", cluster.agent_process(AGENT).lines()).contains("planted"));
+}
+
+/// Back up and restore the whole server: its database and LFS store as files, then its repositories.
+fn whole_server_is_restored(cluster: &Cluster, server: &Process, home: &Path, repositories: &Path) {
+    cluster.apply_source("git1/data", home);
     cluster.apply_git(&format!("roots: [{repositories:?}]"));
     let _ = (cluster.backup("git1/data").ok(), cluster.backup(SOURCE).ok());
     server.kill();
-    fs::remove_dir_all(&home).unwrap();
-    fs::remove_dir_all(&repositories).unwrap();
+    fs::remove_dir_all(home).unwrap();
+    fs::remove_dir_all(repositories).unwrap();
     let _ = ctl(
-        &cluster,
+        cluster,
         &format!("restore git1/data --to {0} --strip-prefix {0}", home.display()),
     )
     .ok();
-    let _ = cluster.restore(SOURCE, &repositories).ok();
-    let _server = serve("gitea", gitea(&home, &["web"]), port);
-    assert_serves(&url, "restored");
-    commit(&work, "large.bin", large(3));
-    git(&work, "push -q origin main");
+    let _ = cluster.restore(SOURCE, repositories).ok();
+}
+
+fn run(command: Command) -> Output {
+    Output::of(command).ok()
+}
+
+fn assert_serves(dir: &Path, url: &str, name: &str) {
+    git(dir, &format!("clone -q {url} {name}"));
+    let clone = dir.join(name);
+    git(&clone, "fsck --full; lfs install --local; lfs pull");
+    assert!(fs::read(clone.join("large.bin")).unwrap() == large(2));
+    git(&clone, "checkout -q HEAD~");
+    assert!(fs::read(clone.join("large.bin")).unwrap() == large(1));
+}
+
+fn large(version: u8) -> Vec<u8> {
+    vec![version; 3 << 20]
 }

@@ -10,7 +10,12 @@ use holdfast_integration::{
 };
 use node::Nodes;
 use serde_json::{Value, json};
-use std::{fs, path::Path, process::Command, sync::atomic::Ordering};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+    sync::atomic::Ordering,
+};
 
 /// Creates files with owners, a hard link, a long name and a large file.
 const POPULATE: &str = "mkdir -p sub/$(printf 'd%.0s' $(seq 120)) && head -c 3000000 /dev/urandom >large && echo a >sub/a \
@@ -139,6 +144,15 @@ fn claims_are_filled_before_their_workloads_start() {
     let hooks = json!({"holdfast/pre-backup": "echo pre >>data/hooks", "holdfast/post-backup": r#"["sh", "-c", "echo post >>data/hooks"]"#});
     let uploads = site.add_application("uploads", "csi", "n1", hooks);
     let cache = site.add_application("cache", "local-path", "n1", json!({}));
+    hooks_run_around_the_backup(&site);
+    volumes_are_not_overwritten_and_mappings_are_checked(&site);
+    interrupted_restore_continues(&site, &uploads, &cache);
+    deleted_claim_is_restored(&site, &cache);
+    claim_is_filled_without_root(&site, &cache);
+    used_volume_is_refused(&site);
+}
+
+fn hooks_run_around_the_backup(site: &Site) {
     site.cluster
         .apply("kind: Source\nname: n1/shop\nkubernetes: {namespaces: [shop], claims: {}}\n");
     site.assert("check n1/shop", 0, &["not tried"]);
@@ -153,28 +167,34 @@ fn claims_are_filled_before_their_workloads_start() {
         0,
         &["contents of 2 claims"],
     );
+}
 
-    let restore = |options: &str| format!("restore n1/shop --into admin.kubeconfig {options}");
+fn volumes_are_not_overwritten_and_mappings_are_checked(site: &Site) {
     site.assert(
-        &restore(""),
+        &restore_line(""),
         0,
         &["contents were NOT restored", "filled 0 claims"],
     );
-    site.assert(&restore("--existing replace"), 11, &["never overwrites a volume"]);
-    let copy = |options: &str| restore(&format!("--map-namespace shop=copy {options}"));
     site.assert(
-        &copy("--map-storage-class csi=typo"),
+        &restore_line("--existing replace"),
+        11,
+        &["never overwrites a volume"],
+    );
+    site.assert(
+        &copy_line("--map-storage-class csi=typo"),
         11,
         &["storage class \"typo\""],
     );
-    site.assert(&copy("--map-node n1=typo"), 11, &["no node typo"]);
-    site.assert(&copy("--dry-run"), 0, &["would fill 2 claims"]);
+    site.assert(&copy_line("--map-node n1=typo"), 11, &["no node typo"]);
+    site.assert(&copy_line("--dry-run"), 0, &["would fill 2 claims"]);
     assert_eq!(site.names("namespace copy --ignore-not-found"), "");
+}
 
-    // A cut connection leaves neither a workload nor a helper, and the same command continues.
+/// A cut connection leaves neither a workload nor a helper, and the same command continues.
+fn interrupted_restore_continues(site: &Site, uploads: &str, cache: &str) {
     site.nodes.state.cuts_input.store(true, Ordering::Relaxed);
     site.assert(
-        &copy("--map-storage-class csi=local-path"),
+        &copy_line("--map-storage-class csi=local-path"),
         3,
         &["lost its connection", "no workload was created"],
     );
@@ -182,11 +202,11 @@ fn claims_are_filled_before_their_workloads_start() {
         site.names("deployments,pods -n copy").is_empty().then_some(())
     });
     site.assert(
-        &copy("--map-storage-class csi=local-path --existing skip"),
+        &copy_line("--map-storage-class csi=local-path --existing skip"),
         0,
         &["filled 2 claims"],
     );
-    for (name, expected, entries) in [("uploads", &uploads, 4), ("cache", &cache, 3)] {
+    for (name, expected, entries) in [("uploads", uploads, 4), ("cache", cache, 3)] {
         site.wait_for_pod("copy", name);
         assert_eq!(site.describe(&format!("copy/{name}")), *expected);
         assert_eq!(
@@ -199,8 +219,10 @@ fn claims_are_filled_before_their_workloads_start() {
         "local-path"
     );
     assert_eq!(site.describe("shop/uploads"), uploads);
+}
 
-    // A deleted claim is restored only while no Pod waits for it.
+/// A deleted claim is restored only while no Pod waits for it.
+fn deleted_claim_is_restored(site: &Site, cache: &str) {
     for command in [
         "scale deployment cache --replicas 0",
         "delete pvc cache",
@@ -212,22 +234,24 @@ fn claims_are_filled_before_their_workloads_start() {
         .wait_for_field("pods -n shop -l app=cache", "/items/0/status/phase", |phase| {
             phase == "Pending"
         });
-    site.assert(&restore(""), 11, &["before it is filled"]);
+    site.assert(&restore_line(""), 11, &["before it is filled"]);
     let _ = site
         .plane
         .kubectl("-n shop delete deployment cache --cascade=foreground")
         .ok();
-    site.assert(&restore(""), 0, &["filled 1 claim"]);
+    site.assert(&restore_line(""), 0, &["filled 1 claim"]);
     assert_eq!(site.describe("shop/cache"), cache);
+}
 
-    // Without root, the files still belong to the application.
+/// Without root, the files still belong to the application.
+fn claim_is_filled_without_root(site: &Site, cache: &str) {
     let _ = site.plane.kubectl("create namespace strict").ok();
     let _ = site
         .plane
         .kubectl("label namespace strict pod-security.kubernetes.io/enforce=restricted")
         .ok();
     site.assert(
-        &restore("--map-namespace shop=strict --resource persistentvolumeclaims/cache"),
+        &restore_line("--map-namespace shop=strict --resource persistentvolumeclaims/cache"),
         0,
         &["without root"],
     );
@@ -239,14 +263,16 @@ fn claims_are_filled_before_their_workloads_start() {
     )
     .unwrap();
     let below_top = |description: &str| description.split_once('\n').unwrap().1.to_owned();
-    assert_eq!(below_top(&site.describe("strict/cache")), below_top(&cache));
+    assert_eq!(below_top(&site.describe("strict/cache")), below_top(cache));
+}
 
+fn used_volume_is_refused(site: &Site) {
     site.nodes
         .state
         .provisions_used_volumes
         .store(true, Ordering::Relaxed);
     site.assert(
-        &restore("--map-namespace shop=used --resource persistentvolumeclaims/cache"),
+        &restore_line("--map-namespace shop=used --resource persistentvolumeclaims/cache"),
         3,
         &["not empty", "is now Retain"],
     );
@@ -258,6 +284,14 @@ fn claims_are_filled_before_their_workloads_start() {
         3,
         &["a restore has not finished filling it"],
     );
+}
+
+fn restore_line(options: &str) -> String {
+    format!("restore n1/shop --into admin.kubeconfig {options}")
+}
+
+fn copy_line(options: &str) -> String {
+    restore_line(&format!("--map-namespace shop=copy {options}"))
 }
 
 #[test]
@@ -274,6 +308,17 @@ fn a_group_covers_two_nodes_and_a_drill_restores_it_into_a_scratch_namespace() {
         .plane
         .kubectl("-n shop create cronjob mail --image app --schedule @yearly")
         .ok();
+    second_node_needs_its_own_source(&site);
+    group_restores_both_nodes(&site, &first, &second);
+    let release = apply_plan_with_held_command(&mut site);
+    drill_restores_into_a_scratch_namespace(&site, &release, &first, &second);
+    site.assert("plan run dr", 0, &[]);
+    site.wait_for_pod("real", "second");
+    assert_eq!(site.describe("real/second"), second);
+    assert_eq!(site.describe("shop/first"), first);
+}
+
+fn second_node_needs_its_own_source(site: &Site) {
     site.cluster
         .apply("kind: Source\nname: n1/shop\nkubernetes: {namespaces: [shop], claims: {}}\n");
     site.assert(
@@ -286,7 +331,9 @@ fn a_group_covers_two_nodes_and_a_drill_restores_it_into_a_scratch_namespace() {
     site.assert("apply -f main.yaml", 2, &["n2/shop is not a Kubernetes source"]);
     site.cluster.apply(&two_nodes());
     site.back_up_group();
+}
 
+fn group_restores_both_nodes(site: &Site, first: &str, second: &str) {
     let copy = "--into admin.kubeconfig --map-namespace shop=copy";
     site.assert(
         &format!("restore n1/shop {copy}"),
@@ -316,8 +363,10 @@ fn a_group_covers_two_nodes_and_a_drill_restores_it_into_a_scratch_namespace() {
             .unwrap()
             .contains("/nodes/n2/")
     );
+}
 
-    // The drill's namespace lasts until its command has been released.
+/// Returns the file whose creation releases the command.
+fn apply_plan_with_held_command(site: &mut Site) -> PathBuf {
     let (config, release) = (
         &site.cluster.agent("n1").config,
         site.cluster.dir().join("release"),
@@ -338,6 +387,11 @@ fn a_group_covers_two_nodes_and_a_drill_restores_it_into_a_scratch_namespace() {
         member("n1"),
         member("n2")
     ));
+    release
+}
+
+/// The drill's namespace lasts until its command has been released.
+fn drill_restores_into_a_scratch_namespace(site: &Site, release: &Path, first: &str, second: &str) {
     std::thread::scope(|scope| {
         let drill = scope.spawn(|| {
             site.assert(
@@ -357,10 +411,10 @@ fn a_group_covers_two_nodes_and_a_drill_restores_it_into_a_scratch_namespace() {
                 site.describe("drill-dr-shop/second"),
             )
         });
-        fs::write(&release, "").unwrap();
+        fs::write(release, "").unwrap();
         drill.join().unwrap();
         let (objects, restored_first, restored_second) = found.unwrap();
-        assert_eq!((&restored_first, &restored_second), (&first, &second));
+        assert_eq!((&*restored_first, &*restored_second), (first, second));
         let states = objects["items"]
             .as_array()
             .unwrap()
@@ -372,10 +426,6 @@ fn a_group_covers_two_nodes_and_a_drill_restores_it_into_a_scratch_namespace() {
         );
     });
     assert_eq!(site.names("namespace drill-dr-shop real --ignore-not-found"), "");
-    site.assert("plan run dr", 0, &[]);
-    site.wait_for_pod("real", "second");
-    assert_eq!(site.describe("real/second"), second);
-    assert_eq!(site.describe("shop/first"), first);
 }
 
 #[test]

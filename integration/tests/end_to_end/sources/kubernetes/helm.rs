@@ -119,7 +119,21 @@ fn a_release_is_restored_into_an_empty_cluster_and_under_another_namespace() {
     let mut cluster = Cluster::start();
     add_agent(&mut cluster);
     let (cluster, old_plane) = (&cluster, ControlPlane::start());
-    write_chart(&old_plane);
+    install_release_and_grant_access(cluster, &old_plane);
+    release_is_backed_up(cluster);
+    let saved = objects(&old_plane, "shop");
+    drop(old_plane);
+
+    let new_plane = ControlPlane::start();
+    release_is_restored_twice(cluster, &new_plane);
+    objects_equal_the_saved_ones(&new_plane, &saved);
+    objects_are_stable(&new_plane);
+    helm_manages_both_releases(cluster, &new_plane);
+    assert_no_leak(cluster);
+}
+
+fn install_release_and_grant_access(cluster: &Cluster, old_plane: &ControlPlane) {
+    write_chart(old_plane);
     let _ = old_plane
         .helm("install shop ./chart -n shop --create-namespace")
         .ok();
@@ -138,6 +152,9 @@ fn a_release_is_restored_into_an_empty_cluster_and_under_another_namespace() {
         old_plane.port,
         Some(&token),
     );
+}
+
+fn release_is_backed_up(cluster: &Cluster) {
     for settings in ["{namespaces: [shop]}", "{}"] {
         apply_source(cluster, settings);
         assert_prints(
@@ -152,12 +169,11 @@ fn a_release_is_restored_into_an_empty_cluster_and_under_another_namespace() {
             &["widgets.example.com.yaml", "secrets/db.yaml"],
         );
     }
-    let saved = objects(&old_plane, "shop");
-    drop(old_plane);
+}
 
-    let new_plane = ControlPlane::start();
-    set_target(cluster, &new_plane);
-    write_chart(&new_plane);
+fn release_is_restored_twice(cluster: &Cluster, new_plane: &ControlPlane) {
+    set_target(cluster, new_plane);
+    write_chart(new_plane);
     assert_prints(
         restore(cluster, "--dry-run"),
         0,
@@ -174,10 +190,12 @@ fn a_release_is_restored_into_an_empty_cluster_and_under_another_namespace() {
         format!("restore {SOURCE} --agent k8s1 --into target --namespace shop --map-namespace shop=copy");
     assert_prints(ctl(cluster, &copy), 0, &["created"]);
     assert_prints(restore(cluster, ""), 0, &["created 0 objects, updated 0"]);
+}
 
+fn objects_equal_the_saved_ones(new_plane: &ControlPlane, saved: &BTreeMap<String, Value>) {
     for namespace in ["shop", "copy"] {
         new_plane.wait_for(&format!("-n {namespace} get pod db-0"));
-        let restored = objects(&new_plane, namespace);
+        let restored = objects(new_plane, namespace);
         assert_eq!(
             restored.keys().collect::<Vec<_>>(),
             saved.keys().collect::<Vec<_>>()
@@ -188,16 +206,21 @@ fn a_release_is_restored_into_an_empty_cluster_and_under_another_namespace() {
         }
         assert_eq!(restored["RoleBinding/db"]["subjects"][0]["namespace"], namespace);
     }
-    // For one minute, Kubernetes must not delete or recreate any restored object.
-    let state = || ["shop", "copy"].map(|namespace| uids(&new_plane, namespace));
+}
+
+/// For one minute, Kubernetes must not delete or recreate any restored object.
+fn objects_are_stable(new_plane: &ControlPlane) {
+    let state = || ["shop", "copy"].map(|namespace| uids(new_plane, namespace));
     let before = state();
     let changed = wait::poll(Duration::from_secs(60), || {
         wait::pause_for(Duration::from_secs(5));
         Some(state()).filter(|now| *now != before)
     });
     assert_eq!(changed, None, "the objects were {before:?}");
+}
 
-    // Helm manages the two releases independently.
+/// Helm manages the two releases independently.
+fn helm_manages_both_releases(cluster: &Cluster, new_plane: &ControlPlane) {
     let replicas =
         |namespace: &str| new_plane.get(&format!("-n {namespace} sts db"))["spec"]["replicas"].clone();
     let _ = new_plane.helm("upgrade shop ./chart -n copy --set size=3").ok();
@@ -214,5 +237,4 @@ fn a_release_is_restored_into_an_empty_cluster_and_under_another_namespace() {
     assert_eq!(record["metadata"]["labels"]["status"], "superseded");
     let _ = new_plane.helm("uninstall shop -n copy").ok();
     assert_eq!(replicas("shop"), 2);
-    assert_no_leak(cluster);
 }

@@ -21,6 +21,8 @@ use std::{
 pub(super) const SAS: &str = "sv=2019-12-12&ss=b&srt=sco&sp=rwdlac&se=2099-01-01T00%3A00%3A00Z\
     &sig=SWxX0OPLwZjbSAQ%2F8VEVIgbu3o%2Bjlbgj5OYQbtsKZJA%3D";
 
+const UNSIGNED: &str = "x-amz-content-sha256: UNSIGNED-PAYLOAD";
+
 fn pack(n: u8) -> ObjectName {
     ObjectName::pack(&PackId([n; 32]))
 }
@@ -92,42 +94,55 @@ async fn s3_accepts_temporary_credentials_and_bucket_settings() {
     let server = ObjectServer::s3();
     let (location, url) = (server.location("p"), format!("http://127.0.0.1:{}", server.port));
     let keys = fs::read_to_string(server.credentials(server.port, ObjectServer::SECRET)).unwrap();
+    storage_class_applies_to_packs(&location, &url, &keys).await;
+    let temporary = session_token_is_accepted(&server, &location, &url).await;
+    role_credentials_are_renewed(&server, &location, &url, temporary).await;
+    locks_require_compliance_mode(&server, &url, &keys).await;
+}
+
+async fn storage_class_applies_to_packs(location: &str, url: &str, keys: &str) {
     let store = open(
-        &location,
+        location,
         &format!("{keys}storage_class = 'REDUCED_REDUNDANCY'"),
         true,
     )
     .await
     .unwrap();
     store.put(&pack(1), "data".into()).await.unwrap();
-    let unsigned = "x-amz-content-sha256: UNSIGNED-PAYLOAD";
-    let listing = signed_curl("s3", &["-H", unsigned, &format!("{url}/backups")]);
+    let listing = signed_curl("s3", &["-H", UNSIGNED, &format!("{url}/backups")]);
     assert_eq!(
         listing.matches("REDUCED_REDUNDANCY").count(),
         1,
         "only the pack: {listing}"
     );
+}
 
+async fn session_token_is_accepted(server: &ObjectServer, location: &str, url: &str) -> [String; 3] {
     let issued = signed_curl(
         "sts",
         &[
             "-d",
             "Action=AssumeRole&Version=2011-06-15&RoleSessionName=test&RoleArn=arn:aws:iam::123456789012:role/test",
-            &url,
+            url,
         ],
     );
     let temporary =
         ["AccessKeyId", "SecretAccessKey", "SessionToken"].map(|name| element(&issued, name).to_owned());
     let [key_id, secret, token] = &temporary;
     let session = format!("endpoint = '{url}'\naccess_key_id = '{key_id}'\nsecret_access_key = '{secret}'\n");
-    assert_eq!(
-        open(&location, &session, false).await.is_err(),
-        server.checks_keys
-    );
-    open(&location, &format!("{session}session_token = '{token}'"), false)
+    assert_eq!(open(location, &session, false).await.is_err(), server.checks_keys);
+    open(location, &format!("{session}session_token = '{token}'"), false)
         .await
         .unwrap();
+    temporary
+}
 
+async fn role_credentials_are_renewed(
+    server: &ObjectServer,
+    location: &str,
+    url: &str,
+    temporary: [String; 3],
+) {
     let issued = Arc::new(AtomicUsize::new(0));
     let identity = format!(
         "http://127.0.0.1:{}",
@@ -141,7 +156,7 @@ async fn s3_accepts_temporary_credentials_and_bucket_settings() {
         token_file.display()
     );
     for credentials in [&instance, &web] {
-        let store = open(&location, credentials, false).await.unwrap();
+        let store = open(location, credentials, false).await.unwrap();
         let before = issued.load(Ordering::SeqCst);
         assert_eq!(store.get(&pack(1), 4).await.unwrap(), "data");
         assert!(
@@ -150,12 +165,14 @@ async fn s3_accepts_temporary_credentials_and_bucket_settings() {
         );
     }
     fs::write(&token_file, "oidc-bad").unwrap();
-    let error = open(&location, &web, false).await.err().unwrap();
+    let error = open(location, &web, false).await.err().unwrap();
     assert!(
         error.contains("InvalidIdentityToken") && !error.contains("oidc-bad"),
         "{error}"
     );
+}
 
+async fn locks_require_compliance_mode(server: &ObjectServer, url: &str, keys: &str) {
     for (mode, checksum) in [
         ("GOVERNANCE", "M6IrJ1mNjBusWYSlmQa7qg=="),
         ("COMPLIANCE", "bAtV4GhRHjlhyrqo+OfhYg=="),
@@ -174,7 +191,7 @@ async fn s3_accepts_temporary_credentials_and_bucket_settings() {
                 "-X",
                 "PUT",
                 "-H",
-                unsigned,
+                UNSIGNED,
                 "-H",
                 &checksum,
                 "-H",
@@ -184,9 +201,9 @@ async fn s3_accepts_temporary_credentials_and_bucket_settings() {
                 &target,
             ],
         );
-        let store = open(&server.location(mode), &keys, false).await.unwrap();
+        let store = open(&server.location(mode), keys, false).await.unwrap();
         store.put(&pack(2), "data".into()).await.unwrap();
-        match open(&server.location(mode), &keys, true).await {
+        match open(&server.location(mode), keys, true).await {
             Err(error) => assert!(
                 mode == "GOVERNANCE" && error.contains("governance mode"),
                 "{error}"

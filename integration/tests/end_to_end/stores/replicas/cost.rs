@@ -43,45 +43,43 @@ fn a_bucket_gets_few_requests_and_needs_no_permission_to_delete() {
     scenario.cluster.apply(&bucket_document(&location, &credentials));
     set_policy(&scenario, "sites: [standby]");
     let first = scenario.backup();
-    // Advances the clock by `seconds`, and returns the requests made until the resulting probe finishes.
-    let mut clock_offset = 0;
-    let mut advance_clock = |cluster: &Cluster, seconds: u64| {
-        clock_offset += seconds;
-        set_clock(cluster, clock_offset);
-        let mut lines = Vec::new();
-        wait::until("a probe", || {
-            lines.extend(log.try_iter());
-            lines
-                .iter()
-                .any(|line: &String| line.contains(".owner"))
-                .then_some(())
-        });
-        wait_for_state(cluster, "cloud", "ok");
-        lines.extend(log.try_iter());
-        lines
-    };
-    // Counts each object once: if the clock advances during an upload, MinIO rejects its date and it is sent again.
-    let catalog_uploads = |lines: &[String]| {
-        let is_upload = |line: &&String| line.starts_with("PUT") && line.contains("/catalog/");
-        lines.iter().filter(is_upload).collect::<BTreeSet<_>>().len()
-    };
+    let mut clock = BucketClock { offset: 0, log };
     let cluster = &scenario.cluster;
     wait_for_state(cluster, "cloud", "ok");
     for seconds in HOURS_TO_SETTLE {
-        advance_clock(cluster, seconds);
+        clock.advance(cluster, seconds);
     }
 
-    // Backups that are not replicated to the bucket cause no requests, and an idle day needs at most 500.
+    idle_bucket_gets_few_requests(cluster, &mut clock, &other_root);
+
+    // Refused deletions do not stop replication, and a series of backups uploads a limited number of catalog backups.
+    refuses_deletes.store(true, Ordering::SeqCst);
+    let last = replication_continues_without_deletions(&mut scenario, &mut clock, &first);
+    let cluster = &scenario.cluster;
+    assert_recovers(
+        &scenario,
+        &[&location, "--credentials", credentials.to_str().unwrap()],
+        &last,
+    );
+
+    // An outage is noticed by the probe alone.
+    is_down.store(true, Ordering::SeqCst);
+    set_clock(cluster, clock.offset + PROBE_INTERVAL);
+    wait_for_state(cluster, "cloud", "away");
+}
+
+/// Backups that are not replicated to the bucket cause no requests, and an idle day needs at most 500.
+fn idle_bucket_gets_few_requests(cluster: &Cluster, clock: &mut BucketClock, other_root: &Path) {
     for n in 0..3 {
         fs::write(other_root.join("file"), n.to_string()).unwrap();
         let _ = cluster.backup("web2/data").ok();
     }
     let probes = seed::count(3, 144);
     let lines: Vec<_> = (0..probes)
-        .flat_map(|_| advance_clock(cluster, PROBE_INTERVAL))
+        .flat_map(|_| clock.advance(cluster, PROBE_INTERVAL))
         .collect();
     let daily = [DAY, 3600, 3600]
-        .map(|seconds| advance_clock(cluster, seconds))
+        .map(|seconds| clock.advance(cluster, seconds))
         .concat();
     let total = lines.len() * 144 / probes + daily.len();
     eprintln!(
@@ -91,24 +89,29 @@ fn a_bucket_gets_few_requests_and_needs_no_permission_to_delete() {
     );
     assert!(total <= 500, "{total} requests a day: {lines:#?} {daily:#?}");
     assert_eq!(catalog_uploads(&lines) + catalog_uploads(&daily), 0);
+}
 
-    // Refused deletions do not stop replication, and a series of backups uploads a limited number of catalog backups.
-    refuses_deletes.store(true, Ordering::SeqCst);
-    let mut last = first.clone();
+/// Returns the last snapshot.
+fn replication_continues_without_deletions(
+    scenario: &mut Scenario,
+    clock: &mut BucketClock,
+    first: &str,
+) -> String {
+    let mut last = first.to_owned();
     for _ in 0..6 {
         last = scenario.backup();
         wait_for_state(&scenario.cluster, "cloud", "ok");
     }
-    let uploads = catalog_uploads(&log.try_iter().collect::<Vec<_>>());
+    let uploads = catalog_uploads(&clock.log.try_iter().collect::<Vec<_>>());
     assert!((2..=8).contains(&uploads), "{uploads} uploads");
     let cluster = &scenario.cluster;
     assert!(status(cluster).contains("cannot be deleted"));
     let postponed = HOURS_TO_SETTLE
-        .map(|seconds| advance_clock(cluster, seconds))
+        .map(|seconds| clock.advance(cluster, seconds))
         .concat();
     assert_eq!(catalog_uploads(&postponed), 2, "{postponed:#?}");
-    let _ = cluster.ctl(["snapshot", "delete", &first]).ok();
-    advance_clock(cluster, 20 * DAY);
+    let _ = cluster.ctl(["snapshot", "delete", first]).ok();
+    clock.advance(cluster, 20 * DAY);
     let _ = cluster.ctl(["gc"]).ok();
     cluster
         .controller()
@@ -118,22 +121,44 @@ fn a_bucket_gets_few_requests_and_needs_no_permission_to_delete() {
         .unwrap();
     wait_for_state(cluster, "cloud", "ok");
     for seconds in HOURS_TO_SETTLE {
-        advance_clock(cluster, seconds);
+        clock.advance(cluster, seconds);
     }
     let refused = [DAY, 3600]
-        .map(|seconds| advance_clock(cluster, seconds))
+        .map(|seconds| clock.advance(cluster, seconds))
         .concat();
     assert_eq!(catalog_uploads(&refused), 0);
-    assert_recovers(
-        &scenario,
-        &[&location, "--credentials", credentials.to_str().unwrap()],
-        &last,
-    );
+    last
+}
 
-    // An outage is noticed by the probe alone.
-    is_down.store(true, Ordering::SeqCst);
-    set_clock(cluster, clock_offset + PROBE_INTERVAL);
-    wait_for_state(cluster, "cloud", "away");
+/// Counts each object once: if the clock advances during an upload, MinIO rejects its date and it is sent again.
+fn catalog_uploads(lines: &[String]) -> usize {
+    let is_upload = |line: &&String| line.starts_with("PUT") && line.contains("/catalog/");
+    lines.iter().filter(is_upload).collect::<BTreeSet<_>>().len()
+}
+
+/// The controller's clock, and the log of the requests that the bucket receives.
+struct BucketClock {
+    offset: u64,
+    log: mpsc::Receiver<String>,
+}
+
+impl BucketClock {
+    /// Advances the clock by `seconds`, and returns the requests made until the resulting probe finishes.
+    fn advance(&mut self, cluster: &Cluster, seconds: u64) -> Vec<String> {
+        self.offset += seconds;
+        set_clock(cluster, self.offset);
+        let mut lines = Vec::new();
+        wait::until("a probe", || {
+            lines.extend(self.log.try_iter());
+            lines
+                .iter()
+                .any(|line: &String| line.contains(".owner"))
+                .then_some(())
+        });
+        wait_for_state(cluster, "cloud", "ok");
+        lines.extend(self.log.try_iter());
+        lines
+    }
 }
 
 #[test]

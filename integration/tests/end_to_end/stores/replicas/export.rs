@@ -42,8 +42,30 @@ fn an_export_holds_only_the_chosen_snapshots_and_resumes() {
 
     // Another selection cannot be added, and a cluster does not adopt the export.
     let before = objects(&dir);
+    let owner = export_is_neither_extended_nor_adopted(cluster, &dir, &omitted);
+    export_cannot_be_claimed(cluster, &dir, &first, owner);
+    assert_eq!(objects(&dir), before);
+
+    nothing_is_written_inside_a_store(cluster, &dir, &first);
+
+    // An incomplete copy is detected, and repeating the command adds only what is missing.
+    fs::remove_file(dir.join(&before[0])).unwrap();
+    let _ = recover(cluster, &["usb"], &["--list"]).expect_code(4);
+    assert_eq!(export(cluster, &args).ok().json()["bytes"], bytes);
+    damaged_export_is_detected(cluster, &first);
+    damaged_store_fails_the_export(cluster, &omitted);
+
+    scenario.cluster.kill_controller();
+    fs::remove_dir_all(scenario.cluster.store_dir()).unwrap();
+    assert_eq!(listed(&scenario.cluster, "usb").len(), 2);
+    assert_recovers(&scenario, &["usb"], &first);
+    assert_recovers(&scenario, &["usb"], &second);
+}
+
+/// Returns the content of the owner file, which is left deleted.
+fn export_is_neither_extended_nor_adopted(cluster: &Cluster, dir: &Path, omitted: &str) -> Vec<u8> {
     assert!(
-        export(cluster, &[&omitted, "--to", "usb"])
+        export(cluster, &[omitted, "--to", "usb"])
             .stderr
             .contains("not empty")
     );
@@ -57,19 +79,23 @@ fn an_export_holds_only_the_chosen_snapshots_and_resumes() {
     let policies = || cluster.ctl(["get", "policies", "-o", "json"]).ok().text();
     let old_policies = policies();
     assert_not_added();
-    let (owner_file, marker_file) = (dir.join("holdfast-store.owner"), dir.join(MARKER));
+    let owner_file = dir.join("holdfast-store.owner");
     let owner = fs::read(&owner_file).unwrap();
     fs::remove_file(&owner_file).unwrap();
     assert_not_added();
     assert_eq!(policies(), old_policies);
     assert_ne!(cluster.ctl(["delete", "store", "copy"]).code, 0);
+    owner
+}
 
+fn export_cannot_be_claimed(cluster: &Cluster, dir: &Path, first: &str, owner: Vec<u8>) {
+    let (owner_file, marker_file) = (dir.join("holdfast-store.owner"), dir.join(MARKER));
     // Earlier versions accepted an export as a store. To reach that state, hide both of its signs during `apply`.
     let marker = fs::read_to_string(&marker_file).unwrap();
     fs::remove_file(&marker_file).unwrap();
     fs::write(&marker_file, marker.strip_suffix("export = true\n").unwrap()).unwrap();
     fs::write(&owner_file, "damaged").unwrap();
-    cluster.apply(&store_document("copy", &dir));
+    cluster.apply(&store_document("copy", dir));
     wait_for_state(cluster, "copy", "foreign");
     fs::write(&marker_file, marker).unwrap();
     fs::write(&owner_file, &owner).unwrap();
@@ -86,15 +112,16 @@ fn an_export_holds_only_the_chosen_snapshots_and_resumes() {
     fs::write(&owner_file, owner).unwrap();
     for remote in ["sftp://nas/archive", "root@nas:archive"] {
         assert!(
-            export(cluster, &[&first, "--to", remote])
+            export(cluster, &[first, "--to", remote])
                 .stderr
                 .contains("on this machine")
         );
     }
     let _ = cluster.ctl(["delete", "store", "copy"]).ok();
-    assert_eq!(objects(&dir), before);
+}
 
-    // Nothing is written inside a store or another export, however the path leads there.
+/// Nothing is written inside a store or another export, however the path leads there.
+fn nothing_is_written_inside_a_store(cluster: &Cluster, dir: &Path, first: &str) {
     std::os::unix::fs::symlink(cluster.store_dir().join("packs"), cluster.dir().join("link")).unwrap();
     let inside = cluster.store_dir().join("new/export");
     for to in [
@@ -103,49 +130,43 @@ fn an_export_holds_only_the_chosen_snapshots_and_resumes() {
         "missing/../link/new",
         "usb/new",
     ] {
-        let refused = export(cluster, &[&first, "--to", to]);
+        let refused = export(cluster, &[first, "--to", to]);
         assert!(
             refused.code != 0 && refused.stderr.contains("is inside the store"),
             "{refused:?}"
         );
     }
-    for parent in [cluster.store_dir(), cluster.dir().join("link"), dir.clone()] {
+    for parent in [cluster.store_dir(), cluster.dir().join("link"), dir.to_owned()] {
         assert!(!parent.join("new").exists());
     }
+}
 
-    // An incomplete copy is detected, and repeating the command adds only what is missing.
-    fs::remove_file(dir.join(&before[0])).unwrap();
-    let _ = recover(cluster, &["usb"], &["--list"]).expect_code(4);
-    assert_eq!(export(cluster, &args).ok().json()["bytes"], bytes);
-    let _ = export(cluster, &[&first, "--to", "damaged"]).ok();
+fn damaged_export_is_detected(cluster: &Cluster, first: &str) {
+    let _ = export(cluster, &[first, "--to", "damaged"]).ok();
     let damaged = cluster.dir().join("damaged");
     flip_byte(&damaged.join(&objects(&damaged)[0]), 30);
-    let repeated = export(cluster, &[&first, "--to", "damaged"]);
+    let repeated = export(cluster, &[first, "--to", "damaged"]);
     assert!(
         repeated.code != 0 && repeated.stderr.contains("read back"),
         "{}",
         repeated.stderr
     );
+}
 
-    // Damage in the cluster's store fails the export, which then shows no snapshot.
+/// Damage in the cluster's store fails the export, which then shows no snapshot.
+fn damaged_store_fails_the_export(cluster: &Cluster, omitted: &str) {
     for name in objects(&cluster.store_dir())
         .iter()
         .filter(|name| name.starts_with("packs"))
     {
         flip_byte(&cluster.store_dir().join(name), 50);
     }
-    assert_ne!(export(cluster, &[&omitted, "--to", "failed"]).code, 0);
+    assert_ne!(export(cluster, &[omitted, "--to", "failed"]).code, 0);
     let failed = recover(cluster, &["failed"], &["--list"]).expect_code(4);
     assert!(
-        !failed.text().contains(&omitted) && failed.stderr.contains("unfinished"),
+        !failed.text().contains(omitted) && failed.stderr.contains("unfinished"),
         "{failed:?}"
     );
-
-    scenario.cluster.kill_controller();
-    fs::remove_dir_all(scenario.cluster.store_dir()).unwrap();
-    assert_eq!(listed(&scenario.cluster, "usb").len(), 2);
-    assert_recovers(&scenario, &["usb"], &first);
-    assert_recovers(&scenario, &["usb"], &second);
 }
 
 fn back_up(archiving: &Archiving) -> String {

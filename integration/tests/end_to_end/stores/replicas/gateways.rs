@@ -102,18 +102,7 @@ fn an_archived_pack_is_reported_and_blocks_only_the_files_in_it() {
     let (server, mut scenario) = (ObjectServer::s3(), scenario("archived"));
     let (location, (gateway, credentials)) = (server.location("prod"), Gateway::start(&server));
     let document = bucket_document(&location, &credentials);
-    gateway.lock().unwrap().ignores_ranges = true;
-    let refused = try_apply(&scenario.cluster, &document);
-    assert!(
-        refused.code != 0 && refused.stderr.contains("byte range"),
-        "{refused:?}"
-    );
-    *gateway.lock().unwrap() = Gateway {
-        // A stalled upload is repeated only after 30 seconds, so only the long run tests it.
-        stalls: seed::long(),
-        ..Gateway::default()
-    };
-    scenario.cluster.apply(&document);
+    gateway_must_support_ranges(&scenario, &gateway, &document);
     set_policy(&scenario, "sites: [standby]");
     fs::write(scenario.root().join("kept"), "kept").unwrap();
     scenario.reread_source();
@@ -147,8 +136,32 @@ fn an_archived_pack_is_reported_and_blocks_only_the_files_in_it() {
     );
 
     let cluster = &mut scenario.cluster;
-    let partial = recover(cluster, &from, &[&second, "--to", "partial"]);
-    let expected = [pack.as_str(), "in deep storage", "accessible to all users"];
+    archived_pack_is_named(cluster, &from, &second, &pack);
+    rebuild_copies_the_readable_objects(cluster, &from, &primary, &pack);
+    verification_repairs_the_pack(cluster, &gateway);
+    let restored = restored_root(&cluster.dir().join("partial"), scenario.root());
+    assert!(restored.join("kept").exists() && !restored.join("blob").exists());
+    assert_recovers(&scenario, &from, &second);
+}
+
+fn gateway_must_support_ranges(scenario: &Scenario, gateway: &Mutex<Gateway>, document: &str) {
+    gateway.lock().unwrap().ignores_ranges = true;
+    let refused = try_apply(&scenario.cluster, document);
+    assert!(
+        refused.code != 0 && refused.stderr.contains("byte range"),
+        "{refused:?}"
+    );
+    *gateway.lock().unwrap() = Gateway {
+        // A stalled upload is repeated only after 30 seconds, so only the long run tests it.
+        stalls: seed::long(),
+        ..Gateway::default()
+    };
+    scenario.cluster.apply(document);
+}
+
+fn archived_pack_is_named(cluster: &Cluster, from: &[&str], second: &str, pack: &str) {
+    let partial = recover(cluster, from, &[second, "--to", "partial"]);
+    let expected = [pack, "in deep storage", "accessible to all users"];
     assert!(
         partial.code != 0 && expected.iter().all(|text| partial.stderr.contains(text)),
         "{partial:?}"
@@ -158,16 +171,19 @@ fn an_archived_pack_is_reported_and_blocks_only_the_files_in_it() {
         output.contains(&format!("refused to serve {pack}")) && !output.contains("not stored"),
         "{output}"
     );
-    let listed = recover(cluster, &from, &["--list", "-o", "json"]).expect_code(4);
+    let listed = recover(cluster, from, &["--list", "-o", "json"]).expect_code(4);
     let incomplete: Vec<_> = listed
         .rows()
         .iter()
         .map(|row| row["incomplete"] == true)
         .collect();
     assert!(
-        incomplete == [false, true] && listed.stderr.contains(&pack),
+        incomplete == [false, true] && listed.stderr.contains(pack),
         "{listed:?}"
     );
+}
+
+fn rebuild_copies_the_readable_objects(cluster: &Cluster, from: &[&str], primary: &Path, pack: &str) {
     let mut rebuild = cluster.command(&cluster.binaries().ctl());
     rebuild
         .env("HOLDFAST_CONFIG_DIR", cluster.dir().join("new-admin"))
@@ -182,11 +198,13 @@ fn an_archived_pack_is_reported_and_blocks_only_the_files_in_it() {
             "--controller-dir",
         ])
         .arg(cluster.dir().join("new"));
-    assert!(Output::of(rebuild).expect_code(4).stderr.contains(&pack));
-    let mut readable = objects(&primary);
-    readable.retain(|name| *name != Path::new(&pack));
+    assert!(Output::of(rebuild).expect_code(4).stderr.contains(pack));
+    let mut readable = objects(primary);
+    readable.retain(|name| *name != Path::new(pack));
     assert_eq!(objects(&cluster.dir().join("new/store")), readable);
+}
 
+fn verification_repairs_the_pack(cluster: &mut Cluster, gateway: &Mutex<Gateway>) {
     cluster.start_controller(None);
     cluster.wait_ready();
     wait_for_state(cluster, "cloud", "failing");
@@ -210,9 +228,6 @@ fn an_archived_pack_is_reported_and_blocks_only_the_files_in_it() {
     gateway.lock().unwrap().stays_unreadable = false;
     let _ = cluster.ctl(["verify", "--read-data"]).ok();
     wait_for_state(cluster, "cloud", "ok");
-    let restored = restored_root(&cluster.dir().join("partial"), scenario.root());
-    assert!(restored.join("kept").exists() && !restored.join("blob").exists());
-    assert_recovers(&scenario, &from, &second);
 }
 
 /// This is also a benchmark: it prints the time to restore one file from a bucket with 100 ms latency.

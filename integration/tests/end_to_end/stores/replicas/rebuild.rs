@@ -28,9 +28,19 @@ fn controller_is_rebuilt_from_a_bucket_and_the_kit() {
     fixture.archive_all();
 
     let cluster = &mut fixture.cluster;
+    lose_everything_but_the_kit(cluster);
+    let from = [&location, "--credentials", credentials.to_str().unwrap()];
+    let stderr = rebuild_is_resumable(cluster, &from);
+    new_cluster_takes_over_the_bucket(cluster, &from, &stderr);
+    replace_agent(cluster, &fixture.server);
+    point_in_time_is_restored(&fixture, &at);
+    next_backup_is_incremental(&fixture);
+}
+
+fn lose_everything_but_the_kit(cluster: &mut Cluster) {
+    let (dir, primary) = (cluster.controller_dir(), cluster.store_dir());
     cluster.kill_agent(archiving::AGENT);
     cluster.kill_controller();
-    let (dir, primary) = (cluster.controller_dir(), cluster.store_dir());
     for lost in [
         &primary,
         &cluster.data_dir(),
@@ -40,11 +50,15 @@ fn controller_is_rebuilt_from_a_bucket_and_the_kit() {
     ] {
         fs::remove_dir_all(lost).unwrap();
     }
-    let from = [&location, "--credentials", credentials.to_str().unwrap()];
+}
+
+/// Returns the messages of the successful attempt.
+fn rebuild_is_resumable(cluster: &Cluster, from: &[&str]) -> String {
+    let (dir, primary) = (cluster.controller_dir(), cluster.store_dir());
     let rebuild = |kit| {
         recover(
             cluster,
-            &from,
+            from,
             &[
                 "--rebuild",
                 "--address",
@@ -62,6 +76,10 @@ fn controller_is_rebuilt_from_a_bucket_and_the_kit() {
     let stderr = rebuild("new.txt").ok().stderr;
     // A finished rebuild cannot be repeated.
     assert_ne!(rebuild("newer.txt").code, 0);
+    stderr
+}
+
+fn new_cluster_takes_over_the_bucket(cluster: &mut Cluster, from: &[&str], stderr: &str) {
     cluster.start_controller(None);
     cluster.wait_ready();
     let suggested_command = stderr
@@ -72,9 +90,12 @@ fn controller_is_rebuilt_from_a_bucket_and_the_kit() {
     wait_for_state(cluster, "cloud", "foreign");
     let _ = cluster.ctl(["store", "claim", "cloud"]).ok();
     let _ = cluster
-        .ctl([&["takeover", "--kit", "kit.txt", "--from"], &from[..]].concat())
+        .ctl([&["takeover", "--kit", "kit.txt", "--from"], from].concat())
         .ok();
     wait_for_state(cluster, "cloud", "ok");
+}
+
+fn replace_agent(cluster: &mut Cluster, server: &Server) {
     let _ = cluster
         .ctl([
             "token",
@@ -88,11 +109,13 @@ fn controller_is_rebuilt_from_a_bucket_and_the_kit() {
     cluster.rejoin_agent(
         archiving::AGENT,
         &cluster.dir().join("again.token"),
-        &[fixture.server.data()],
+        &[server.data()],
     );
     cluster.start_agent(archiving::AGENT, None);
     cluster.wait_connected(archiving::AGENT);
+}
 
+fn point_in_time_is_restored(fixture: &Archiving, at: &str) {
     let to = fixture.path("restored");
     let _ = fixture
         .cluster
@@ -100,7 +123,7 @@ fn controller_is_rebuilt_from_a_bucket_and_the_kit() {
             "restore",
             archiving::SOURCE,
             "--at",
-            &at,
+            at,
             "--to",
             to.to_str().unwrap(),
         ])
@@ -114,6 +137,9 @@ fn controller_is_rebuilt_from_a_bucket_and_the_kit() {
     });
     assert_eq!(server.number("SELECT count(*) FROM t"), 1);
     server.stop();
+}
+
+fn next_backup_is_incremental(fixture: &Archiving) {
     let before = fixture.cluster.pack_bytes();
     let _ = fixture.cluster.backup(archiving::SOURCE).ok();
     assert!(

@@ -132,33 +132,60 @@ fn a_bucket_is_added_in_one_step_and_entered_again_after_takeover() {
     let cluster = &scenario.cluster;
     write_inputs(cluster, &receiver);
     let location = bucket.location("prod");
-    let add = |key| {
-        format!(
-            "store add cloud {location} --offsite {}",
-            s3_options(bucket.port, key)
-        )
-    };
-    let replace = |port, key| format!("store credentials cloud {}", s3_options(port, key));
 
-    // Neither a failed test nor a dry run stores anything.
+    failed_test_and_dry_run_store_nothing(cluster, &bucket);
+    store_is_added_to_all_policies(cluster, &bucket);
+    credentials_are_bound_to_the_location(cluster, &bucket);
+    let _ = ctl(cluster, ADD_CHANNEL).ok();
+
+    lost_key_is_repaired(&mut scenario, &bucket, &location, &id);
+    takeover_lists_the_lost_secrets(&mut scenario);
+
+    let cluster = &scenario.cluster;
+    lost_channels_are_entered_or_removed(cluster);
+    lost_credentials_need_no_approval(cluster, &bucket);
+    new_endpoint_needs_approval(cluster, &bucket);
+}
+
+/// Neither a failed test nor a dry run stores anything.
+fn failed_test_and_dry_run_store_nothing(cluster: &Cluster, bucket: &ObjectServer) {
     let audit = ctl(cluster, "audit -o json").ok().text();
     if bucket.checks_keys {
-        refused(cluster, &(add("wrong") + " --yes"), "403");
+        refused(cluster, &(add_store_line(bucket, "wrong") + " --yes"), "403");
     }
     let before = entries(bucket.dir());
-    expect(cluster, &(add("key") + " --yes --dry-run"), 0, "+ - cloud");
+    expect(
+        cluster,
+        &(add_store_line(bucket, "key") + " --yes --dry-run"),
+        0,
+        "+ - cloud",
+    );
     assert_eq!(entries(bucket.dir()), before);
     assert_eq!(ctl(cluster, "audit -o json").ok().text(), audit);
+}
 
-    expect(cluster, &add("key"), 0, "with the recovery kit");
+fn store_is_added_to_all_policies(cluster: &Cluster, bucket: &ObjectServer) {
+    expect(
+        cluster,
+        &add_store_line(bucket, "key"),
+        0,
+        "with the recovery kit",
+    );
     wait_for_state(cluster, "cloud", "unused");
-    expect(cluster, &(add("key") + " --yes"), 0, "store cloud: unchanged");
+    expect(
+        cluster,
+        &(add_store_line(bucket, "key") + " --yes"),
+        0,
+        "store cloud: unchanged",
+    );
     for name in ["ours", "standard"] {
         assert_eq!(policy(cluster, name)["document"]["sites"], json!(["cloud"]));
     }
     wait_for_state(cluster, "cloud", "ok");
+}
 
-    // A document can change the store's settings, but cannot send its credentials elsewhere.
+/// A document can change the store's settings, but cannot send its credentials elsewhere.
+fn credentials_are_bound_to_the_location(cluster: &Cluster, bucket: &ObjectServer) {
     let mut document = store_row(cluster, "cloud")["document"].clone();
     document["max_lag"] = "2d".into();
     let _ = try_apply(cluster, &document.to_string()).ok();
@@ -169,11 +196,17 @@ fn a_bucket_is_added_in_one_step_and_entered_again_after_takeover() {
             .contains("valid only for their location")
     );
     if bucket.checks_keys {
-        refused(cluster, &replace(bucket.port, "wrong"), "was not changed");
+        refused(
+            cluster,
+            &credentials_line(bucket.port, "wrong"),
+            "was not changed",
+        );
     }
-    let _ = ctl(cluster, ADD_CHANNEL).ok();
+}
 
-    // Losing the key is reported, and entering the secrets again repairs it.
+/// Losing the key is reported, and entering the secrets again repairs it.
+fn lost_key_is_repaired(scenario: &mut Scenario, bucket: &ObjectServer, location: &str, id: &str) {
+    let cluster = &scenario.cluster;
     fs::remove_file(cluster.controller_dir().join("identity/settings.key")).unwrap();
     assert_no_secret("the log", &cluster.controller().lines().concat());
     restart(&mut scenario.cluster);
@@ -183,17 +216,21 @@ fn a_bucket_is_added_in_one_step_and_entered_again_after_takeover() {
         status(cluster).contains("store credentials cloud").then_some(())
     });
     let _ = ctl(cluster, &format!("{ADD_CHANNEL} --replace")).ok();
-    expect(cluster, &replace(bucket.port, "key"), 0, "store cloud: changed");
+    expect(
+        cluster,
+        &credentials_line(bucket.port, "key"),
+        0,
+        "store cloud: changed",
+    );
     wait_for_state(cluster, "cloud", "ok");
     assert!(search_files(cluster.dir()) > 10);
     search_files(bucket.dir());
     let file = bucket.credentials(bucket.port, ObjectServer::SECRET);
-    assert_recovers(
-        &scenario,
-        &[&location, "--credentials", file.to_str().unwrap()],
-        &id,
-    );
+    assert_recovers(scenario, &[location, "--credentials", file.to_str().unwrap()], id);
+}
 
+fn takeover_lists_the_lost_secrets(scenario: &mut Scenario) {
+    let cluster = &scenario.cluster;
     for line in [
         "notify add spare --webhook generic --url-file in/other",
         "policy set ours --notify ops",
@@ -211,26 +248,57 @@ fn a_bucket_is_added_in_one_step_and_entered_again_after_takeover() {
         report.contains("store credentials cloud") && report.contains("notify add ops"),
         "{report}"
     );
+}
 
-    // A lost channel is a problem until it is entered again or removed. Neither needs approval.
+/// A lost channel is a problem until it is entered again or removed. Neither needs approval.
+fn lost_channels_are_entered_or_removed(cluster: &Cluster) {
     expect(cluster, "status --check", 4, "notify add ops");
     let _ = ctl(cluster, "policy set ours --keep-daily 40").ok();
     expect(cluster, ADD_CHANNEL, 0, "created");
     expect(cluster, "status --check", 4, "notify remove spare");
     let _ = ctl(cluster, "notify remove spare").ok();
     assert!(!status(cluster).contains("receives no alerts"));
+}
 
-    // The exemption covers the credentials, but no other change to the store.
-    let _ = ctl(cluster, &(add("key") + " --capacity 1GiB --no-copy")).expect_code(14);
-    let _ = ctl(cluster, &replace(bucket.port, "key")).ok();
+/// The exemption covers the credentials, but no other change to the store.
+fn lost_credentials_need_no_approval(cluster: &Cluster, bucket: &ObjectServer) {
+    let _ = ctl(
+        cluster,
+        &(add_store_line(bucket, "key") + " --capacity 1GiB --no-copy"),
+    )
+    .expect_code(14);
+    let _ = ctl(cluster, &credentials_line(bucket.port, "key")).ok();
     let _ = ctl(cluster, "store claim cloud").ok();
     wait_for_state(cluster, "cloud", "ok");
+}
 
+fn new_endpoint_needs_approval(cluster: &Cluster, bucket: &ObjectServer) {
     let _ = ctl(cluster, "user reissue bob --out bob").ok();
     let _ = ctl(cluster, "approve --enable").ok();
     let proxy = bucket.faulty_proxy(0, Default::default());
-    approve(cluster, &replace(proxy, "key"), &format!("127.0.0.1:{proxy}"));
-    expect(cluster, &replace(proxy, "key"), 0, "store cloud: changed");
+    approve(
+        cluster,
+        &credentials_line(proxy, "key"),
+        &format!("127.0.0.1:{proxy}"),
+    );
+    expect(
+        cluster,
+        &credentials_line(proxy, "key"),
+        0,
+        "store cloud: changed",
+    );
+}
+
+fn add_store_line(bucket: &ObjectServer, key: &str) -> String {
+    let location = bucket.location("prod");
+    format!(
+        "store add cloud {location} --offsite {}",
+        s3_options(bucket.port, key)
+    )
+}
+
+fn credentials_line(port: u16, key: &str) -> String {
+    format!("store credentials cloud {}", s3_options(port, key))
 }
 
 #[test]
