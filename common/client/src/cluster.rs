@@ -7,7 +7,7 @@ use crate::{
     address::{Address, At},
     context::Context,
     error::{Result, corrupt, fault, internal, lift, not_found},
-    latest::{self, Choice, Purpose},
+    latest::{self, Choice, Completeness, Purpose},
     losses,
     rows::{SnapshotRow, VaultRow, id},
 };
@@ -305,6 +305,17 @@ impl Cluster {
     }
 
     /// Chooses the latest usable snapshot for `address` among `all`, a source's snapshots sorted newest first.
+    pub async fn choose_latest(
+        &self,
+        address: &Address,
+        completeness: Completeness,
+        all: &[SnapshotRow],
+    ) -> Result<Choice> {
+        self.latest(address, completeness == Completeness::Required, all)
+            .await
+    }
+
+    /// Like [`Self::choose_latest`], with a flag for [`Completeness::Required`].
     pub async fn latest(
         &self,
         address: &Address,

@@ -34,6 +34,15 @@ pub struct Choice {
     pub note: Option<String>,
 }
 
+/// Whether a partial snapshot can be the latest one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Completeness {
+    /// Partial snapshots are skipped.
+    Required,
+    /// Partial snapshots are accepted.
+    Optional,
+}
+
 /// Why a snapshot is selected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {

@@ -21,13 +21,21 @@ impl Progress {
 
     /// Updates the line. `done` and `total` are in bytes; a `total` of 0 means that the total is unknown.
     pub(crate) fn show(&self, phase: &str, files: u64, done: u64, total: u64) {
-        self.show_with_file_total(phase, (files, 0), done, total);
+        self.show_with_file_total(phase, files, 0, done, total);
     }
 
-    /// Like `show`, but `files` is a pair of the finished and the total number of files.
-    pub(crate) fn show_with_file_total(&self, phase: &str, files: (u64, u64), done: u64, total: u64) {
+    /// Like `show`, but also shows the total number of files.
+    pub(crate) fn show_with_file_total(
+        &self,
+        phase: &str,
+        files: u64,
+        files_total: u64,
+        done: u64,
+        total: u64,
+    ) {
         let seconds = self.0.elapsed().as_secs_f64();
-        self.0.set_message(line(phase, files, done, total, seconds));
+        self.0
+            .set_message(line(phase, files, files_total, done, total, seconds));
         self.0.tick();
     }
 }
@@ -50,7 +58,7 @@ impl Ticker {
             loop {
                 ticks.tick().await;
                 let ((files, files_total), (done, total)) = (counters.files(), counters.bytes());
-                line.show_with_file_total(phase, (files, files_total), done, total);
+                line.show_with_file_total(phase, files, files_total, done, total);
             }
         }))
     }
@@ -68,7 +76,7 @@ impl Drop for Ticker {
     }
 }
 
-fn line(phase: &str, (files, files_total): (u64, u64), done: u64, total: u64, seconds: f64) -> String {
+fn line(phase: &str, files: u64, files_total: u64, done: u64, total: u64, seconds: f64) -> String {
     let files = if files_total > files {
         format!("{files} of {}", count_of(files_total, "file"))
     } else {
@@ -107,17 +115,14 @@ mod tests {
 
     #[test]
     fn rate_and_estimate_are_shown_only_when_meaningful() {
-        assert_eq!(line("walk", (3, 0), 0, 0, 10.0), "walk: 3 files, 0 B");
-        let text = line("upload", (3, 0), 1 << 20, 3 << 20, 2.0);
+        assert_eq!(line("walk", 3, 0, 0, 0, 10.0), "walk: 3 files, 0 B");
+        let text = line("upload", 3, 0, 1 << 20, 3 << 20, 2.0);
         assert_eq!(
             text,
             "upload: 3 files, 1.0 MiB of about 3.0 MiB, 512.0 KiB/s, 4 s left"
         );
-        assert_eq!(
-            line("upload", (3, 0), 2048, 1024, 0.5),
-            "upload: 3 files, 2.0 KiB"
-        );
-        assert_eq!(line("restore", (3, 9), 0, 0, 0.5), "restore: 3 of 9 files, 0 B");
+        assert_eq!(line("upload", 3, 0, 2048, 1024, 0.5), "upload: 3 files, 2.0 KiB");
+        assert_eq!(line("restore", 3, 9, 0, 0, 0.5), "restore: 3 of 9 files, 0 B");
         assert_eq!(
             (
                 format_remaining(59.7),

@@ -45,6 +45,14 @@ use std::{
 };
 use tokio::time::{sleep, timeout};
 
+/// A controller that has joined and is to become a member.
+pub(crate) struct NewMember {
+    pub name: Name,
+    pub site: Option<Name>,
+    pub is_witness: bool,
+    pub is_async: bool,
+}
+
 impl LocalMember {
     /// Returns the members that a joining controller must trust.
     pub(crate) async fn introduce(self: &Arc<Self>, applicant: &Name) -> Result<Vec<Peer>> {
@@ -127,10 +135,15 @@ impl LocalMember {
         self: &Arc<Self>,
         catalog: &Catalog,
         actor: Actor,
-        name: Name,
-        (site, is_witness, is_async): (Option<Name>, bool, bool),
+        member: NewMember,
         leader_address: &str,
     ) -> Result<()> {
+        let NewMember {
+            name,
+            site,
+            is_witness,
+            is_async,
+        } = member;
         let _guard = self.reconfiguring.lock().await;
         let roster = catalog.read().await?.roster()?;
         if let Some(existing) = roster.as_ref().and_then(|roster| roster.named(&name)) {

@@ -30,7 +30,7 @@ use holdfast_net::{
 };
 use holdfast_store::{Area, ObjectKind, ObjectName, Store};
 use serde::{Deserialize, Serialize};
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, mem, sync::Arc};
 
 /// The prefixes of the audited actions that can change the access settings.
 const SETTINGS_ACTIONS: [&str; 7] = [
@@ -78,33 +78,49 @@ pub(crate) enum Missing {
 /// Maintains the audit objects in one store.
 pub(crate) struct AuditCopy {
     identity: IdentitySource,
-    /// This cluster's objects in the store; `None` if the store must be listed.
-    stored: Option<BTreeSet<Id>>,
-    /// The end of the catalog's own log at the last complete update. An import extends that log too.
-    copied: Head,
-    /// The settings object that was written last, until the settings change.
-    settings: Option<Id>,
-    /// The last record that was checked for a change of the settings.
-    checked: u64,
+    stored: Stored,
+    settings: SettingsObject,
+}
+
+/// What is known about this cluster's objects in the store.
+enum Stored {
+    /// The next update must list the store.
+    Unknown,
+    /// The last update was complete.
+    Known {
+        inventory: Inventory,
+        /// The last record of the catalog's own log at that update. An import extends that log too.
+        copied: u64,
+    },
+}
+
+/// The result of the last listing, with the later writes and deletions.
+struct Inventory {
+    intact: BTreeSet<Id>,
     /// Whether the store has refused a deletion since it was listed.
     refuses_deletion: bool,
+}
+
+/// The state of the settings object that was written last.
+enum SettingsObject {
+    /// None was written, or the settings have changed since.
+    Outdated,
+    /// No record up to the number `checked` has changed the settings.
+    Current { id: Id, checked: u64 },
 }
 
 impl AuditCopy {
     pub fn new(identity: IdentitySource) -> Self {
         Self {
             identity,
-            stored: None,
-            copied: Head::default(),
-            settings: None,
-            checked: 0,
-            refuses_deletion: false,
+            stored: Stored::Unknown,
+            settings: SettingsObject::Outdated,
         }
     }
 
     /// Makes the next update list the store again.
     pub fn forget_listing(&mut self) {
-        self.stored = None;
+        self.stored = Stored::Unknown;
     }
 
     /// Compares the catalog with the last update, without a request to the store.
@@ -113,23 +129,23 @@ impl AuditCopy {
         if level::in_force(view)? < level::FIRST_DAY {
             return Ok(Missing::Nothing);
         }
-        while self.settings.is_some()
-            && let Some(record) = view.audit_record(OWN_LOG, self.checked + 1)?
+        while let SettingsObject::Current { checked, .. } = &mut self.settings
+            && let Some(record) = view.audit_record(OWN_LOG, *checked + 1)?
         {
-            self.checked = record.sequence;
+            *checked = record.sequence;
             if SETTINGS_ACTIONS
                 .iter()
                 .any(|prefix| record.action.starts_with(prefix))
             {
-                self.settings = None;
+                self.settings = SettingsObject::Outdated;
             }
         }
-        Ok(if self.settings.is_none() || self.stored.is_none() {
-            Missing::Settings
-        } else if self.checked > self.copied.sequence {
-            Missing::Records
-        } else {
-            Missing::Nothing
+        Ok(match (&self.settings, &self.stored) {
+            (SettingsObject::Outdated, _) | (_, Stored::Unknown) => Missing::Settings,
+            (SettingsObject::Current { checked, .. }, Stored::Known { copied, .. }) if checked > copied => {
+                Missing::Records
+            }
+            _ => Missing::Nothing,
         })
     }
 
@@ -143,33 +159,37 @@ impl AuditCopy {
         let (Some(meta), Some(own)) = (view.meta()?, logs.first()) else {
             return Ok(());
         };
-        // After an error, `self.stored` remains `None`.
-        let (mut stored, damaged) = match self.stored.take() {
-            Some(stored) => (stored, BTreeSet::new()),
-            None => {
-                self.refuses_deletion = false;
-                list(store, meta.cluster, read_back).await?
+        // After an error, the state remains `Unknown`.
+        let (mut inventory, damaged) = match mem::replace(&mut self.stored, Stored::Unknown) {
+            Stored::Known { inventory, .. } => (inventory, BTreeSet::new()),
+            Stored::Unknown => {
+                let (intact, damaged) = list(store, meta.cluster, read_back).await?;
+                let inventory = Inventory {
+                    intact,
+                    refuses_deletion: false,
+                };
+                (inventory, damaged)
             }
         };
         let identity = (self.identity)()?;
-        let mut wanted = BTreeSet::new();
 
-        let settings = match self.settings.filter(|id| stored.contains(id)) {
-            Some(id) => id,
-            None => {
-                (self.settings, self.checked) = (None, own.head.sequence);
-                Id::settings(meta.cluster, own.head)
-            }
+        let (settings, checked) = match mem::replace(&mut self.settings, SettingsObject::Outdated) {
+            SettingsObject::Current { id, checked } if inventory.intact.contains(&id) => (id, checked),
+            _ => (Id::settings(meta.cluster, own.head), own.head.sequence),
         };
-        if stored.insert(settings) {
+        if inventory.intact.insert(settings) {
             let content = read_settings(view, &meta, own)?;
             let object = signer(&identity)
                 .sign_settings(own.head, &content)
                 .map_err(from_net_error)?;
             write(store, &meta, settings, &object, read_back).await?;
         }
-        self.settings = Some(settings);
-        wanted.insert(settings);
+        self.settings = SettingsObject::Current {
+            id: settings,
+            checked,
+        };
+
+        let mut wanted = BTreeSet::from([settings]);
 
         for log in &logs {
             let mut previous = Head::default();
@@ -179,29 +199,26 @@ impl AuditCopy {
                     .audit_head_at(log.number, last)?
                     .ok_or_else(|| missing_record(last))?;
                 let id = Id::segment(meta.cluster, head);
-                if stored.insert(id) {
-                    write(
-                        store,
-                        &meta,
-                        id,
-                        &read_segment(view, &identity, log, previous, head)?,
-                        read_back,
-                    )
-                    .await?;
+                if inventory.intact.insert(id) {
+                    let segment = read_segment(view, &identity, log, previous, head)?;
+                    write(store, &meta, id, &segment, read_back).await?;
                 }
                 wanted.insert(id);
                 previous = head;
             }
         }
 
-        for id in &(&stored | &damaged) - &wanted {
-            if !self.refuses_deletion && is_superseded(view, meta.cluster, &logs, id)? {
+        for id in &(&inventory.intact | &damaged) - &wanted {
+            if !inventory.refuses_deletion && is_superseded(view, meta.cluster, &logs, id)? {
                 // A store may refuse deletions on purpose. Readers skip superseded objects.
-                self.refuses_deletion = store.delete(&ObjectName::audit(id.0)).await.is_err();
-                stored.remove(&id);
+                inventory.refuses_deletion = store.delete(&ObjectName::audit(id.0)).await.is_err();
+                inventory.intact.remove(&id);
             }
         }
-        (self.stored, self.copied) = (Some(stored), own.head);
+        self.stored = Stored::Known {
+            inventory,
+            copied: own.head.sequence,
+        };
         Ok(())
     }
 }

@@ -335,13 +335,13 @@ fn ca_params(
     lifetime: Duration,
     ca_certificates_below: u8,
 ) -> Result<CertificateParams> {
-    let mut params = common_params(name, (now, now + lifetime))?;
+    let mut params = common_params(name, now, now + lifetime)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(ca_certificates_below));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     Ok(params)
 }
 
-fn common_params(name: &str, (from, until): (SystemTime, SystemTime)) -> Result<CertificateParams> {
+fn common_params(name: &str, from: SystemTime, until: SystemTime) -> Result<CertificateParams> {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
@@ -361,11 +361,11 @@ pub(crate) fn issue_leaf(
     identity: &Identity,
     hosts: &HostNames,
     request: &[u8],
-    validity: (SystemTime, SystemTime),
+    (from, until): (SystemTime, SystemTime),
     issuer: &Issuer<'_, rcgen::KeyPair>,
 ) -> Result<CertificateDer<'static>> {
     let request = read_request(request)?;
-    let mut params = common_params(&identity.actor(), validity)?;
+    let mut params = common_params(&identity.actor(), from, until)?;
     params.is_ca = IsCa::ExplicitNoCa;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];

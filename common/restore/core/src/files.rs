@@ -204,35 +204,45 @@ pub fn run(
     destination: &Destination,
     options: &RestoreOptions,
 ) -> Result<RestoreReport> {
-    let selection = select_trees(opener, snapshot, options)?;
+    let (selected_trees, totals) = select_trees(opener, snapshot, options)?;
     run_selected(
         opener,
         snapshot,
-        selection,
+        selected_trees,
+        totals,
         selection::has_nested_trees(snapshot),
         destination,
         options,
     )
 }
 
-/// Like [`run`], for the entries of one tree that the caller has selected. `totals` are their files and bytes.
+/// The number of selected regular files, and the sum of their sizes.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Totals {
+    pub files: u64,
+    pub bytes: u64,
+}
+
+/// Like [`run`], for the entries of one tree that the caller has selected.
 pub(crate) fn run_wanted(
     opener: &mut BlobOpener,
     snapshot: &Snapshot,
-    (tree, wanted): (&RootTree, Wanted),
-    totals: (u64, u64),
+    tree: &RootTree,
+    wanted: Wanted,
+    totals: Totals,
     destination: &Destination,
     options: &RestoreOptions,
 ) -> Result<RestoreReport> {
     let selected = vec![SelectedTree::new(opener, tree, wanted, &options.layout)?];
-    options.progress.add_totals(totals.0, totals.1);
-    run_selected(opener, snapshot, (selected, totals), false, destination, options)
+    options.progress.add_totals(totals.files, totals.bytes);
+    run_selected(opener, snapshot, selected, totals, false, destination, options)
 }
 
 fn run_selected(
     opener: &mut BlobOpener,
     snapshot: &Snapshot,
-    (mut selected_trees, (file_count, total_bytes)): (Vec<SelectedTree<'_>>, (u64, u64)),
+    mut selected_trees: Vec<SelectedTree<'_>>,
+    totals: Totals,
     trees_overlap: bool,
     destination: &Destination,
     options: &RestoreOptions,
@@ -268,12 +278,14 @@ fn run_selected(
     // Survey the target.
     let location = destination.location(target_fd.as_ref(), !options.is_database_cluster())?;
     let mut space = survey::disk_space_of(location.nearest.as_fd(), location.path);
-    space.written = total_bytes;
+    space.written = totals.bytes;
     // If the target is empty and everything fits, the survey can be skipped. Each file may waste up to one block.
-    let padding = file_count.saturating_mul(survey::block_size(location.nearest.as_fd()));
+    let padding = totals
+        .files
+        .saturating_mul(survey::block_size(location.nearest.as_fd()));
     let free_inodes = survey::free_inodes(location.nearest.as_fd()).unwrap_or(u64::MAX);
     let can_skip_survey =
-        is_empty && total_bytes.saturating_add(padding) <= space.free && file_count <= free_inodes;
+        is_empty && totals.bytes.saturating_add(padding) <= space.free && totals.files <= free_inodes;
     let needs_survey = !can_skip_survey && !options.is_database_cluster();
     let mut surveyed = if options.dry_run || needs_survey {
         let owner_map = find_owner_map(opener);
@@ -290,8 +302,8 @@ fn run_selected(
         let mut plan = std::mem::take(&mut surveyed.plan);
         if can_skip_survey {
             let new_paths = Paths {
-                count: file_count,
-                bytes: total_bytes,
+                count: totals.files,
+                bytes: totals.bytes,
                 listed: Vec::new(),
             };
             plan = Plan {

@@ -247,9 +247,8 @@ impl OfflineRepository {
         Ok(())
     }
 
-    /// Returns the position of the root `id` among its vault's roots, oldest first and starting at 1, and the number of
-    /// those roots.
-    fn rank(&self, vault: VaultId, id: SnapshotId) -> (usize, usize) {
+    /// Returns the position of the root `id` among its vault's roots.
+    fn rank(&self, vault: VaultId, id: SnapshotId) -> search::Rank {
         let read = self.roots.values().chain(self.pages.values());
         let read_ids = read.map(|root| (root.clear.vault, root.clear.snapshot));
         let (mut rank, mut count) = (0, 0);
@@ -259,7 +258,10 @@ impl OfflineRepository {
                 count += 1;
             }
         }
-        (rank, count)
+        search::Rank {
+            number: rank,
+            roots: count,
+        }
     }
 
     /// The snapshots, sorted by source and sequence number.

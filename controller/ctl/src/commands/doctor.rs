@@ -14,6 +14,7 @@ use crate::{
     output::{self, Format},
     rows::SnapshotRow,
 };
+use holdfast_client::latest::Completeness;
 use holdfast_core::{Clock as _, SourceRef, SystemClock};
 use holdfast_net::{Fault, sealed};
 use serde::Serialize;
@@ -247,7 +248,10 @@ async fn check_latest_snapshots(cluster: &Cluster, checks: &mut Checks) -> Resul
     for (source, rows) in by_source {
         let latest = Address::new(source, At::Latest);
         // A source without a usable snapshot is reported by another check.
-        let Ok(choice) = cluster.latest(&latest, false, &rows).await else {
+        let Ok(choice) = cluster
+            .choose_latest(&latest, Completeness::Optional, &rows)
+            .await
+        else {
             continue;
         };
         let newest = &rows[0];

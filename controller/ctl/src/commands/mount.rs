@@ -8,7 +8,7 @@ use crate::{
     error::{Result, invalid, io, lift, not_found},
     selector::Selector,
 };
-use holdfast_client::data::Opener;
+use holdfast_client::{data::Opener, latest::Completeness};
 use holdfast_core::{SnapshotId, SourceRef, message};
 use holdfast_net::{Fault, kit::RecoveryKit};
 use holdfast_restore::{
@@ -125,7 +125,14 @@ impl SnapshotList for ClusterSnapshots {
         let address = Address::new(self.source.clone(), At::Latest);
         let latest = match rows[..] {
             [] => None,
-            _ => Some(wait(self.cluster.latest(&address, false, &rows))?.snapshot.id),
+            _ => Some(
+                wait(
+                    self.cluster
+                        .choose_latest(&address, Completeness::Optional, &rows),
+                )?
+                .snapshot
+                .id,
+            ),
         };
         let listed = rows.iter().map(|row| ListedSnapshot {
             id: row.id,

@@ -7,7 +7,7 @@ use crate::{
         access::{AccessQueries as _, UserRole},
         level,
     },
-    cluster::MemberStatus,
+    cluster::{MemberStatus, membership::NewMember},
     error::{Error, Result},
     health::members_full_in,
     storage::gc::TAKEOVER_HINT,
@@ -116,8 +116,12 @@ impl Control {
                 .add(
                     &this.catalog,
                     actor,
-                    name,
-                    (site, request.is_witness, request.is_async),
+                    NewMember {
+                        name,
+                        site,
+                        is_witness: request.is_witness,
+                        is_async: request.is_async,
+                    },
                     &request.leader_address,
                 )
                 .await?;

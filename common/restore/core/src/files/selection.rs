@@ -3,7 +3,7 @@
 //! A *tree* is one of the paths that a snapshot backed up, with everything below it. The *target* is the directory that
 //! is restored to.
 
-use super::{Layout, RestoreOptions, side_files};
+use super::{Layout, RestoreOptions, Totals, side_files};
 use crate::{
     BlobOpener, RestoreError, Result, Snapshot,
     path::{join_path, names},
@@ -126,13 +126,12 @@ pub(super) fn has_nested_trees(snapshot: &Snapshot) -> bool {
     })
 }
 
-/// Resolves all requested paths before anything is written. Also returns the number of selected regular files and their
-/// bytes.
+/// Resolves all requested paths before anything is written. Also returns the totals of the selection.
 pub(super) fn select_trees<'s>(
     opener: &mut BlobOpener,
     snapshot: &'s Snapshot,
     options: &RestoreOptions,
-) -> Result<(Vec<SelectedTree<'s>>, (u64, u64))> {
+) -> Result<(Vec<SelectedTree<'s>>, Totals)> {
     let trees = &snapshot.root().sealed.trees;
     if options.layout == Layout::Content && trees.len() != 1 {
         return Err(RestoreError::Invalid(
@@ -176,10 +175,10 @@ pub(super) fn select_trees<'s>(
 
     // Merge all selections by the index of their tree, and add up their sizes.
     let mut wanted_by_tree: BTreeMap<usize, Wanted> = BTreeMap::new();
-    let (mut total_files, mut total_bytes) = (0_u64, 0_u64);
+    let mut total = Totals::default();
     let mut add_to_totals = |files: u64, bytes: u64| {
-        total_files = total_files.saturating_add(files);
-        total_bytes = total_bytes.saturating_add(bytes);
+        total.files = total.files.saturating_add(files);
+        total.bytes = total.bytes.saturating_add(bytes);
     };
     let mut select = |tree_index: usize, below: &[Vec<u8>], entry: &Entry| {
         let (files, bytes) = totals(entry);
@@ -217,6 +216,6 @@ pub(super) fn select_trees<'s>(
     {
         return Err(RestoreError::NoSuchPath(path.clone()));
     }
-    options.progress.add_totals(total_files, total_bytes);
-    Ok((selected_trees, (total_files, total_bytes)))
+    options.progress.add_totals(total.files, total.bytes);
+    Ok((selected_trees, total))
 }

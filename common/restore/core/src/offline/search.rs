@@ -12,13 +12,25 @@ use std::collections::HashMap;
 /// Unchanged data is in earlier packs, so this many earlier packs are searched for each later one.
 const BACKWARD_BIAS: usize = 4;
 
-/// Sorts `packs` into search order for one root object, which is number `rank` of the `roots` root objects in its
-/// vault, oldest first. Packs of other vaults come last.
+/// The position of a root object among those of its vault.
+#[derive(Clone, Copy)]
+pub(super) struct Rank {
+    /// The oldest root object has the number 1.
+    pub number: usize,
+    /// The number of root objects in the vault.
+    pub roots: usize,
+}
+
+impl Rank {
+    pub const NEWEST: Self = Self { number: 1, roots: 1 };
+}
+
+/// Sorts `packs` into search order for one root object. Packs of other vaults come last.
 pub(super) fn order(
     packs: Vec<Candidate>,
     contents: &[VaultContent],
     vault: VaultId,
-    (rank, roots): (usize, usize),
+    rank: Rank,
 ) -> Vec<Candidate> {
     let mut unknown: HashMap<u64, Vec<Candidate>> = HashMap::new();
     for pack in packs {
@@ -46,7 +58,7 @@ pub(super) fn order(
     }
     // The catalog backup does not list the remaining packs, so they are newer and may belong to this vault.
     own.extend(unknown.into_values().flatten());
-    let centre = own.len() * rank / roots.max(1);
+    let centre = own.len() * rank.number / rank.roots.max(1);
     let mut own: Vec<_> = own.into_iter().enumerate().collect();
     // Sort by distance from the estimated position.
     own.sort_by_key(|(index, _)| {
@@ -76,7 +88,15 @@ mod tests {
         };
         let contents = [content(2, 6..8), content(1, 0..5)];
         let searched = |rank| -> Vec<u8> {
-            let packs = order((0..8).map(pack).collect(), &contents, VaultId([1; 16]), (rank, 6));
+            let packs = order(
+                (0..8).map(pack).collect(),
+                &contents,
+                VaultId([1; 16]),
+                Rank {
+                    number: rank,
+                    roots: 6,
+                },
+            );
             packs.iter().map(|pack| pack.id.0[0]).collect()
         };
         assert_eq!(searched(2), [2, 1, 0, 3, 4, 5, 6, 7]);

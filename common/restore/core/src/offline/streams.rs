@@ -52,7 +52,7 @@ impl OfflineRepository {
             .as_ref()
             .map_or(&[][..], |inventory| &inventory.contents);
         // Use the rank of the newest root object, so that the newest packs are searched first.
-        let packs = search::order(packs, contents, id.vault, (1, 1));
+        let packs = search::order(packs, contents, id.vault, search::Rank::NEWEST);
         let source = StoreSource::lazy(Arc::clone(&self.store), id.vault, packs);
         Ok(self
             .journal_with(id, ChunkReader::new(Arc::new(source), keys))

@@ -101,7 +101,7 @@ impl OfflineRepository {
             .inventory
             .as_ref()
             .map_or(&[][..], |inventory| &inventory.contents);
-        let packs = search::order(packs.clone(), contents, keys.vault(), (1, 1));
+        let packs = search::order(packs.clone(), contents, keys.vault(), search::Rank::NEWEST);
         let source = StoreSource::lazy(Arc::clone(&self.store), keys.vault(), packs);
         Ok(ChunkReader::new(Arc::new(source), Arc::clone(keys)))
     }

@@ -4,7 +4,7 @@
 use super::{
     Arrival, Overlay,
     deferred_file::{read_up_to, try_read},
-    operations::NewEntry,
+    operations::{Caller, NewEntry},
 };
 use crate::fuse::{Access, Mount};
 use fuser::{
@@ -90,11 +90,15 @@ impl OverlayFs {
     fn create_entry(
         &self,
         request: &Request<'_>,
-        at: (u64, &OsStr),
+        parent: u64,
+        name: &OsStr,
         new: &NewEntry<'_>,
     ) -> Result<(u64, Metadata)> {
-        self.overlay
-            .create((request.uid(), request.gid()), (at.0, at.1.as_bytes()), new)
+        let caller = Caller {
+            uid: request.uid(),
+            gid: request.gid(),
+        };
+        self.overlay.create(caller, parent, name.as_bytes(), new)
     }
 
     /// The attributes of an inode. The status file belongs to this process's user, and only that user may read it.
@@ -284,7 +288,7 @@ impl Filesystem for OverlayFs {
         reply: ReplyEntry,
     ) {
         let new = NewEntry::Node(FileType::from_raw_mode(mode), mode);
-        reply_entry(self.create_entry(request, (parent, name), &new), reply);
+        reply_entry(self.create_entry(request, parent, name, &new), reply);
     }
 
     fn mkdir(
@@ -297,7 +301,7 @@ impl Filesystem for OverlayFs {
         reply: ReplyEntry,
     ) {
         let new = NewEntry::Node(FileType::Directory, mode);
-        reply_entry(self.create_entry(request, (parent, name), &new), reply);
+        reply_entry(self.create_entry(request, parent, name, &new), reply);
     }
 
     fn symlink(
@@ -309,12 +313,12 @@ impl Filesystem for OverlayFs {
         reply: ReplyEntry,
     ) {
         let new = NewEntry::Symlink(target.as_os_str().as_bytes());
-        reply_entry(self.create_entry(request, (parent, name), &new), reply);
+        reply_entry(self.create_entry(request, parent, name, &new), reply);
     }
 
     fn link(&mut self, request: &Request<'_>, ino: u64, parent: u64, name: &OsStr, reply: ReplyEntry) {
         reply_entry(
-            self.create_entry(request, (parent, name), &NewEntry::Link(ino)),
+            self.create_entry(request, parent, name, &NewEntry::Link(ino)),
             reply,
         );
     }
@@ -331,7 +335,8 @@ impl Filesystem for OverlayFs {
     ) {
         let created = self.create_entry(
             request,
-            (parent, name),
+            parent,
+            name,
             &NewEntry::Node(FileType::RegularFile, mode),
         );
         match created.and_then(|(ino, metadata)| self.overlay.open(ino).map(|()| attributes(ino, &metadata)))
@@ -363,8 +368,11 @@ impl Filesystem for OverlayFs {
         flags: u32,
         reply: ReplyEmpty,
     ) {
-        let (from, to) = ((parent, name.as_bytes()), (new_parent, new_name.as_bytes()));
-        reply_empty(self.overlay.rename(from, to, flags), reply);
+        let (name, new_name) = (name.as_bytes(), new_name.as_bytes());
+        reply_empty(
+            self.overlay.rename(parent, name, new_parent, new_name, flags),
+            reply,
+        );
     }
 
     fn open(&mut self, _: &Request<'_>, ino: u64, _: i32, reply: ReplyOpen) {

@@ -91,6 +91,13 @@ impl Entry<'_> {
     }
 }
 
+/// The process that creates an entry.
+#[derive(Clone, Copy)]
+pub(super) struct Caller {
+    pub uid: u32,
+    pub gid: u32,
+}
+
 /// A new entry of a directory.
 pub(super) enum NewEntry<'n> {
     /// A regular file, directory, FIFO or socket, and its mode.
@@ -286,8 +293,9 @@ impl Overlay {
     /// Creates an entry that belongs to `caller`, and looks it up.
     pub(super) fn create(
         &self,
-        caller: (u32, u32),
-        (parent, name): (u64, &[u8]),
+        caller: Caller,
+        parent: u64,
+        name: &[u8],
         new: &NewEntry<'_>,
     ) -> Result<(u64, Metadata)> {
         let path = self.child_path(parent, name)?;
@@ -337,12 +345,20 @@ impl Overlay {
         Ok(())
     }
 
-    pub(super) fn rename(&self, from: (u64, &[u8]), to: (u64, &[u8]), flags: u32) -> Result<()> {
+    pub(super) fn rename(
+        &self,
+        parent: u64,
+        name: &[u8],
+        new_parent: u64,
+        new_name: &[u8],
+        flags: u32,
+    ) -> Result<()> {
         let flags = RenameFlags::from_bits_retain(flags);
         if !RenameFlags::NOREPLACE.contains(flags) {
             return Err(Errno::INVAL.into());
         }
-        let (from, to) = (self.child_path(from.0, from.1)?, self.child_path(to.0, to.1)?);
+        let from = self.child_path(parent, name)?;
+        let to = self.child_path(new_parent, new_name)?;
         let (old, new) = (self.entry(&from)?, self.entry(&to)?);
         let is_dir = old.handle()?.metadata()?.is_dir();
         self.refuse_deferred(&from, is_dir)?;
@@ -393,7 +409,7 @@ impl Overlay {
 
 /// Runs `create` with the caller's effective IDs. If root created the entry and then changed its owner, a crash in
 /// between would leave a file that the server cannot open.
-fn as_caller((uid, gid): (u32, u32), create: impl FnOnce() -> rustix::io::Result<()>) -> Result<()> {
+fn as_caller(Caller { uid, gid }: Caller, create: impl FnOnce() -> rustix::io::Result<()>) -> Result<()> {
     if !geteuid().is_root() {
         return Ok(create()?);
     }

@@ -6,7 +6,7 @@
 use crate::{
     AllowedTargets, BlobOpener, Difference, Layout, RestoreError, RestoreOptions, RestoreReport, Result,
     Snapshot, TreeEntry, compare,
-    files::{Destination, run_wanted},
+    files::{Destination, Totals, run_wanted},
     names,
     plan::{IfExists, OnPlan, Paths},
     read::wanted::Wanted,
@@ -88,6 +88,46 @@ struct Summary {
     size: Option<u64>,
 }
 
+/// The differences between the snapshots before and after an event.
+#[derive(Default)]
+struct Differences {
+    removed: BTreeMap<Vec<u8>, Summary>,
+    /// The entries that may be the destinations of moves.
+    added: Vec<Summary>,
+    /// The paths of the files whose content changed.
+    changed: Vec<Vec<u8>>,
+}
+
+/// The lost entries of one tree.
+struct LostInTree {
+    wanted: Wanted,
+    totals: Totals,
+}
+
+impl Differences {
+    fn record(&mut self, difference: Difference) {
+        match difference {
+            Difference::Removed(TreeEntry { path, entry }) if self.removed.len() <= ENTRIES_MAX => {
+                // A directory that is not empty is created with its first entry.
+                let parent = as_path(&path).parent().unwrap_or(Path::new(""));
+                self.removed.remove(parent.as_os_str().as_bytes());
+                self.removed.insert(path, Summary::of(&entry));
+            }
+            Difference::Added(TreeEntry { entry, .. }) if self.added.len() < ENTRIES_MAX => {
+                self.added.push(Summary::of(&entry));
+            }
+            // A move may have replaced a file.
+            Difference::Changed {
+                path, after, change, ..
+            } if change.content && self.added.len() < ENTRIES_MAX => {
+                self.added.push(Summary::of(&after));
+                self.changed.push(path);
+            }
+            _ => {}
+        }
+    }
+}
+
 impl Summary {
     fn of(entry: &Entry) -> Self {
         let mut hasher = DefaultHasher::new();
@@ -116,46 +156,18 @@ impl Lost {
     /// # Errors
     /// If they cannot be compared, or too many entries were removed.
     pub async fn between(before: &Snapshot, after: &Snapshot) -> Result<Self> {
-        let mut found = (
-            BTreeMap::<Vec<u8>, Summary>::new(),
-            Vec::<Summary>::new(),
-            Vec::<Vec<u8>>::new(),
-        );
-        fold(
-            before,
-            after,
-            &mut found,
-            |(removed, added, changed), difference| match difference {
-                Difference::Removed(TreeEntry { path, entry }) if removed.len() <= ENTRIES_MAX => {
-                    // A directory that is not empty is created with its first entry.
-                    let parent = as_path(&path).parent().unwrap_or(Path::new(""));
-                    removed.remove(parent.as_os_str().as_bytes());
-                    removed.insert(path, Summary::of(&entry));
-                }
-                Difference::Added(TreeEntry { entry, .. }) if added.len() < ENTRIES_MAX => {
-                    added.push(Summary::of(&entry))
-                }
-                // A move may have replaced a file.
-                Difference::Changed {
-                    path, after, change, ..
-                } if change.content && added.len() < ENTRIES_MAX => {
-                    added.push(Summary::of(&after));
-                    changed.push(path);
-                }
-                _ => {}
-            },
-        )
-        .await?;
-        let (mut entries, added, changed_paths) = found;
+        let mut found = Differences::default();
+        fold(before, after, &mut found, Differences::record).await?;
+        let mut entries = found.removed;
         if entries.len() > ENTRIES_MAX {
             return Err(RestoreError::Invalid(
                 "the event removed more than a million files; restore them with --before, --in-place and --only-missing",
             ));
         }
         let count = entries.len();
-        remove_moved(&mut entries, &added);
+        remove_moved(&mut entries, &found.added);
         let mut changed = Paths::default();
-        for path in changed_paths {
+        for path in found.changed {
             let dir_len = path
                 .iter()
                 .rposition(|byte| *byte == b'/')
@@ -227,9 +239,12 @@ impl Lost {
                 (0..trees.len()).filter(|index| as_path(path).starts_with(as_path(&trees[*index].path)));
             containing.max_by_key(|index| trees[*index].path.len())
         };
-        let mut affected: BTreeMap<usize, (Wanted, u64, u64)> = BTreeMap::new();
+        let mut affected: BTreeMap<usize, LostInTree> = BTreeMap::new();
         for index in self.entries.keys().filter_map(|path| tree_of(path)) {
-            affected.entry(index).or_insert_with(|| (Wanted::nothing(), 0, 0));
+            affected.entry(index).or_insert_with(|| LostInTree {
+                wanted: Wanted::nothing(),
+                totals: Totals::default(),
+            });
         }
         // Every target is checked before the first one is examined or written.
         for target in affected.keys().map(|index| target_of(&trees[*index])) {
@@ -244,13 +259,13 @@ impl Lost {
         self.omit_unsafe_sqlite_files(opener, snapshot, &mut undone.orphaned);
         for (path, summary) in self.entries {
             let Some(index) = tree_of(&path) else { continue };
-            if let Some((wanted, files, bytes)) = affected.get_mut(&index) {
+            if let Some(LostInTree { wanted, totals }) = affected.get_mut(&index) {
                 wanted.add(&names(&path[trees[index].path.len().min(path.len())..]));
-                *files += u64::from(summary.size.is_some());
-                *bytes = bytes.saturating_add(summary.size.unwrap_or(0));
+                totals.files += u64::from(summary.size.is_some());
+                totals.bytes = totals.bytes.saturating_add(summary.size.unwrap_or(0));
             }
         }
-        for (index, (wanted, files, bytes)) in affected {
+        for (index, LostInTree { wanted, totals }) in affected {
             let tree = &trees[index];
             if !wanted.is_whole() && !matches!(tree.entry.kind, EntryKind::Dir { .. }) {
                 continue;
@@ -263,14 +278,7 @@ impl Lost {
                 ..options.clone()
             };
             let target = Destination::path(target_of(tree));
-            let mut report = run_wanted(
-                opener,
-                snapshot,
-                (tree, wanted),
-                (files, bytes),
-                &target,
-                &options,
-            )?;
+            let mut report = run_wanted(opener, snapshot, tree, wanted, totals, &target, &options)?;
             let plan = report.plan.take().unwrap_or_default();
             undone.examples.extend(plan.new.listed);
             undone.same += plan.same;

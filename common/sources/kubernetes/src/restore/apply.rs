@@ -64,7 +64,7 @@ pub fn run(
         has_contents,
         ..
     } = Plan::new(files, options, audience)?;
-    let filler = Filler::plan((client, options, audience), files, (&items, &foreign), &mut notes)?;
+    let filler = Filler::plan(client, options, audience, files, &items, &foreign, &mut notes)?;
     // An unreadable webhook that is not selected must not prevent the restore.
     let mutators = plan::pod_mutators(files).unwrap_or_default();
     let volumes = items.iter().filter(|item| item.id.resource == VOLUMES);

@@ -91,9 +91,12 @@ impl<'f> Filler<'f> {
     /// Finds the claims to fill, and refuses a restore that would start a workload on an empty volume. It writes
     /// nothing. `foreign` holds the claims that the restored workloads need from other snapshots.
     pub(super) fn plan(
-        (client, options, audience): (&'f Client, &'f Options, Audience),
+        client: &'f Client,
+        options: &'f Options,
+        audience: Audience,
         files: &mut dyn Files,
-        (items, foreign): (&'f [Item], &'f [(Identity, Record)]),
+        items: &'f [Item],
+        foreign: &'f [(Identity, Record)],
         notes: &mut Notes,
     ) -> Result<Self> {
         let mut filler = Self {

@@ -215,7 +215,7 @@ fn update<R: Read>(cx: &mut Context<'_, '_, R>, roster: &mut Roster, change: &Ro
             site,
             is_witness,
             is_async,
-        } => add(cx, roster, name, site, (*is_witness, *is_async))?,
+        } => add(cx, roster, name, site, *is_witness, *is_async)?,
         RosterChange::Promote { ids } => {
             for id in roster.promotable(|id| ids.contains(&id)) {
                 find_follower(roster, id)?.is_voter = true;
@@ -281,7 +281,8 @@ fn add<R: Read>(
     roster: &mut Roster,
     name: &Name,
     site: &Name,
-    (is_witness, is_async): (bool, bool),
+    is_witness: bool,
+    is_async: bool,
 ) -> Outcome<()> {
     check_name_is_free(cx, name)?;
     if is_witness && is_async {

@@ -5,6 +5,7 @@ use crate::{
     cluster::Cluster,
     rows::{JobRow, ProblemRow, SnapshotRow},
 };
+use holdfast_client::latest::Completeness;
 use holdfast_core::message;
 use std::collections::BTreeMap;
 
@@ -42,7 +43,9 @@ pub(super) async fn print(cluster: &Cluster, job: &JobRow) {
     };
     // Warn if this is the newest snapshot, but a restore of `latest` would skip it in favour of an older one.
     if index == 0
-        && let Ok(choice) = cluster.latest(&latest, false, &newest).await
+        && let Ok(choice) = cluster
+            .choose_latest(&latest, Completeness::Optional, &newest)
+            .await
         && choice.snapshot.id != id
         && let Some(note) = choice.note
         && !restore_replays_journal().await

@@ -52,7 +52,8 @@ impl LargeFiles {
         &mut self,
         existing: &Stat,
         entry: &Entry,
-        (device, extra): (u64, u64),
+        device: u64,
+        extra: u64,
         path: impl FnOnce() -> Vec<u8>,
     ) {
         let has_single_link = lookup::kind(existing) == FileType::RegularFile

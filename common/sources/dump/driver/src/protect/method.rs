@@ -18,7 +18,7 @@ use holdfast_engine::{
     error::Result,
     setup::protect::{conflict, refusal},
 };
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, fmt};
 use tokio::runtime::Handle;
 
 /// Maximum number of streams of one server. Each of them decodes all of the server's WAL.
@@ -39,6 +39,81 @@ pub(super) struct Choice {
     pub streamed: Vec<String>,
     /// The reasons, and what would enable a better method.
     pub notes: Vec<String>,
+}
+
+/// A reason why a method is not possible, or is at risk.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Obstacle {
+    Fixable {
+        subject: String,
+        reason: String,
+        fix: String,
+    },
+    /// The server could not be examined. Holds the error message.
+    CheckFailed(String),
+}
+
+impl Obstacle {
+    fn new(subject: &str, reason: &str, fix: &str) -> Self {
+        Self::Fixable {
+            subject: subject.to_owned(),
+            reason: reason.to_owned(),
+            fix: fix.to_owned(),
+        }
+    }
+
+    fn from_advice(advice: &Advice) -> Self {
+        Self::new(&advice.subject, &advice.description, &advice.remedy)
+    }
+}
+
+impl fmt::Display for Obstacle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Fixable { subject, reason, fix } => {
+                let fix = fix.replace('\n', "\n         ");
+                write!(f, "{subject}: {reason}\n    fix: {fix}")
+            }
+            Self::CheckFailed(message) => f.write_str(message),
+        }
+    }
+}
+
+/// A method that is not possible.
+enum Impossible {
+    Physical(Vec<Obstacle>),
+    Streams {
+        databases: Vec<String>,
+        obstacles: Vec<Obstacle>,
+    },
+}
+
+/// A note starts with a capital letter, and an error message does not.
+#[derive(Clone, Copy)]
+enum Style {
+    Note,
+    Error,
+}
+
+impl Impossible {
+    fn describe(&self, style: Style) -> String {
+        let method = match (self, style) {
+            (Self::Physical(_), Style::Note) => "Physical replication".to_owned(),
+            (Self::Physical(_), Style::Error) => "physical replication".to_owned(),
+            (Self::Streams { databases, .. }, Style::Note) => {
+                format!("A logical stream of {}", databases.join(", "))
+            }
+            (Self::Streams { databases, .. }, Style::Error) => {
+                format!("a logical stream of {}", databases.join(", "))
+            }
+        };
+        format!("{method} is not possible:\n  {}", self.list_obstacles())
+    }
+
+    fn list_obstacles(&self) -> String {
+        let (Self::Physical(obstacles) | Self::Streams { obstacles, .. }) = self;
+        Vec::from_iter(obstacles.iter().map(Obstacle::to_string)).join("\n  ")
+    }
 }
 
 /// `physical` is the source that physical replication would have, and `earlier` are the sources of the last run. A
@@ -78,10 +153,10 @@ pub(super) async fn choose(
             .1
     };
     for found in of_other_hosts {
-        let text = advice(&found.what, &found.why, &found.fix);
+        let obstacle = Obstacle::new(&found.what, &found.why, &found.fix);
         choice
             .notes
-            .push(format!("Correct this before a failover:\n  {text}"));
+            .push(format!("Correct this before a failover:\n  {obstacle}"));
     }
     Ok(choice)
 }
@@ -108,7 +183,7 @@ async fn choose_for_primary(
             Err(error) if was_physical || remote.method.is_some() => {
                 return Err(refusal(error.kind(), error.to_string(), CHECK_LOGIN));
             }
-            found => found.unwrap_or_else(|error| vec![error.to_string()]),
+            found => found.unwrap_or_else(|error| vec![Obstacle::CheckFailed(error.to_string())]),
         };
         if obstacles.is_empty() {
             return Ok(Choice {
@@ -118,13 +193,10 @@ async fn choose_for_primary(
             });
         }
     }
-    let no_physical = format!(
-        "Physical replication is not possible:\n  {}",
-        obstacles.join("\n  ")
-    );
+    let no_physical = Impossible::Physical(obstacles);
     if was_physical || remote.method == Some(Method::Physical) {
         return Err(conflict(
-            no_physical.replacen('P', "p", 1),
+            no_physical.describe(Style::Error),
             "correct this, and repeat the command",
         ));
     }
@@ -134,7 +206,7 @@ async fn choose_for_primary(
             // Physical replication needs no client programs.
             ErrorKind::Unsupported if may_be_physical => refusal(
                 error.kind(),
-                format!("{error}\n{no_physical}"),
+                format!("{error}\n{}", no_physical.describe(Style::Note)),
                 "correct either, and repeat the command",
             ),
             _ => error,
@@ -146,7 +218,7 @@ async fn choose_for_primary(
                 "Physical replication is not possible: {} does not offer it.",
                 provider.name()
             ),
-            None => no_physical,
+            None => no_physical.describe(Style::Note),
         }));
         choice.add_databases(&client, &login.server()?, provider, &remote, &earlier)?;
         Ok(choice)
@@ -154,9 +226,9 @@ async fn choose_for_primary(
     .await
 }
 
-async fn physical_obstacles(options: &Remote, login: &Login, source: &SourceRef) -> Result<Vec<String>> {
+async fn physical_obstacles(options: &Remote, login: &Login, source: &SourceRef) -> Result<Vec<Obstacle>> {
     if !options.exclude_database.is_empty() {
-        return Ok(vec![advice(
+        return Ok(vec![Obstacle::new(
             "--exclude-database",
             "a physical backup contains every database",
             "omit it",
@@ -164,7 +236,7 @@ async fn physical_obstacles(options: &Remote, login: &Login, source: &SourceRef)
     }
     if login.server()?.tls() == Tls::VerifyCa {
         let fix = "use a host name from the certificate, and add hostaddr=ADDRESS if it does not resolve";
-        return Ok(vec![advice(
+        return Ok(vec![Obstacle::new(
             "sslmode=verify-ca",
             "physical backups also verify the host name",
             fix,
@@ -172,7 +244,7 @@ async fn physical_obstacles(options: &Remote, login: &Login, source: &SourceRef)
     }
     // Unlike a dump, a physical backup uses no TLS by default if `hostaddr` is a loopback address.
     if login.server()?.tls() == Tls::VerifyFull && login.cluster().server_settings()?.tls.is_none() {
-        return Ok(vec![advice(
+        return Ok(vec![Obstacle::new(
             "hostaddr",
             "physical backups would not use TLS through this address",
             "add sslmode=verify-full to --url",
@@ -182,7 +254,7 @@ async fn physical_obstacles(options: &Remote, login: &Login, source: &SourceRef)
     Ok(Vec::from_iter(
         found
             .iter()
-            .map(|found| advice(&found.what, &found.why, &found.fix)),
+            .map(|found| Obstacle::new(&found.what, &found.why, &found.fix)),
     ))
 }
 
@@ -258,13 +330,16 @@ impl Choice {
         });
         let candidates = Vec::from_iter(candidates.map(|database| database.name.clone()));
         let refusals = self.add_streams(client, server, candidates)?;
-        if remote.method == Some(Method::Logical) && !refusals.is_empty() {
-            return Err(conflict(
-                refusals.join("\n").replacen('A', "a", 1),
-                "correct this, or omit --method",
-            ));
+        let notes =
+            |refusals: &[Impossible]| Vec::from_iter(refusals.iter().map(|one| one.describe(Style::Note)));
+        if remote.method == Some(Method::Logical)
+            && let [first, others @ ..] = &refusals[..]
+        {
+            let mut lines = vec![first.describe(Style::Error)];
+            lines.extend(notes(others));
+            return Err(conflict(lines.join("\n"), "correct this, or omit --method"));
         }
-        self.notes.extend(refusals);
+        self.notes.extend(notes(&refusals));
         Ok(())
     }
 
@@ -274,8 +349,7 @@ impl Choice {
         client: &Client,
         server: &Server,
         candidates: Vec<String>,
-    ) -> Result<Vec<String>> {
-        let describe = |found: &Advice| advice(&found.subject, &found.description, &found.remedy);
+    ) -> Result<Vec<Impossible>> {
         // Most findings concern the server, so the databases are grouped by them.
         let (mut obstacles, mut warnings) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::<_, Vec<_>>::new());
         let mut needed_slots = SPARE_SLOTS + 1;
@@ -283,22 +357,22 @@ impl Choice {
         for name in candidates {
             if self.streamed.len() >= STREAMS_MAX {
                 let why = format!("this command sets up at most {STREAMS_MAX}");
-                let text = advice(
+                let limit = Obstacle::new(
                     "streams",
                     &why,
                     "an administrator can add sources with `continuous: true`",
                 );
-                obstacles.entry(text).or_default().push(name);
+                obstacles.entry(vec![limit]).or_default().push(name);
                 continue;
             }
             let readiness = readiness::inspect(&client.in_database(&name))?;
-            let mut found = Vec::from_iter(readiness.obstacles.iter().map(describe));
+            let mut found = Vec::from_iter(readiness.obstacles.iter().map(Obstacle::from_advice));
             if readiness.free_slots < needed_slots {
                 let why = format!(
                     "each database needs a slot and a WAL sender, and {SPARE_SLOTS} of each must remain free"
                 );
                 let fix = "raise max_replication_slots and max_wal_senders, and restart the server";
-                found.push(advice("replication slots", &why, fix));
+                found.push(Obstacle::new("replication slots", &why, fix));
             }
             if found.is_empty() {
                 // The login and the plugin are the same for all databases, and each trial may wait for transactions.
@@ -308,29 +382,27 @@ impl Choice {
                     result
                         .as_ref()
                         .err()
-                        .map(|error| advice("stream", &error.to_string(), fix)),
+                        .map(|error| Obstacle::new("stream", &error.to_string(), fix)),
                 );
             }
             if found.is_empty() {
+                let describe = |found| Obstacle::from_advice(found).to_string();
                 for text in readiness.warnings.iter().map(describe).chain(readiness.notes) {
                     warnings.entry(text).or_default().push(name.clone());
                 }
                 needed_slots += 1;
                 self.streamed.push(name);
             } else {
-                obstacles.entry(found.join("\n  ")).or_default().push(name);
+                obstacles.entry(found).or_default().push(name);
             }
         }
         let warnings = warnings.into_iter();
         self.notes
             .extend(warnings.map(|(text, names)| format!("The stream of {}:\n  {text}", names.join(", "))));
-        let refusal = |(text, names): (String, Vec<String>)| {
-            format!(
-                "A logical stream of {} is not possible:\n  {text}",
-                names.join(", ")
-            )
-        };
-        Ok(obstacles.into_iter().map(refusal).collect())
+        let refusal = |(obstacles, databases)| Impossible::Streams { databases, obstacles };
+        let mut refusals = Vec::from_iter(obstacles.into_iter().map(refusal));
+        refusals.sort_by_cached_key(Impossible::list_obstacles);
+        Ok(refusals)
     }
 }
 
@@ -348,11 +420,4 @@ pub(super) fn dump_failure(login: &Login, settings: &Settings) -> Option<String>
 
 fn describe_problem(problem: &Problem) -> String {
     format!("{}: {}; {}", problem.subject, problem.description, problem.remedy)
-}
-
-fn advice(subject: &str, reason: &str, fix: &str) -> String {
-    format!(
-        "{subject}: {reason}\n    fix: {}",
-        fix.replace('\n', "\n         ")
-    )
 }

@@ -13,7 +13,11 @@ use crate::{
     error::{Result, invalid},
     rows::SnapshotRow,
 };
-use holdfast_client::{journal::journal_summary, latest, restore::refuse_rollback};
+use holdfast_client::{
+    journal::journal_summary,
+    latest::{self, Completeness},
+    restore::refuse_rollback,
+};
 use holdfast_core::{SourceRef, UnixMillis};
 use holdfast_kind::snapshots::Content;
 use holdfast_policy::{
@@ -100,7 +104,9 @@ impl ConsistentPoint {
                 Role::Database => newest_change(cluster, &address).await?,
                 Role::Files => {
                     let mut all = cluster.snapshots(Some(source), false).await?;
-                    let latest::Choice { snapshot, note } = cluster.latest(&address, true, &all).await?;
+                    let latest::Choice { snapshot, note } = cluster
+                        .choose_latest(&address, Completeness::Required, &all)
+                        .await?;
                     if overwrites {
                         refuse_rollback(cluster, &address, snapshot.id).await?;
                     }
@@ -179,9 +185,7 @@ async fn compare_with_files(
     args: &RestoreArgs,
 ) -> Result<Option<String>> {
     let (source, target) = (&address.source, &args.target);
-    // The time of these targets is not known before the restore.
-    let has_other_target = target.xid.is_some() || target.lsn.is_some() || target.name.is_some();
-    if has_other_target || target.immediate || target.standby || args.before.is_some() || args.to.is_none() {
+    if !has_known_time(args) || args.to.is_none() {
         return Ok(None);
     }
     let sources = cluster.sources().await?;
@@ -209,7 +213,7 @@ async fn compare_with_files(
             let (name, at) = (source.to_string(), At::Latest);
             let all = cluster.snapshots(Some(&source), false).await?;
             let newest = cluster
-                .latest(&Address { source, at }, true, &all)
+                .choose_latest(&Address { source, at }, Completeness::Required, &all)
                 .await?
                 .snapshot;
             ages.push(Restored {
@@ -225,6 +229,13 @@ async fn compare_with_files(
             group.name
         )
     }))
+}
+
+/// Whether the time that a restore reaches is known before the restore.
+fn has_known_time(args: &RestoreArgs) -> bool {
+    let target = &args.target;
+    let has_position = target.xid.is_some() || target.lsn.is_some() || target.name.is_some();
+    !(has_position || target.immediate || target.standby || args.before.is_some())
 }
 
 /// The time after which the restore of a database has no change; 0 if it has no backup.

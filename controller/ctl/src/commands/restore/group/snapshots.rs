@@ -8,7 +8,11 @@ use crate::{
     output::count_of,
     rows::SnapshotRow,
 };
-use holdfast_client::{data::Opener, latest, restore::refuse_rollback};
+use holdfast_client::{
+    data::Opener,
+    latest::{self, Completeness},
+    restore::refuse_rollback,
+};
 use holdfast_core::UnixMillis;
 use holdfast_kind::snapshots::Content;
 use holdfast_policy::selection::coverage::{Period, Turnover, later_snapshot};
@@ -46,7 +50,9 @@ pub(super) async fn choose(
     let latest::Choice {
         snapshot: earlier,
         note,
-    } = cluster.latest(&address, true, &all).await?;
+    } = cluster
+        .choose_latest(&address, Completeness::Required, &all)
+        .await?;
     let mut reason = "last good snapshot before the target".to_owned();
     if matches!(content, Content::Files | Content::Repositories) {
         let consequence = format!(

@@ -95,7 +95,7 @@ impl OwnerView {
             Err(Errno::NODATA | Errno::NOTSUP) => 0,
             len => len?,
         };
-        if self.permissions((stat.st_mode, stat.st_uid, stat.st_gid), &acl[..len]) & permission == 0 {
+        if self.permissions(stat.st_mode, stat.st_uid, stat.st_gid, &acl[..len]) & permission == 0 {
             return Err(io::Error::new(
                 io::ErrorKind::PermissionDenied,
                 "the cluster's owner cannot read it",
@@ -105,7 +105,7 @@ impl OwnerView {
     }
 
     /// The user's `rwx` bits for a file. With an ACL, the mode's group bits are the ACL mask.
-    fn permissions(&self, (mode, uid, gid): (u32, u32, u32), acl: &[u8]) -> u32 {
+    fn permissions(&self, mode: u32, uid: u32, gid: u32, acl: &[u8]) -> u32 {
         if uid == self.uid {
             return (mode >> 6) & 7;
         }
@@ -184,7 +184,12 @@ mod tests {
             ((0o640, 0, 78), acl(ACL_GROUP_OBJ, 0, 255), 0),
             ((0o640, 0, 0), acl(ACL_GROUP, 4, 78), 4),
         ] {
-            assert_eq!(user().permissions(file, &acl), rights, "{file:?} {acl:?}");
+            let (mode, uid, gid) = file;
+            assert_eq!(
+                user().permissions(mode, uid, gid, &acl),
+                rights,
+                "{file:?} {acl:?}"
+            );
         }
     }
 
