@@ -9,6 +9,7 @@ pub mod console;
 mod data_template;
 mod delay_proxy;
 mod dump;
+pub mod exit_code;
 pub mod git;
 pub mod http_mock;
 mod immutable_container;

@@ -3,7 +3,11 @@
 
 use crate::full_disk::{SmallDisk, as_root};
 use holdfast_integration::{
-    harness::{Cluster, Options, Output, Process, Server, free_port, redis, source_document, stdout_of},
+    harness::{
+        Cluster, Options, Output, Process, Server,
+        exit_code::{CONFLICT, INVALID, NOT_FOUND},
+        free_port, redis, source_document, stdout_of,
+    },
     wait,
 };
 use serde_json::{Value, json};
@@ -150,11 +154,13 @@ fn servers_are_listed_until_a_source_covers_them_or_they_are_ignored() {
             (counts["servers"] != 0 && counts["ignored"] == count).then_some(())
         });
     };
-    let _ = cluster.ctl(["discover", "ignore", "db1"]).expect_code(2);
-    let _ = cluster.ctl(["discover", "ignore", "db1:redis:0"]).expect_code(10);
+    let _ = cluster.ctl(["discover", "ignore", "db1"]).expect_code(INVALID);
+    let _ = cluster
+        .ctl(["discover", "ignore", "db1:redis:0"])
+        .expect_code(NOT_FOUND);
     let _ = cluster
         .ctl(["discover", "ignore", "private:redis:1"])
-        .expect_code(11);
+        .expect_code(CONFLICT);
     let _ = cluster.ctl(["discover", "ignore", &id]).ok();
     cluster.kill_controller();
     cluster.start_controller(None);
@@ -170,7 +176,7 @@ fn servers_are_listed_until_a_source_covers_them_or_they_are_ignored() {
     };
     assert!(!is_listed());
     let _ = cluster.ctl(["discover", "unignore", &id]).ok();
-    let _ = cluster.ctl(["discover", "unignore", &id]).expect_code(10);
+    let _ = cluster.ctl(["discover", "unignore", &id]).expect_code(NOT_FOUND);
     assert!(is_listed());
     // `status` does not reuse a scan from before a new source.
     let _ = cluster.ctl(["discover", "ignore", &id]).ok();

@@ -2,7 +2,10 @@
 //! resume once there is free space. These tests mount a tmpfs and need root or sudo.
 
 use holdfast_integration::{
-    harness::{Archiving, Cluster, Options, Output, Receiver, Server, archiving},
+    harness::{
+        Archiving, Cluster, Options, Output, Receiver, Server, archiving,
+        exit_code::{FAILURE, FINDINGS},
+    },
     scenario::{AGENT, SOURCE, Scenario},
     seed::{self, Rng},
     wait,
@@ -370,7 +373,7 @@ fn check_reports_a_full_wal_disk() {
     let check = || fixture.cluster.ctl(["check", archiving::SOURCE, "-o", "json"]);
     let _ = check().ok();
     leave_free(&disk.path, 10);
-    let found = check().expect_code(4).json()["findings"].clone();
+    let found = check().expect_code(FINDINGS).json()["findings"].clone();
     assert_eq!(found.as_array().unwrap().len(), 1, "{found}");
     assert_eq!(found[0]["what"], "pg_wal");
     let fix = found[0]["fix"].as_str().unwrap();
@@ -393,7 +396,7 @@ fn postgres_restore_is_refused_without_enough_space() {
         let fixed = ["restore", archiving::SOURCE, "--latest", "--to", to];
         fixture.cluster.ctl(fixed.iter().chain(extra_args))
     };
-    let refused = restore(&[]).expect_code(1);
+    let refused = restore(&[]).expect_code(FAILURE);
     let message = &refused.stderr;
     assert!(message.contains("MiB are needed in"), "{message}");
     assert!(

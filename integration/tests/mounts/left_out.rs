@@ -5,7 +5,10 @@
 //! This test mounts a tmpfs and needs root or sudo.
 
 use crate::full_disk::SmallDisk;
-use holdfast_integration::harness::Cluster;
+use holdfast_integration::harness::{
+    Cluster,
+    exit_code::{FINDINGS, PARTIAL},
+};
 use std::fs;
 
 #[test]
@@ -48,7 +51,7 @@ fn disks_that_are_not_mounted_cause_no_data_loss() {
     let _ = cluster.backup("web1/all").ok();
     drop(stick);
     fs::remove_file(desk.join("stick/under")).unwrap();
-    let run = cluster.backup("web1/all").expect_code(3);
+    let run = cluster.backup("web1/all").expect_code(PARTIAL);
     assert!(run.stderr.contains("a disk with 3 files"), "{}", run.stderr);
     // The loss is reported until the disk returns.
     let is_reported = || {
@@ -68,7 +71,7 @@ fn disks_that_are_not_mounted_cause_no_data_loss() {
     cluster.apply_source("web1/music", &music);
     let _ = cluster.backup("web1/music").ok();
     drop(disk);
-    let run = cluster.backup("web1/music").expect_code(3);
+    let run = cluster.backup("web1/music").expect_code(PARTIAL);
     assert!(run.stderr.contains("had 20 files"), "{}", run.stderr);
     // The next backup is not partial again, but it warns about the drop in files, and a restore still selects the
     // snapshot that has them.
@@ -78,7 +81,7 @@ fn disks_that_are_not_mounted_cause_no_data_loss() {
         "{}",
         run.stderr
     );
-    let doctor = cluster.ctl(["doctor"]).expect_code(4);
+    let doctor = cluster.ctl(["doctor"]).expect_code(FINDINGS);
     assert!(doctor.text().contains("source web1/music"), "{}", doctor.text());
     let _ = cluster
         .ctl(["restore", "web1/music", "--to", "/", "--in-place"])

@@ -2,7 +2,10 @@
 //! These tests need root or sudo.
 
 use crate::full_disk::{SmallDisk, as_root, write_incompressible};
-use holdfast_integration::harness::{Cluster, Output};
+use holdfast_integration::harness::{
+    Cluster, Output,
+    exit_code::{FAILURE, PARTIAL},
+};
 use std::{
     fs::{self, Permissions},
     os::unix::fs::PermissionsExt as _,
@@ -60,12 +63,12 @@ fn low_space_forces_an_overwrite_and_no_space_is_refused() {
     let disk = SmallDisk::new(&fixture.disk, 18);
     write_incompressible(&image, 15, 2);
     let current = fs::read(&image).unwrap();
-    let refused = fixture.restore(&[]).expect_code(1);
+    let refused = fixture.restore(&[]).expect_code(FAILURE);
     assert!(refused.stderr.contains("needs 5.0 MiB"), "{}", refused.stderr);
     assert!(fs::read(&image).unwrap() == current);
     let _ = fixture
         .restore(&["--overwrite", "--no-space-check"])
-        .expect_code(1);
+        .expect_code(FAILURE);
     assert!(fs::read(&image).unwrap() == current);
     // The new file fits only in place of the old one, so the restore overwrites instead of replacing atomically.
     disk.resize(30);
@@ -91,7 +94,7 @@ fn a_dry_run_counts_blocks_and_inodes() {
         );
         let _disk = SmallDisk::mounted(&fixture.disk);
         for extra_args in [&["--dry-run"][..], &[]] {
-            let refused = fixture.restore(extra_args).expect_code(1);
+            let refused = fixture.restore(extra_args).expect_code(FAILURE);
             assert!(refused.stderr.contains(expected), "{}", refused.stderr);
         }
         assert_eq!(fs::read_dir(&fixture.disk).unwrap().count(), 0);
@@ -113,7 +116,7 @@ fn case_insensitive_target_loses_no_file_to_a_name_collision() {
     run_as_root("lowntfs-3g", &["-o", "ignore_case"], &[&image, &fixture.disk]);
     let _disk = SmallDisk::mounted(&fixture.disk);
     for extra_args in [&[][..], &["--dry-run"], &[]] {
-        let partial = fixture.restore(extra_args).expect_code(3);
+        let partial = fixture.restore(extra_args).expect_code(PARTIAL);
         assert!(partial.stderr.contains("tree/report"), "{}", partial.stderr);
         assert_eq!(fs::read(fixture.disk.join("report")).unwrap(), b"Report");
     }
@@ -144,7 +147,7 @@ fn failed_chmod_keeps_public_files_and_removes_private_ones() {
         &[&drive, &fixture.disk],
     );
     let _disk = SmallDisk::mounted(&fixture.disk);
-    let partial = fixture.restore(&[]).expect_code(3);
+    let partial = fixture.restore(&[]).expect_code(PARTIAL);
     assert!(
         partial.stderr.contains("mode or timestamps were not restored")
             && partial.stderr.contains("was private"),

@@ -46,6 +46,7 @@ pub use delete::on_removal::OnRemoval;
 use dir::Dir;
 pub use metadata::owners::{Owners, Renumbered};
 use metadata::{ancestors::Ancestors, owners::OwnerMap};
+pub(crate) use selection::Totals;
 use selection::{Placement, SelectedTree, select_trees};
 
 use dispatcher::Dispatcher;
@@ -214,13 +215,6 @@ pub fn run(
         destination,
         options,
     )
-}
-
-/// The number of selected regular files, and the sum of their sizes.
-#[derive(Clone, Copy, Default)]
-pub(crate) struct Totals {
-    pub files: u64,
-    pub bytes: u64,
 }
 
 /// Like [`run`], for the entries of one tree that the caller has selected.

@@ -3,7 +3,7 @@
 
 use super::{admin_tls, copy, objects};
 use holdfast_integration::{
-    harness::{Cluster, Members, Options, Output, Process, TcpProxy, source_document},
+    harness::{Cluster, Members, Options, Output, Process, TcpProxy, exit_code::CONFLICT, source_document},
     scenario::Scenario,
     seed, wait,
 };
@@ -87,7 +87,7 @@ fn members_change_addresses_and_the_last_one_replaces_its_store() {
     assert_clone_is_refused(cluster, &members, "ctl2");
     let wrong = format!("ctl2={}", members.all["ctl3"].address);
     // Exit code 11 is a conflict: the address belongs to another member.
-    let refused = set_address(cluster, &[&wrong]).expect_code(11);
+    let refused = set_address(cluster, &[&wrong]).expect_code(CONFLICT);
     assert!(refused.stderr.contains("does not answer"), "{}", refused.stderr);
 
     // All addresses change, and nothing is copied again.

@@ -2,7 +2,7 @@
 
 use super::objects;
 use holdfast_integration::{
-    harness::{Cluster, Members, TcpProxy},
+    harness::{Cluster, Members, TcpProxy, exit_code::CONFLICT},
     seed::Rng,
     tree, wait,
 };
@@ -79,7 +79,7 @@ fn an_asynchronous_member_starts_from_a_seed_lags_and_takes_over() {
         objects(&members.all["ctl2"].store_dir),
         objects(&cluster.store_dir())
     );
-    let refusal = cluster.ctl(["site", "failover", "far"]).expect_code(11);
+    let refusal = cluster.ctl(["site", "failover", "far"]).expect_code(CONFLICT);
     assert!(refusal.stderr.contains("asynchronous"), "{}", refusal.stderr);
 
     back_up(&cluster, &root, 3, 48 * MIB);

@@ -2,13 +2,14 @@
 
 use super::{DAY, assert_recovers, assert_verifies};
 use holdfast_integration::{
-    harness::{Archiving, Members, Options, Trap, archiving},
+    harness::{Archiving, Cluster, Members, Options, Trap, archiving},
     scenario::{self, Scenario},
     seed::{self, Rng},
     tree, wait,
 };
 use std::{
     fs,
+    path::Path,
     time::{Duration, Instant},
 };
 
@@ -149,7 +150,7 @@ fn every_member_has_all_data(
     cluster.wait_equal_catalogs();
     assert_verifies(cluster);
     for member in members.all.values() {
-        for (snapshot, expected) in &snapshots {
+        for (snapshot, expected) in snapshots {
             assert_recovers(cluster, &member.store_dir, snapshot, root, expected);
         }
     }

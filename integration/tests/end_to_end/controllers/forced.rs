@@ -13,7 +13,11 @@ use holdfast_integration::{
     tree::{self, Tree},
     wait,
 };
-use std::{fs, path::PathBuf, process::Command};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+};
 
 const FILES: &str = "web1/files";
 const PRIMARY: [&str; 2] = ["ctl1", "ctl2"];

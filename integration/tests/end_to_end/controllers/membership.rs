@@ -2,7 +2,10 @@
 
 use super::assert_recovers;
 use holdfast_integration::{
-    harness::{Members, Options, Output, Receiver},
+    harness::{
+        Members, Options, Output, Receiver,
+        exit_code::{CONFLICT, FINDINGS, NO_QUORUM, NOT_FOUND},
+    },
     scenario::{SOURCE, Scenario},
     seed, wait,
 };
@@ -22,9 +25,9 @@ fn a_single_controller_grows_to_five_and_shrinks_again() {
     let mut members = Members::of(&mut scenario.cluster);
     let cluster = &scenario.cluster;
     let add = |name| cluster.ctl(["cluster", "add", name, "--kit", "kit.txt"]);
-    assert_refused(add("ctl2"), 10, "has not joined");
+    assert_refused(add("ctl2"), NOT_FOUND, "has not joined");
     members.join(cluster, &cluster.next_address());
-    assert_refused(add("ctl2"), 11, "does not answer");
+    assert_refused(add("ctl2"), CONFLICT, "does not answer");
     assert!(!cluster.controller_dir().join("identity/member.json").exists());
     members.start(cluster, "ctl2");
 
@@ -40,7 +43,7 @@ fn a_single_controller_grows_to_five_and_shrinks_again() {
         scenario
             .cluster
             .ctl(["token", "create", "ctl2", "--role", "controller"]),
-        11,
+        CONFLICT,
         "already a member",
     );
 
@@ -53,37 +56,36 @@ fn a_single_controller_grows_to_five_and_shrinks_again() {
     assert!(
         cluster
             .ctl(["status", "--check"])
-            .expect_code(4)
+            .expect_code(FINDINGS)
             .text()
             .contains("controller ctl1: unreachable")
     );
     let _ = cluster.ctl(["cluster", "transfer-leader", "ctl5"]).ok();
     assert_refused(
         cluster.ctl(["verify"]),
-        4,
+        FINDINGS,
         "2 other controllers could not be verified",
     );
     let remove = |name| cluster.ctl(["cluster", "remove", name]);
     let force_remove = |name| cluster.ctl(["cluster", "remove", name, "--allow-fewer-copies"]);
-    assert_refused(remove("ctl5"), 11, "is the leader");
-    assert_refused(remove("ctl3"), 11, "complete copies");
-    assert_refused(force_remove("ctl3"), 11, "quorum");
+    assert_refused(remove("ctl5"), CONFLICT, "is the leader");
+    assert_refused(remove("ctl3"), CONFLICT, "complete copies");
+    assert_refused(force_remove("ctl3"), CONFLICT, "quorum");
     assert_refused(
         cluster.ctl(["cluster", "transfer-leader", "ctl1"]),
-        11,
+        CONFLICT,
         "in-sync voter",
     );
     for name in ["ctl1", "ctl2", "ctl3"] {
         let _ = remove(name).ok();
     }
-    assert_refused(remove("ctl4"), 11, "complete copies");
+    assert_refused(remove("ctl4"), CONFLICT, "complete copies");
     let _ = force_remove("ctl4").ok();
 
     // A member that was offline when it was removed also learns of its removal.
     members.start(cluster, "ctl1");
     for name in ["ctl1", "ctl4"] {
         assert_eq!(
-            // Exit code 12 means access denied.
             wait::until("a removed member to exit", || members.process(name).exited()).code(),
             Some(12)
         );
@@ -142,8 +144,8 @@ fn members_restart_in_turn_and_a_minority_explains_how_to_restore() {
     let leader = cluster.wait_in_sync();
     let others = members.except(&leader);
     others.iter().for_each(|name| members.process(name).kill());
-    assert_refused(cluster.ctl(["status"]), 13, "holdfastctl recover --from");
-    assert_refused(cluster.backup(SOURCE), 13, "no quorum");
+    assert_refused(cluster.ctl(["status"]), NO_QUORUM, "holdfastctl recover --from");
+    assert_refused(cluster.backup(SOURCE), NO_QUORUM, "no quorum");
     assert_recovers(
         cluster,
         &members.all[&leader].store_dir,

@@ -2,7 +2,7 @@
 
 use super::{DAY, assert_verifies, copy, objects};
 use holdfast_integration::{
-    harness::{Members, Options},
+    harness::{Members, Options, exit_code::FINDINGS},
     scenario::Scenario,
     seed, wait,
 };
@@ -97,8 +97,7 @@ fn missing_and_corrupt_objects_are_repaired_from_other_members() {
     )
     .unwrap();
     wait::until("uploads to be impossible", || fs::remove_dir(&upload_dir).ok());
-    // Exit code 4 means that problems were found.
-    let _ = cluster.ctl(["verify", "--read-data"]).expect_code(4);
+    let _ = cluster.ctl(["verify", "--read-data"]).expect_code(FINDINGS);
     fs::create_dir(&upload_dir).unwrap();
     wait::until("the repair", || is_intact(&stores[1]).then_some(()));
 
@@ -158,7 +157,7 @@ fn a_member_with_an_emptied_or_reverted_disk_does_not_take_part() {
     assert!(
         cluster
             .ctl(["status", "--check"])
-            .expect_code(4)
+            .expect_code(FINDINGS)
             .text()
             .contains("rolled back")
     );

@@ -2,7 +2,7 @@
 
 use super::{assert_recovers, copy};
 use holdfast_integration::{
-    harness::{Cluster, Members, Options},
+    harness::{Cluster, Members, Options, exit_code::FINDINGS},
     scenario::Scenario,
     seed, wait,
 };
@@ -75,7 +75,7 @@ fn the_only_member_with_the_lost_backups_keeps_them() {
     members.start(cluster, &leader);
     let status = wait_for_status(cluster, "only copy of acknowledged backups");
     assert!(!status.contains("cluster remove"), "{status}");
-    let _ = cluster.ctl(["status", "--check"]).expect_code(4);
+    let _ = cluster.ctl(["status", "--check"]).expect_code(FINDINGS);
     let store = &members.all[&leader].store_dir;
     assert_recovers(cluster, store, &id, scenario.root(), scenario.expected(&id));
 

@@ -2,7 +2,7 @@
 
 use crate::streams::tail::client::{Client, SOURCE, retried, stored_frames, tail_files};
 use holdfast_integration::{
-    harness::{Cluster, Members, entries},
+    harness::{Cluster, Members, entries, exit_code::FINDINGS},
     wait,
 };
 use holdfast_repo::tail::{TailFile, encode_stamped_tail};
@@ -135,7 +135,7 @@ fn an_import_reports_frames_that_only_a_former_member_has() {
 
     let former = format!("ctl1={store}");
     let import = || cluster.ctl(["site", "failback", "--import", &former, "--kit", "kit.txt"]);
-    let report = import().expect_code(4).stderr;
+    let report = import().expect_code(FINDINGS).stderr;
     assert!(
         report.contains(&format!("80 B of the stream of {SOURCE}")),
         "{report}"

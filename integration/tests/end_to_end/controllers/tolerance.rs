@@ -3,7 +3,7 @@
 
 use super::network::{self, host, run, set_link};
 use holdfast_integration::{
-    harness::{Member, Members, console::Console},
+    harness::{Member, Members, console::Console, exit_code::FINDINGS},
     scenario::{SOURCE, Scenario},
     seed::{self, Rng},
     wait,
@@ -201,7 +201,8 @@ fn hidden_faults_are_reported(world: &mut World) {
     );
     wait::until("the check to fail", || {
         let check = cluster.ctl(["status", "--check"]);
-        (check.code == 4 && check.text().contains("the failure tolerance is 0 instead of 1")).then_some(())
+        (check.code == FINDINGS && check.text().contains("the failure tolerance is 0 instead of 1"))
+            .then_some(())
     });
     faults.iter().for_each(|fault| world.set_fault(*fault, false));
 }

@@ -4,7 +4,10 @@
 //! Expected exit codes: 2 is invalid input, 4 is problems found, and 10 is not found.
 
 use holdfast_integration::{
-    harness::{Cluster, Options, Output},
+    harness::{
+        Cluster, Options, Output,
+        exit_code::{FINDINGS, INVALID, NOT_FOUND},
+    },
     seed::Rng,
     tree, wait,
 };
@@ -45,8 +48,8 @@ fn deleted_agent_keeps_its_backups_and_can_be_added_again() {
             .rows()
             .is_empty()
     );
-    let _ = cluster.ctl(["delete", "agent", AGENT]).expect_code(10);
-    let refused = cluster.ctl(["backup", "run", SOURCE]).expect_code(10);
+    let _ = cluster.ctl(["delete", "agent", AGENT]).expect_code(NOT_FOUND);
+    let refused = cluster.ctl(["backup", "run", SOURCE]).expect_code(NOT_FOUND);
     assert!(refused.stderr.contains("there is no agent"), "{}", refused.stderr);
     cluster.assert_restores(SOURCE, &root, &tree::read(&root));
 
@@ -70,7 +73,7 @@ fn agents_and_admins_follow_a_server_that_moves() {
     let new_address = cluster.next_address();
     let old_data_dir = cluster.dir().join("old-machine");
     let _ = cluster.ctl(["address", "add", &new_address]).ok();
-    let _ = cluster.ctl(["address", "add", "no address"]).expect_code(2);
+    let _ = cluster.ctl(["address", "add", "no address"]).expect_code(INVALID);
     cluster.stop_controller();
     copy_tree(&cluster.data_dir(), &old_data_dir);
     let config = fs::read_to_string(cluster.controller_config()).unwrap();
@@ -199,7 +202,7 @@ fn controller_rolled_back_past_gc_finds_the_rewritten_packs() {
     let _ = cluster.backup(SOURCE).ok();
     cluster.assert_restores(SOURCE, &root, &tree::read(&root));
     // `verify` reports the snapshots whose data was collected. Deleting them removes nothing that is still needed.
-    let _ = cluster.ctl(["verify"]).expect_code(4);
+    let _ = cluster.ctl(["verify"]).expect_code(FINDINGS);
     for old in &snapshots[1..] {
         let _ = cluster.ctl(["snapshot", "delete", old]).ok();
     }

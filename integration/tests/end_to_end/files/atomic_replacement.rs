@@ -4,7 +4,10 @@
 //! restored, and a second run does what its restore plan reports.
 
 use holdfast_integration::{
-    harness::{Cluster, Process},
+    harness::{
+        Cluster, Process,
+        exit_code::{NOT_FOUND, PARTIAL},
+    },
     seed::{self, Rng},
     tree::{self, Kind, Tree},
     wait,
@@ -131,7 +134,7 @@ fn interrupted_restore_leaves_old_or_new_content() {
             let code = cluster.ctl(RESTORE_ARGS).code;
             rustix::fs::rename(&aside, pack).unwrap();
             assert!(
-                code == 3 || code == 0 && tree::read(&root) == saved,
+                code == PARTIAL || code == 0 && tree::read(&root) == saved,
                 "exit code {code}"
             );
         } else {
@@ -177,7 +180,7 @@ fn agent_restores_a_lost_file_and_keeps_newer_files() {
     fs::write(root.join("work"), "today").unwrap();
     let _ = cluster.backup(SOURCE).ok();
 
-    let _ = cluster.ctl(["find", SOURCE, "nothing"]).expect_code(10);
+    let _ = cluster.ctl(["find", SOURCE, "nothing"]).expect_code(NOT_FOUND);
     let found = cluster.ctl(["find", "lett", "-o", "json"]).ok().rows();
     let at = found[0]["last_saved_at"].as_str().unwrap();
     assert!(cluster.ctl(["get", "snapshots"]).text().contains(at));

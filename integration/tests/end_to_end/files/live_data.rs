@@ -8,7 +8,11 @@ mod locks;
 
 use crate::sources::redis::{assert_reports, ctl};
 use holdfast_integration::{
-    harness::{Cluster, Process, restored_root, source_document, stdout_of},
+    harness::{
+        Cluster, Process,
+        exit_code::{CONFLICT, FINDINGS, PARTIAL},
+        restored_root, source_document, stdout_of,
+    },
     seed, wait,
 };
 use std::{
@@ -112,7 +116,7 @@ fn busy_sqlite_databases_are_saved_consistently() {
         let backup = cluster.backup(SOURCE);
         if backup.code != 0 {
             // On an overloaded machine, a copy may exceed the limit for blocking writers.
-            assert_reports(backup, 3, "the limit for blocking writers");
+            assert_reports(backup, PARTIAL, "the limit for blocking writers");
             continue;
         }
         complete += 1;
@@ -129,7 +133,7 @@ fn busy_sqlite_databases_are_saved_consistently() {
     // A restore over a database that is in use is refused, and the database keeps its log.
     let restore = ["restore", SOURCE, "--to", "/", "--in-place", "--path"];
     let restored = cluster.ctl(restore.into_iter().chain(banks[0].database.to_str()));
-    assert_reports(restored, 11, "is a SQLite database that is in use");
+    assert_reports(restored, CONFLICT, "is a SQLite database that is in use");
     assert_eq!(side_files(&banks[0].database), ["-shm", "-wal"]);
     banks[0].next_commit();
 }
@@ -226,7 +230,7 @@ fn side_files_are_merged_in_backups_and_removed_in_restores() {
         "1 SQLite database failed `integrity_check`: {}",
         journaled.display()
     );
-    assert_reports(test(), 4, &failure);
+    assert_reports(test(), FINDINGS, &failure);
 }
 
 #[test]
@@ -244,7 +248,7 @@ fn data_that_cannot_be_read_consistently_is_named() {
             fs::write(root.join(dir).join(file), "1").unwrap();
         }
     }
-    let backup = cluster.backup(SOURCE).expect_code(4);
+    let backup = cluster.backup(SOURCE).expect_code(FINDINGS);
     let printed = backup.text() + &backup.stderr;
     for product in ["PostgreSQL", "MySQL or MariaDB", "MongoDB"] {
         assert_eq!(
@@ -260,7 +264,7 @@ fn data_that_cannot_be_read_consistently_is_named() {
     let bank = Bank::start(&cluster, locked.join("bank.db"), "memory", "exclusive");
     let document = source_document("web1/locked", &locked, &["*.acknowledged"]);
     cluster.apply(&format!("{document}limits: {{read_rate: 8MiB/s}}\n"));
-    let backup = cluster.backup("web1/locked").expect_code(3);
+    let backup = cluster.backup("web1/locked").expect_code(PARTIAL);
     let printed = backup.text() + &backup.stderr;
     let path = bank.database.display();
     assert!(

@@ -5,7 +5,7 @@ mod benchmark;
 use super::metadata::{ClearFlagsOnDrop, assert_same_but_flags, make_tree, run_tool};
 use crate::sources::redis::assert_reports;
 use holdfast_integration::{
-    harness::{Cluster, Output, Process, entries, restored_root},
+    harness::{Cluster, Output, Process, entries, exit_code::CONFLICT, restored_root},
     seed, tree, wait,
 };
 use rustix::{fs::SeekFrom, io::Errno};
@@ -131,7 +131,7 @@ fn mounted_snapshots_equal_the_source_and_a_restore() {
     assert_eq!(entries(&point), Vec::<PathBuf>::new());
     assert_reports(
         cluster.ctl(["mount", SOURCE, root.to_str().unwrap()]),
-        11,
+        CONFLICT,
         "is not empty",
     );
 

@@ -1,10 +1,13 @@
 //! Backups that start when files change, and text differences between their snapshots.
 //!
-//! The word `planted` marks secrets that `diff` must hide. Exit code 2 is invalid input, and 4 means differences found.
+//! The word `planted` marks secrets that `diff` must hide.
 
 use crate::sources::redis::{assert_reports, ctl};
 use holdfast_integration::{
-    harness::{Cluster, Options},
+    harness::{
+        Cluster, Options,
+        exit_code::{FINDINGS, INVALID},
+    },
     wait,
 };
 use std::{fs, os::unix::fs::symlink, path::Path};
@@ -39,7 +42,7 @@ fn changes_start_backups_and_diff_hides_secrets() {
 fn apply_watched_source(cluster: &Cluster, root: &Path) {
     let document = format!("kind: Source\nname: {SOURCE}\nfiles: {{roots: [{root:?}], on_change: 1s}}\n");
     fs::write(cluster.dir().join("bad.yaml"), document.replace("1s}", "soon}")).unwrap();
-    assert_reports(ctl(cluster, "apply -f bad.yaml"), 2, "on_change");
+    assert_reports(ctl(cluster, "apply -f bad.yaml"), INVALID, "on_change");
     cluster.apply(&format!(
         "kind: Policy\nname: p\nkeep: {{last: 1}}\n---\n{document}policy: p\n"
     ));
@@ -50,7 +53,7 @@ fn apply_watched_source(cluster: &Cluster, root: &Path) {
         .unwrap();
     let with_duplicate_key = listed.replace(line, &format!("{line}\n{}", line.replace("1s", "2s")));
     fs::write(cluster.dir().join("twice.yaml"), with_duplicate_key).unwrap();
-    assert_reports(ctl(cluster, "apply -f twice.yaml"), 2, "duplicate entry");
+    assert_reports(ctl(cluster, "apply -f twice.yaml"), INVALID, "duplicate entry");
     fs::write(cluster.dir().join("listed.yaml"), listed).unwrap();
     let applied = ctl(cluster, "apply -f listed.yaml").ok();
     assert!(
@@ -107,7 +110,7 @@ fn snapshots_count_as_scheduled(cluster: &Cluster) {
 fn diff_hides_secrets(cluster: &Cluster, first: &str, second: &str) {
     let diff = |options: &str| {
         ctl(cluster, &format!("diff {first} {second} {options}"))
-            .expect_code(4)
+            .expect_code(FINDINGS)
             .text()
     };
     let text = diff("--text");

@@ -4,7 +4,11 @@
 //! Expected exit codes: 2 is invalid input, 4 is differences found, 10 is not found, and 11 is a conflict.
 
 use holdfast_integration::{
-    harness::{Options, Process, restored_root},
+    harness::{
+        Options, Process,
+        exit_code::{CONFLICT, FINDINGS, INVALID, NOT_FOUND},
+        restored_root,
+    },
     scenario::{SOURCE, Scenario},
     seed::{self, Rng},
     tree, wait,
@@ -144,7 +148,7 @@ fn killed_in_place_restore_resumes_and_completes() {
         .json();
     assert_eq!(report["bytes_kept"], report["bytes"]);
     // A non-empty target is refused, with a hint to use `--in-place`.
-    let refused = cluster.ctl(restore_args(&id, &to, &[])).expect_code(11);
+    let refused = cluster.ctl(restore_args(&id, &to, &[])).expect_code(CONFLICT);
     assert!(refused.stderr.contains("--in-place"), "{}", refused.stderr);
 }
 
@@ -191,7 +195,9 @@ fn delete_preview_matches_its_effect() {
     tree::assert_same("with --delete", scenario.expected(&id), &tree::read(&root));
     assert!(outside.join("precious").exists() && to.join("beside").exists());
     // `--delete` is refused without `--in-place`, and for a restore on an agent.
-    let _ = cluster.ctl(restore_args(&id, &to, &["--delete"])).expect_code(2);
+    let _ = cluster
+        .ctl(restore_args(&id, &to, &["--delete"]))
+        .expect_code(INVALID);
     let on_agent = restore_args(&id, &to, &["--delete", "--in-place", "--agent", "web1"]);
     let refused = cluster.ctl(on_agent);
     assert_ne!(refused.code, 0);
@@ -217,7 +223,10 @@ fn snapshots_are_compared_and_patterns_restored() {
     let second = scenario.backup();
     let cluster = &scenario.cluster;
     let (a, b) = (format!("{SOURCE}@{first}"), format!("{SOURCE}@{second}"));
-    let rows = cluster.ctl(["diff", &a, &b, "-o", "json"]).expect_code(4).rows();
+    let rows = cluster
+        .ctl(["diff", &a, &b, "-o", "json"])
+        .expect_code(FINDINGS)
+        .rows();
     let changes: BTreeSet<(String, String)> = rows
         .iter()
         .map(|row| {
@@ -258,6 +267,6 @@ fn snapshots_are_compared_and_patterns_restored() {
     );
     let no_match = cluster
         .ctl(restore_args(&second, &to, &["--path", "*.nothing"]))
-        .expect_code(10);
+        .expect_code(NOT_FOUND);
     assert!(no_match.stderr.contains("pattern"), "{}", no_match.stderr);
 }

@@ -1,7 +1,7 @@
 //! Invariant 8: a restore never writes outside its target, whatever the target directory contains.
 
 use holdfast_integration::{
-    harness::{Options, restored_root},
+    harness::{Options, exit_code::PARTIAL, restored_root},
     scenario::{SOURCE, Scenario},
     seed, tree,
 };
@@ -53,7 +53,7 @@ fn symlinks_in_the_target_are_not_followed() {
     );
     // The link in place of a directory is a conflict and is skipped, so the restore is partial (exit code 3). The link
     // in place of a file is replaced.
-    let _ = output.expect_code(3);
+    let _ = output.expect_code(PARTIAL);
     assert!(root.join("dir").is_symlink());
     assert_eq!(fs::read(root.join("plain")).unwrap(), b"of the snapshot");
 }

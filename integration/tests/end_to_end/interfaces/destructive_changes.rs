@@ -3,7 +3,10 @@
 //! Exit code 4 means that problems or differences were found, and 11 is a conflict.
 
 use crate::recovery::plans::fixture::{App, SOURCE};
-use holdfast_integration::harness::Output;
+use holdfast_integration::harness::{
+    Output,
+    exit_code::{CONFLICT, FINDINGS},
+};
 use std::fs;
 
 fn ctl_with_document(app: &App, command: &str, document: &str) -> Output {
@@ -27,7 +30,7 @@ fn apply_and_delete_state_what_is_no_longer_protected() {
     let policy =
         |days: u32| format!("kind: Policy\nname: p\nschedule: '0 0 1 1 *'\nkeep: {{daily: {days}}}\n");
     let refused =
-        ctl_with_document(&app, "apply", &format!("{}---\n{synchronous}", policy(7))).expect_code(11);
+        ctl_with_document(&app, "apply", &format!("{}---\n{synchronous}", policy(7))).expect_code(CONFLICT);
     assert_warns(&refused, "--change-kind");
     assert!(
         !app.ctl("get policies -o name")
@@ -41,7 +44,7 @@ fn apply_and_delete_state_what_is_no_longer_protected() {
         "from redis to postgres",
     );
 
-    let preview = ctl_with_document(&app, "diff", &source("postgres: {}")).expect_code(4);
+    let preview = ctl_with_document(&app, "diff", &source("postgres: {}")).expect_code(FINDINGS);
     assert_warns(&preview, "COMMITS ARE BLOCKED");
     let _ = ctl_with_document(&app, "apply", &policy(7)).ok();
     assert!(
@@ -80,8 +83,8 @@ fn second_plan_run_needs_repeat_flag_and_reports_extra_files() {
     );
     fs::write(app.target().join("new-order"), "placed after the failover").unwrap();
 
-    assert_warns(&app.ctl("plan run shop").expect_code(11), "--repeat");
-    let _ = app.ctl("plan run shop --dry-run").expect_code(4);
+    assert_warns(&app.ctl("plan run shop").expect_code(CONFLICT), "--repeat");
+    let _ = app.ctl("plan run shop --dry-run").expect_code(FINDINGS);
     let _ = app.ctl("plan run shop --dry-run --repeat").ok();
     let checked = app.ctl("plan check shop").ok().text();
     assert!(

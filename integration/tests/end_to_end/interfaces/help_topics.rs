@@ -1,6 +1,6 @@
 //! Tests that the help of `restore` and `recover` is split into topics without losing an option.
 
-use holdfast_integration::harness::{Binaries, Output};
+use holdfast_integration::harness::{Binaries, Output, exit_code::INVALID};
 use std::{collections::BTreeSet, process::Command};
 
 /// The heading of the section that lists a command's topics.
@@ -84,8 +84,8 @@ fn other_spellings_of_a_topic_are_accepted() {
 
 #[test]
 fn an_unknown_topic_is_a_usage_error() {
-    let _ = ctl(&["help", "restore", "mysql"]).expect_code(2);
-    let _ = ctl(&["help", "status", "postgres"]).expect_code(2);
+    let _ = ctl(&["help", "restore", "mysql"]).expect_code(INVALID);
+    let _ = ctl(&["help", "status", "postgres"]).expect_code(INVALID);
 }
 
 #[test]

@@ -6,7 +6,7 @@ mod settings;
 use crate::monitoring::metrics::get;
 use holdfast_core::ErrorKind;
 use holdfast_integration::{
-    harness::{Archiving, archiving::SOURCE, free_port, source_document},
+    harness::{Archiving, archiving::SOURCE, exit_code::FAILURE, free_port, source_document},
     wait,
 };
 use std::{
@@ -120,7 +120,7 @@ pub(super) fn scrape_all_metrics() -> Scraped {
     );
     // The drill's restore succeeds and is measured, but the drill fails because the agent does not allow the plan's
     // real target.
-    let _ = cluster.ctl(["plan", "drill", "shop"]).expect_code(1);
+    let _ = cluster.ctl(["plan", "drill", "shop"]).expect_code(FAILURE);
     // This source's stream follower fails, which still produces a sample of each metric.
     cluster.apply_redis("db1/cache", "continuous: true");
     let config = cluster.controller_config();

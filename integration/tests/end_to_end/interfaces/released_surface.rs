@@ -7,7 +7,7 @@ mod json_keys;
 
 use super::reference::{Metric, scrape_all_metrics};
 use holdfast_integration::{
-    harness::Options,
+    harness::{Options, exit_code::FINDINGS},
     scenario::{AGENT, SOURCE, Scenario},
     seed,
 };
@@ -100,7 +100,7 @@ fn every_released_json_field_still_exists() {
     let snapshots = [format!("{SOURCE}@{first}"), format!("{SOURCE}@{second}")];
     let target = scenario.cluster.dir().join("restored");
     let target = target.to_str().unwrap();
-    // Each command, with its allowed exit codes. Code 4 means that problems or differences were found.
+    // Each command, with its allowed exit codes.
     let calls: &[(&[&str], &[i32])] = &[
         (&["get", "agents"], &[0]),
         (&["get", "sources"], &[0]),
@@ -113,11 +113,11 @@ fn every_released_json_field_still_exists() {
         (&["describe", "snapshots", &second], &[0]),
         (&["backup", "run", SOURCE, "--wait"], &[0]),
         (&["ls", SOURCE, "-r"], &[0]),
-        (&["diff", &snapshots[0], &snapshots[1]], &[4]),
+        (&["diff", &snapshots[0], &snapshots[1]], &[FINDINGS]),
         (&["restore", SOURCE, "--to", target], &[0]),
         (&["verify", "--read-data"], &[0]),
         (&["status"], &[0]),
-        (&["doctor"], &[0, 4]),
+        (&["doctor"], &[0, FINDINGS]),
         (&["gc", "--dry-run"], &[0]),
         (&["audit"], &[0]),
     ];

@@ -6,7 +6,7 @@
 mod restore;
 
 use holdfast_integration::{
-    harness::{Cluster, Members, Options, Output, Process, free_port},
+    harness::{Cluster, Members, Options, Output, Process, exit_code::FAILURE, free_port},
     scenario::{AGENT, SOURCE, Scenario},
     seed, wait,
 };
@@ -211,7 +211,7 @@ fn check_revoked_user_is_not_retried(cluster: &Cluster) {
     let _ = cluster.ctl(["user", "revoke", "gone"]).ok();
     let mut script = cluster.command(&repository_path("deploy/examples/api/backup.sh"));
     script.args(["gone", SOURCE, cluster.address()]);
-    let refused = Output::of(script).expect_code(1);
+    let refused = Output::of(script).expect_code(FAILURE);
     assert_eq!(refused.stderr.matches("revoked").count(), 1, "{refused:#?}");
 }
 

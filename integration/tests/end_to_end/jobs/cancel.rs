@@ -3,7 +3,11 @@
 //! Expected exit codes: 2 is invalid input, 10 is not found, 11 is a conflict, and 130 is interrupted.
 
 use holdfast_integration::{
-    harness::{Cluster, Output, entries, restored_root, threads},
+    harness::{
+        Cluster, Output, entries,
+        exit_code::{CONFLICT, INTERRUPTED, INVALID, NOT_FOUND},
+        restored_root, threads,
+    },
     seed::{self, Rng},
     tree, wait,
 };
@@ -68,7 +72,7 @@ fn cancel(cluster: &Cluster, job: &str) {
             .contains("cancelled by admin/")
     );
     // A second cancellation is refused.
-    let again = cluster.ctl(["job", "cancel", job]).expect_code(11);
+    let again = cluster.ctl(["job", "cancel", job]).expect_code(CONFLICT);
     assert!(
         again.stderr.contains("already finished: cancelled"),
         "{}",
@@ -95,7 +99,7 @@ fn a_cancelled_backup_leaves_nothing_and_the_next_one_works() {
         (!cluster.uploads_in_progress().is_empty()).then_some(())
     });
     cancel(&cluster, &job);
-    let watched = watching.join().unwrap().expect_code(130);
+    let watched = watching.join().unwrap().expect_code(INTERRUPTED);
     assert!(watched.stderr.contains("was cancelled"), "{}", watched.stderr);
     wait_until_idle(&cluster);
     assert_eq!(files_below(&cluster.agent(AGENT).state_dir), agent_files);
@@ -143,7 +147,7 @@ fn a_queued_job_is_cancelled_and_never_begins() {
     let job = cluster.start_backup(SOURCE);
     assert_eq!(cluster.job(&job)["state"], "queued");
     cancel(&cluster, &job);
-    let _ = cluster.ctl(["job", "watch", &job]).expect_code(130);
+    let _ = cluster.ctl(["job", "watch", &job]).expect_code(INTERRUPTED);
     cluster.start_agent(AGENT, None);
     cluster.wait_connected(AGENT);
     let _ = cluster.backup(SOURCE).ok();
@@ -189,7 +193,7 @@ fn a_cancelled_restore_leaves_no_half_written_file() {
     let to = cluster.dir().join("agent-restores/one");
     let (restoring, job) = start_slow_restore(&cluster, &root, &to);
     cancel(&cluster, &job);
-    let _ = restoring.join().unwrap().expect_code(130);
+    let _ = restoring.join().unwrap().expect_code(INTERRUPTED);
     wait_until_idle(&cluster);
     assert_no_partial_file(&root, &to);
 
@@ -212,7 +216,7 @@ fn agent_that_missed_the_cancellation_stops_after_reconnecting() {
     let (restoring, job) = start_slow_restore(&cluster, &root, &to);
     cluster.agent_process(AGENT).suspend();
     cancel(&cluster, &job);
-    let _ = restoring.join().unwrap().expect_code(130);
+    let _ = restoring.join().unwrap().expect_code(INTERRUPTED);
     // Killing the controller discards its undelivered cancellation message.
     cluster.kill_controller();
     cluster.start_controller(None);
@@ -229,14 +233,14 @@ fn cancel_distinguishes_finished_and_unknown_jobs() {
     let (cluster, _) = start("job_cancel_over");
     let job = cluster.start_backup(SOURCE);
     cluster.wait_for_job(&job, "succeeded", |job| job["state"] == "succeeded");
-    let finished = cluster.ctl(["job", "cancel", &job]).expect_code(11);
+    let finished = cluster.ctl(["job", "cancel", &job]).expect_code(CONFLICT);
     assert!(
         finished.stderr.contains("already finished: succeeded"),
         "{}",
         finished.stderr
     );
     let unknown = "01ARZ3NDEKTSV4RRFFQ69G5FAV";
-    let _ = cluster.ctl(["job", "cancel", unknown]).expect_code(10);
-    let _ = cluster.ctl(["job", "cancel", "nonsense"]).expect_code(2);
+    let _ = cluster.ctl(["job", "cancel", unknown]).expect_code(NOT_FOUND);
+    let _ = cluster.ctl(["job", "cancel", "nonsense"]).expect_code(INVALID);
     assert_eq!(cluster.snapshots(SOURCE).len(), 1);
 }

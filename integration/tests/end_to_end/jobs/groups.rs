@@ -9,7 +9,9 @@ mod retention;
 use crate::stores::takeover::{reinit_cluster, with_kit};
 use holdfast_integration::{
     harness::{
-        Archiving, Cluster, Output, Server, archiving, entries, git, redis, restored_root, source_document,
+        Archiving, Cluster, Output, Server, archiving, entries,
+        exit_code::{APPROVAL_NEEDED, CONFLICT, DENIED, FINDINGS, INVALID, NOT_FOUND, PARTIAL},
+        git, redis, restored_root, source_document,
     },
     wait,
 };
@@ -119,20 +121,20 @@ fn earlier_time_is_restored(world: &Archiving, first: &Value) {
         cluster,
         "restore --group shop --to none --at 2020-01-01T00:00:00Z",
     )
-    .expect_code(10);
+    .expect_code(NOT_FOUND);
 }
 
 /// A failed member makes the run fail, but the next member is still backed up.
 fn failed_run_is_skipped(world: &Archiving) {
     let cluster = &world.cluster;
     fs::remove_dir_all(root_of(cluster, "app1/uploads")).unwrap();
-    let failed = back_up_group(cluster).expect_code(3).json();
+    let failed = back_up_group(cluster).expect_code(PARTIAL).json();
     assert_eq!(failed["state"], "failed", "{failed}");
     assert!(failed["members"][2]["error"].is_string() && failed["members"][3]["snapshot"].is_string());
     assert!(status(cluster).contains("group shop: run 3 failed: app1/uploads"));
     let messages = assert_group_restores(world, "latest", "", 2, 2);
     assert!(messages.contains("skipping newer run 3"), "{messages}");
-    let _ = ctl(cluster, "restore --group shop --to none --run 3").expect_code(10);
+    let _ = ctl(cluster, "restore --group shop --to none --run 3").expect_code(NOT_FOUND);
 }
 
 /// The agent has no keys for the database's vault, so no member is restored.
@@ -140,7 +142,7 @@ fn agent_without_keys_restores_nothing(cluster: &Cluster, dir: &Path) {
     let target = dir.join("agent-restores/shop");
     fs::create_dir_all(dir.join("agent-restores")).unwrap();
     let line = format!("restore --group shop --agent app1 --to {}", target.display());
-    let refused = ctl(cluster, &line).expect_code(12);
+    let refused = ctl(cluster, &line).expect_code(DENIED);
     assert!(
         refused.stderr.contains("failed members: db1/main\n"),
         "{refused:?}"
@@ -157,7 +159,7 @@ fn occupied_target_prevents_the_restore(cluster: &Cluster, dir: &Path) {
         cluster,
         &format!("restore --group shop --to {}", occupied.display()),
     )
-    .expect_code(11);
+    .expect_code(CONFLICT);
     assert!(
         refused
             .stderr
@@ -173,7 +175,7 @@ fn run_needs_all_its_snapshots(cluster: &Cluster, dir: &Path, first: &Value, sec
     }
     assert_eq!(runs(cluster)[1]["state"], "incomplete");
     assert!(status(cluster).contains("group shop: it has no good run"));
-    let _ = ctl(cluster, "restore --group shop --to none").expect_code(10);
+    let _ = ctl(cluster, "restore --group shop --to none").expect_code(NOT_FOUND);
     assert!(!dir.join("none").exists());
     let _ = ctl(cluster, &format!("snapshot undelete {}", snapshot_of(second, 1))).ok();
     assert_eq!(runs(cluster)[1]["state"], "good");
@@ -239,20 +241,20 @@ fn runs_are_judged_by_their_spread_and_survive_the_loss_of_the_controller() {
         fs::write(cluster.dir().join("group.yaml"), documents).unwrap();
         ctl(cluster, &format!("{command} -f group.yaml"))
     };
-    let _ = apply(&cluster, "apply", group).expect_code(10);
-    let _ = apply(&cluster, "apply", &group.replace("web1/b", "web1/a")).expect_code(2);
+    let _ = apply(&cluster, "apply", group).expect_code(NOT_FOUND);
+    let _ = apply(&cluster, "apply", &group.replace("web1/b", "web1/a")).expect_code(INVALID);
     let _ = apply(&cluster, "apply", &format!("{sources}{group}max_spread: 1s\n")).ok();
-    let _ = apply(&cluster, "apply", &group.replace("shop", "other")).expect_code(11);
-    let _ = ctl(&cluster, "delete source web1/b").expect_code(11);
+    let _ = apply(&cluster, "apply", &group.replace("shop", "other")).expect_code(CONFLICT);
+    let _ = ctl(&cluster, "delete source web1/b").expect_code(CONFLICT);
     // The hook delays the second member by 1.1 seconds, which exceeds `max_spread`.
-    let late = ctl(&cluster, "backup run --group shop --wait").expect_code(3);
+    let late = ctl(&cluster, "backup run --group shop --wait").expect_code(PARTIAL);
     assert!(late.stderr.contains("max_spread is 1 s"), "{late:?}");
     assert_eq!(
         ctl(&cluster, "get groups -o json").ok().rows()[0]["state"],
         "at-risk"
     );
 
-    let _ = apply(&cluster, "diff", group).expect_code(4);
+    let _ = apply(&cluster, "diff", group).expect_code(FINDINGS);
     let _ = apply(&cluster, "apply", group).ok();
     let _ = apply(&cluster, "diff", group).ok();
     let _ = ctl(&cluster, "backup run --group shop --wait").ok();
@@ -260,8 +262,8 @@ fn runs_are_judged_by_their_spread_and_survive_the_loss_of_the_controller() {
     let _ = ctl(&cluster, "user create bob --role admin --out bob").ok();
     let _ = ctl(&cluster, "approve --enable").ok();
     let _ = apply(&cluster, "apply", &format!("{sources}{group}")).ok();
-    let _ = apply(&cluster, "apply", &group.replace(", web1/b", "")).expect_code(14);
-    let _ = ctl(&cluster, "delete group shop").expect_code(14);
+    let _ = apply(&cluster, "apply", &group.replace(", web1/b", "")).expect_code(APPROVAL_NEEDED);
+    let _ = ctl(&cluster, "delete group shop").expect_code(APPROVAL_NEEDED);
 
     // `doctor` also writes a current catalog backup.
     let _ = ctl(&cluster, "doctor");
@@ -275,7 +277,7 @@ fn runs_are_judged_by_their_spread_and_survive_the_loss_of_the_controller() {
 
     // The approval rule has survived the takeover.
     let _ = ctl(&cluster, "user reissue bob --out new-bob").ok();
-    let _ = ctl(&cluster, "delete group shop").expect_code(14);
+    let _ = ctl(&cluster, "delete group shop").expect_code(APPROVAL_NEEDED);
     let request = ctl(&cluster, "approve -o json").ok().rows().remove(0);
     let _ = ctl(
         &cluster,
@@ -285,7 +287,7 @@ fn runs_are_judged_by_their_spread_and_survive_the_loss_of_the_controller() {
 
     // Runs outlive their group.
     let _ = ctl(&cluster, "delete group shop").ok();
-    let _ = ctl(&cluster, "get groups shop").expect_code(10);
+    let _ = ctl(&cluster, "get groups shop").expect_code(NOT_FOUND);
     let _ = ctl(&cluster, "restore --group shop --to restored").ok();
     assert_eq!(
         restored_version(&cluster, &cluster.dir().join("restored"), "web1/b"),
@@ -300,8 +302,8 @@ fn runs_are_judged_by_their_spread_and_survive_the_loss_of_the_controller() {
         .iter()
         .find(|root_object| root_object.to_string_lossy().contains(damaged));
     fs::write(root_object.unwrap(), "corrupt").unwrap();
-    let _ = ctl(&cluster, "verify").expect_code(4);
+    let _ = ctl(&cluster, "verify").expect_code(FINDINGS);
     let run = runs(&cluster).remove(0);
     assert_eq!(run["state"], "incomplete", "{run}");
-    let _ = ctl(&cluster, "restore --group shop --to none").expect_code(10);
+    let _ = ctl(&cluster, "restore --group shop --to none").expect_code(NOT_FOUND);
 }

@@ -5,7 +5,7 @@
 
 use holdfast_core::limits::{PACK_TARGET, UPLOADS_IN_FLIGHT};
 use holdfast_integration::{
-    harness::{Cluster, Options, Process, Thread, restored_root, threads},
+    harness::{Cluster, Options, Process, Thread, exit_code::INVALID, restored_root, threads},
     seed::{self, Rng},
     tree, wait,
 };
@@ -234,7 +234,7 @@ fn bad_limits_are_refused_before_anything_changes() {
         fs::write(&file, format!("{document}limits: {limits}\n")).unwrap();
         let output = cluster
             .ctl(["apply", "-f", file.to_str().unwrap()])
-            .expect_code(2);
+            .expect_code(INVALID);
         assert!(output.stderr.contains(reason), "{limits}: {}", output.stderr);
     }
     let sources = cluster.ctl(["get", "sources", "-o", "json"]).ok().rows();

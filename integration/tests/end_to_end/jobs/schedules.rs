@@ -5,7 +5,11 @@
 //! retention would delete. Exit code 4 of `status --check` means that problems were found.
 
 use holdfast_integration::{
-    harness::{Cluster, Options, Receiver, source_document},
+    harness::{
+        Cluster, Options, Receiver,
+        exit_code::{FAILURE, FINDINGS},
+        source_document,
+    },
     tree, wait,
 };
 use serde_json::Value;
@@ -276,7 +280,7 @@ fn alert_is_sent_once_when_raised_and_when_resolved() {
     nights.cluster.kill_agent("web1");
     nights.advance_clocks(2 * DAY);
     wait::until("status to report the problem", || {
-        (nights.cluster.ctl(["status", "--check"]).code == 4).then_some(())
+        (nights.cluster.ctl(["status", "--check"]).code == FINDINGS).then_some(())
     });
     wait::until("status to name the cause", || {
         (nights.json(&["status"])["alerts"][0]["cause"] == "agent web1 is not connected").then_some(())
@@ -471,7 +475,7 @@ fn scheduled_test_restore_runs_and_records_its_verdict() {
             fs::write(pack.path(), vec![0; pack.metadata().unwrap().len() as usize]).unwrap();
         }
     }
-    let failed = nights.cluster.ctl(test).expect_code(1);
+    let failed = nights.cluster.ctl(test).expect_code(FAILURE);
     assert_eq!(verdict(&nights), "failed", "{}", failed.stderr);
     assert!(warnings(&nights).contains("test restore"));
     assert_eq!(fs::read_dir(&scratch).unwrap().count(), 0);

@@ -4,6 +4,7 @@ use crate::sources::{commands::random_bytes, kubernetes};
 use holdfast_integration::{
     harness::{
         Archiving, Cluster, Options, Server,
+        exit_code::FINDINGS,
         git::{commit, git},
         kubernetes::ControlPlane,
         redis, source_document,
@@ -61,11 +62,11 @@ fn start() -> Cluster {
 #[track_caller]
 fn back_up(cluster: &Cluster, source: &str, anomaly: Option<&str>) -> String {
     let output = cluster.backup(source);
-    // Only a command source whose output shrank exits with code 4 (problems found).
+    // Only a command source whose output shrank reports findings.
     let is_shrunken_command = output.stderr.contains("output shrank");
     assert_eq!(
         output.code,
-        if is_shrunken_command { 4 } else { 0 },
+        if is_shrunken_command { FINDINGS } else { 0 },
         "{source}: {}",
         output.stderr
     );
@@ -97,7 +98,7 @@ fn assert_alerts(cluster: &Cluster, sources: &[&str], is_alerting: bool) {
         let remedy = format!("retention accept {source}");
         assert_eq!(text.contains(&remedy), is_alerting, "{source}: {text}");
     }
-    assert!(!is_alerting || status.code == 4, "{text}");
+    assert!(!is_alerting || status.code == FINDINGS, "{text}");
 }
 
 /// Encrypts, replaces and then empties the sources' data by calling `set`, and checks alerts and retention at each

@@ -2,7 +2,7 @@
 
 use super::metrics::get;
 use holdfast_integration::{
-    harness::{Cluster, Members, Output, free_port},
+    harness::{Cluster, Members, Output, exit_code::INVALID, free_port},
     wait,
 };
 use std::{fs, path::Path};
@@ -77,10 +77,10 @@ fn metrics_beyond_loopback_need_a_setting() {
             command.args(["run", "--check", "--config"]).arg(&config);
             Output::of(command)
         };
-        let refused = check("metrics_listen = '0.0.0.0:9464'").expect_code(2);
+        let refused = check("metrics_listen = '0.0.0.0:9464'").expect_code(INVALID);
         assert!(refused.stderr.contains("metrics_allow_remote = true"));
         let _ = check("metrics_allow_remote = true").ok();
-        let refused = check("health_listen = '127.0.0.1:9464'").expect_code(2);
+        let refused = check("health_listen = '127.0.0.1:9464'").expect_code(INVALID);
         assert!(refused.stderr.contains("the same port"));
     }
 }

@@ -2,8 +2,12 @@
 
 use crate::sources::{commands::random_bytes, redis::assert_reports};
 use holdfast_integration::harness::{
-    Cluster, Output, Server, console::Console, git::commit, http_mock::response, restored_root,
-    source_document,
+    Cluster, Output, Server,
+    console::Console,
+    exit_code::{CONFLICT, FINDINGS, PARTIAL},
+    git::commit,
+    http_mock::response,
+    restored_root, source_document,
 };
 use serde_json::{Value, json};
 use std::{
@@ -13,9 +17,6 @@ use std::{
     path::Path,
     thread,
 };
-
-/// The exit code of a restore that is refused because it would undo newer changes.
-const CONFLICT: i32 = 11;
 
 fn ctl(cluster: &Cluster, line: &str) -> Output {
     cluster.ctl(line.split_whitespace())
@@ -100,7 +101,7 @@ fn a_lost_volume_is_restored_without_rolling_back_the_others() {
     // One volume is emptied, while the other gets a new file.
     fill(&data, 0, "");
     fs::write(html.join("new"), "new").unwrap();
-    let _ = cluster.backup("h/cloud").expect_code(3);
+    let _ = cluster.backup("h/cloud").expect_code(PARTIAL);
     assert_reports(
         restore("h/cloud", ""),
         CONFLICT,
@@ -138,7 +139,7 @@ fn a_lost_volume_is_restored_without_rolling_back_the_others() {
 
     // The volume is removed. The loss outlasts the agent's warning, and other data in its place does not end it.
     fs::remove_dir_all(root.join("data")).unwrap();
-    let _ = cluster.backup("h/cloud").expect_code(4);
+    let _ = cluster.backup("h/cloud").expect_code(FINDINGS);
     let _ = cluster.backup("h/cloud").ok();
     assert_alert(cluster, "h/cloud", Some("is missing \"/volumes/data\""));
     let target = cluster.dir().join("restored");
@@ -191,7 +192,7 @@ fn plans_and_groups_notice_a_lost_root_repository_or_database() {
 
     fill(&lost, 2, "seed");
     fs::write(kept.join("new"), "new").unwrap();
-    let _ = cluster.backup("h/files").expect_code(3);
+    let _ = cluster.backup("h/files").expect_code(PARTIAL);
     fs::remove_dir_all(data.join("git/lost")).unwrap();
     server.execute("DROP DATABASE lost");
     for (source, good) in sources.iter().zip(&good) {
@@ -201,7 +202,11 @@ fn plans_and_groups_notice_a_lost_root_repository_or_database() {
 
     only_the_lost_item_uses_the_older_snapshot(cluster, &server, &data, &good);
 
-    assert_reports(ctl(cluster, "backup run --group app --wait"), 4, "is missing");
+    assert_reports(
+        ctl(cluster, "backup run --group app --wait"),
+        FINDINGS,
+        "is missing",
+    );
     plans_report_the_loss(cluster, &data, &kept);
 }
 

@@ -1,7 +1,10 @@
 //! Tests that `status` and alerts explain problems, and that the advised commands work as printed.
 
 use holdfast_integration::{
-    harness::{Cluster, Options, Receiver},
+    harness::{
+        Cluster, Options, Receiver,
+        exit_code::{FINDINGS, PARTIAL},
+    },
     wait,
 };
 use serde_json::Value;
@@ -59,7 +62,7 @@ fn problems_are_explained_and_their_next_steps_work() {
     let _ = follow(&cluster, &alert(&cluster, "First backup is outstanding").unwrap());
     let plain = wait::until("the backup to fail", || {
         let status = cluster.ctl(["status", "--check"]);
-        (status.code == 4).then(|| status.text())
+        (status.code == FINDINGS).then(|| status.text())
     });
     assert!(plain.lines().nth(1).unwrap().contains("Backup failed"), "{plain}");
     let failed = alert(&cluster, "Backup failed").unwrap();
@@ -107,7 +110,7 @@ fn problems_are_explained_and_their_next_steps_work() {
 
     // One root disappears. Exit code 3 means that the backup is partial.
     fs::remove_dir_all(&second).unwrap();
-    let _ = cluster.backup(SOURCE).expect_code(3);
+    let _ = cluster.backup(SOURCE).expect_code(PARTIAL);
     let listing = follow(&cluster, &alert(&cluster, "Backup is incomplete").unwrap());
     assert!(listing.contains(second.to_str().unwrap()), "{listing}");
     let _ = follow(&cluster, &alert(&cluster, "Data has disappeared").unwrap());

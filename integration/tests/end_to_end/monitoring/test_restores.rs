@@ -4,7 +4,11 @@
 mod yielding;
 
 use holdfast_integration::{
-    harness::{Cluster, Options, Receiver, source_document},
+    harness::{
+        Cluster, Options, Receiver,
+        exit_code::{DENIED, NOT_FOUND},
+        source_document,
+    },
     wait,
 };
 use serde_json::Value;
@@ -141,8 +145,7 @@ fn new_hosts_run_test_restores_and_report_untested_sources() {
 
     fixture.define_source("lost", 1);
     fs::remove_dir_all(cluster.dir().join("data/lost")).unwrap();
-    // Exit code 10 means not found.
-    let _ = cluster.backup("web1/lost").expect_code(10);
+    let _ = cluster.backup("web1/lost").expect_code(NOT_FOUND);
     wait::until("the alerts", || {
         fixture.advance(20);
         let has = |channel, source| !fixture.severities(channel, source).is_empty();
@@ -182,5 +185,5 @@ fn missing_keys_are_not_damage() {
     assert!(text.contains("did not open the backups of 1 source"), "{text}");
     let _ = cluster
         .ctl(["--config-dir", user, "verify", "web1/data"])
-        .expect_code(12);
+        .expect_code(DENIED);
 }

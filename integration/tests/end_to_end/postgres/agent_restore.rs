@@ -11,6 +11,7 @@ use holdfast_integration::{
         Archiving, Output, Server,
         archiving::{AGENT, SOURCE},
         entries,
+        exit_code::{CONFLICT, DENIED, INTERRUPTED},
     },
     wait,
 };
@@ -151,7 +152,7 @@ fn agent_restores_and_starts_a_cluster_on_its_host() {
     // The tablespace's original location and other paths outside `restore_targets` are refused.
     let outside = format!("space={}", fixture.archiving.path("elsewhere").display());
     for extra_args in [&[][..], &["--tablespace", &outside]] {
-        let refused = fixture.restore(extra_args).expect_code(12);
+        let refused = fixture.restore(extra_args).expect_code(DENIED);
         assert!(refused.stderr.contains("tablespace space"), "{}", refused.stderr);
         assert!(refused.stderr.contains("restore_targets"), "{}", refused.stderr);
     }
@@ -164,7 +165,7 @@ fn agent_restores_and_starts_a_cluster_on_its_host() {
         "--to",
         elsewhere.to_str().unwrap(),
     ];
-    let _ = fixture.archiving.cluster.ctl(args).expect_code(12);
+    let _ = fixture.archiving.cluster.ctl(args).expect_code(DENIED);
     assert!(!elsewhere.exists());
     assert_eq!(entries(&fixture.archiving.path("restores")), no_entries);
 
@@ -178,14 +179,16 @@ fn agent_restores_and_starts_a_cluster_on_its_host() {
     assert!(!fixture.target_dir().join("global/pg_control").exists());
     let _ = fixture.restored().fails_to_start();
     fixture.start_restore_agent();
-    let interrupted = running.join().unwrap().expect_code(130);
+    let interrupted = running.join().unwrap().expect_code(INTERRUPTED);
     assert!(
         interrupted.stderr.contains("--in-place"),
         "{}",
         interrupted.stderr
     );
     fixture.set_limits("{}");
-    let _ = fixture.restore(&["--tablespace", &tablespace]).expect_code(11);
+    let _ = fixture
+        .restore(&["--tablespace", &tablespace])
+        .expect_code(CONFLICT);
 
     let output = fixture.restore(&["--tablespace", &tablespace, "--in-place", "--start"]);
     let mut server = fixture.restored().adopt();
@@ -208,7 +211,7 @@ fn agent_restores_and_starts_a_cluster_on_its_host() {
     // A restore over a running server is refused. The finished job can still be inspected.
     let refused = fixture
         .restore(&["--tablespace", &tablespace, "--in-place"])
-        .expect_code(11);
+        .expect_code(CONFLICT);
     assert!(
         refused.stderr.contains("a server is using that directory"),
         "{}",

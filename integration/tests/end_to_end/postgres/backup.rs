@@ -3,7 +3,7 @@
 
 use super::NO_FSYNC;
 use holdfast_integration::{
-    harness::{Cluster, Output, Process, Server, transfers},
+    harness::{Cluster, Output, Process, Server, exit_code::CONFLICT, transfers},
     seed::{self, Rng},
     wait,
 };
@@ -333,7 +333,7 @@ fn partial_restore_never_starts_and_is_completed_in_place() {
     // The startup error depends on how far the restore got. The check below shows that the completed directory does
     // start.
     eprintln!("not started: {}", fixture.server_at(&to).fails_to_start());
-    let refused = fixture.restore(&id, &to, &[]).expect_code(11);
+    let refused = fixture.restore(&id, &to, &[]).expect_code(CONFLICT);
     assert!(refused.stderr.contains("--in-place"), "{}", refused.stderr);
     let _ = fixture.restore(&id, &to, &["--in-place"]).ok();
     fixture.assert_restored(&to, committed);
@@ -341,7 +341,7 @@ fn partial_restore_never_starts_and_is_completed_in_place() {
     // An in-place restore is refused while the server is running.
     let mut running = fixture.server_at(&to);
     running.start();
-    let refused = fixture.restore(&id, &to, &["--in-place"]).expect_code(11);
+    let refused = fixture.restore(&id, &to, &["--in-place"]).expect_code(CONFLICT);
     assert!(refused.stderr.contains("server is running"), "{}", refused.stderr);
     running.stop();
 
@@ -368,7 +368,7 @@ fn partial_restore_never_starts_and_is_completed_in_place() {
     let before = fs::read(other.data().join("global/pg_control")).unwrap();
     let refused = fixture
         .restore(&id, other.data(), &["--in-place"])
-        .expect_code(11);
+        .expect_code(CONFLICT);
     assert!(refused.stderr.contains("belongs to"), "{}", refused.stderr);
     assert_eq!(fs::read(other.data().join("global/pg_control")).unwrap(), before);
     fixture.server.stop();

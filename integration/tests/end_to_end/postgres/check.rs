@@ -6,6 +6,7 @@ use holdfast_integration::{
         Archiving, Output, Server,
         archiving::{AGENT, SOURCE},
         as_server,
+        exit_code::{FINDINGS, NOT_FOUND},
     },
     wait,
 };
@@ -30,8 +31,7 @@ impl Fixture {
         let found = wait::poll(wait::TIMEOUT, || {
             let output = self.check();
             let mut findings = output.json()["findings"].as_array().unwrap().clone();
-            // `check` exits with code 4 if there are findings.
-            let expected_code = if findings.is_empty() { 0 } else { 4 };
+            let expected_code = if findings.is_empty() { 0 } else { FINDINGS };
             // The free space depends on the machine that runs the test.
             findings.retain(|found| found["what"] != "pg_wal");
             let values_of = |key: &str| -> Vec<String> {
@@ -173,8 +173,7 @@ fn every_finding_is_resolved_by_its_suggested_fix() {
     let mut fixture = Fixture(Archiving::start("archive_timeout = '10min'"));
     fixture.wait_for_findings(&[]);
     let refused = fixture.0.cluster.ctl(["check", "db1/none"]);
-    // Exit code 10 means not found.
-    assert_eq!(refused.code, 10, "{}", refused.stderr);
+    assert_eq!(refused.code, NOT_FOUND, "{}", refused.stderr);
 
     check_reloadable_settings(&mut fixture);
     check_archiver(&mut fixture);

@@ -14,6 +14,7 @@ mod wal_bound;
 use holdfast_integration::{
     harness::{
         Cluster, Options, Output, Server,
+        exit_code::NOT_FOUND,
         managed::{ADMIN, BACKUP, DATABASE, Flavor, Managed},
     },
     wait,
@@ -24,7 +25,7 @@ use std::time::Duration;
 pub(crate) const AGENT: &str = "db1";
 pub(crate) const SOURCE: &str = "db1/main";
 /// The exit code of a restore whose target is not recoverable.
-pub(crate) const NOT_RECOVERABLE: i32 = 10;
+pub(crate) const NOT_RECOVERABLE: i32 = NOT_FOUND;
 
 /// Providers let their administrators set this parameter.
 pub(crate) const ALLOW_UNDO: &str = "GRANT SET ON PARAMETER session_replication_role TO master";

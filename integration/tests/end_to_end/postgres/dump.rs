@@ -11,12 +11,16 @@ mod target;
 use super::NO_FSYNC;
 use crate::sources::redis::assert_reports;
 use holdfast_integration::{
-    harness::{Cluster, Output, Server, entries},
+    harness::{
+        Cluster, Output, Server, entries,
+        exit_code::{CONFLICT, DENIED, FAILURE, FINDINGS, INVALID},
+    },
     wait,
 };
 use std::{
     fs,
     os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown},
+    path::Path,
 };
 
 pub(crate) const SOURCE: &str = "db1/main";
@@ -143,7 +147,7 @@ fn dumps_restore_servers_databases_and_tables() {
 /// A failed restore leaves no database behind.
 fn failed_restore_leaves_no_database(cluster: &Cluster, target: &Server, into: &str) {
     let databases = || target.number("SELECT count(*) FROM pg_database");
-    assert_reports(restore(cluster, into, "--database shop"), 11, "--no-owner");
+    assert_reports(restore(cluster, into, "--database shop"), CONFLICT, "--no-owner");
     assert_reports(
         restore(cluster, into, "--dry-run"),
         0,
@@ -196,20 +200,24 @@ fn table_is_restored_on_the_agent(cluster: &Cluster, server: &Server, target: &S
 
 fn database_is_replaced_only_on_request(cluster: &Cluster, server: &Server, target: &Server, into: &str) {
     target.query_in("shop", "INSERT INTO shop.log VALUES ('newer')");
-    assert_reports(restore(cluster, into, "--database shop"), 11, "already exists");
+    assert_reports(
+        restore(cluster, into, "--database shop"),
+        CONFLICT,
+        "already exists",
+    );
     assert_reports(
         restore(cluster, "main", "--agent db1 --database shop --as x"),
-        12,
+        DENIED,
         "allow_restore",
     );
     assert_reports(
         restore(cluster, "other", "--agent db1 --database shop --as x"),
-        12,
+        DENIED,
         "restore_from",
     );
     assert_reports(
         restore(cluster, "target", "--agent db1 --table t --where true"),
-        2,
+        INVALID,
         "--where",
     );
     assert_reports(
@@ -233,7 +241,7 @@ fn schema_and_data_are_combined(cluster: &Cluster, server: &Server, target: &Ser
     assert_eq!(target.dump(&["halves"]), server.dump(&["shop"]));
     assert_reports(
         restore(cluster, into, "--database shop --as halves"),
-        11,
+        CONFLICT,
         "already has rows",
     );
 }
@@ -328,7 +336,7 @@ fn triggers_partitions_sequences_and_child_tables_do_not_corrupt_a_restore() {
         r#"membership of "web" in "readers""#,
         r#"setting "work_mem" of "web""#,
     ] {
-        assert_reports(failed.clone(), 1, text);
+        assert_reports(failed.clone(), FAILURE, text);
     }
     let _ = restore(
         cluster,
@@ -410,7 +418,7 @@ fn incomplete_dumps_are_refused(cluster: &Cluster, server: &Server) {
         "shop",
         "GRANT pg_read_all_data TO backup; ALTER TABLE shop.log ENABLE ROW LEVEL SECURITY",
     );
-    assert_reports(cluster.ctl(["check", SOURCE]), 4, "BYPASSRLS");
+    assert_reports(cluster.ctl(["check", SOURCE]), FINDINGS, "BYPASSRLS");
     assert_backup_fails(cluster, "", "row security");
     server.query_in("shop", "ALTER ROLE backup BYPASSRLS; SELECT lo_create(4242)");
     assert_backup_fails(cluster, "", "large object");
@@ -433,7 +441,7 @@ fn interrupted_dump_leaves_no_snapshot(cluster: &Cluster, server: &Server) {
         );
         server.execute(&format!("SELECT pg_terminate_backend({pid})"));
     });
-    assert_reports(truncated, 1, "pg_dump failed");
+    assert_reports(truncated, FAILURE, "pg_dump failed");
     assert!(cluster.snapshots(SOURCE).is_empty());
 }
 
@@ -481,7 +489,7 @@ fn unloadable_dump_fails_its_test_restore(cluster: &Cluster, server: &Server) {
             "--as",
             "copy",
         ]),
-        1,
+        FAILURE,
         "check constraint",
     );
     // The failed restore has left no database behind.

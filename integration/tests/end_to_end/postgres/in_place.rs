@@ -5,7 +5,11 @@
 
 use super::NO_FSYNC;
 use holdfast_integration::{
-    harness::{Archiving, Output, Process, Server, archiving::SOURCE},
+    harness::{
+        Archiving, Output, Process, Server,
+        archiving::SOURCE,
+        exit_code::{CONFLICT, FAILURE, NOT_FOUND},
+    },
     wait,
 };
 use rustix::process::{Pid, Signal, kill_process};
@@ -178,7 +182,7 @@ fn wal_after_a_gap_is_not_discarded_silently() {
     fs::remove_file(fixture.wal_dir().join(&lost)).unwrap();
     let before = fs::read(fixture.0.server.data().join("global/pg_control")).unwrap();
 
-    let refused = fixture.restore(&[]).expect_code(11);
+    let refused = fixture.restore(&[]).expect_code(CONFLICT);
     assert!(refused.stderr.contains(&after_gap), "{}", refused.stderr);
     assert!(refused.stderr.contains("--accept-loss"), "{}", refused.stderr);
     let after = fs::read(fixture.0.server.data().join("global/pg_control")).unwrap();
@@ -272,7 +276,7 @@ fn sessions_that_outlive_the_postmaster_block_a_restore() {
     kill_pid(&session.to_string());
     fixture.0.server.kill();
     busy.kill();
-    let refused = refused.expect_code(11);
+    let refused = refused.expect_code(CONFLICT);
     assert!(
         refused.stderr.contains("sessions are still running"),
         "{}",
@@ -294,7 +298,7 @@ fn unarchived_timeline_and_older_unarchived_wal_are_kept() {
     fixture.insert_rows(101, 105);
     fixture.0.server.kill();
 
-    let refused = fixture.restore(&[]).expect_code(11);
+    let refused = fixture.restore(&[]).expect_code(CONFLICT);
     for expected in ["timeline 2", "0000000200000000", "--timeline", "--accept-loss"] {
         assert!(
             refused.stderr.contains(expected),
@@ -321,7 +325,7 @@ fn target_time_in_unarchived_wal_is_reached() {
     fixture.0.server.kill();
     let _ = fixture
         .restore_to(&["--at", "2999-01-01T00:00:00Z"])
-        .expect_code(10);
+        .expect_code(NOT_FOUND);
     let _ = fixture.restore_to(&["--at", &time]).ok();
     fixture.start_and_check(30, 30);
     fixture.0.server.stop();
@@ -366,7 +370,7 @@ fn replay_that_ends_at_a_damaged_record_fails() {
     // Corrupt the checksum of the segment's first record.
     bytes[60] ^= 0xff;
     fs::write(&damaged, bytes).unwrap();
-    let stderr = fixture.restore(&[]).expect_code(1).stderr;
+    let stderr = fixture.restore(&[]).expect_code(FAILURE).stderr;
     assert!(stderr.contains("replay would end after"), "{stderr}");
     assert!(damaged.exists() && fixture.0.server.data().join("global/pg_control").exists());
 
@@ -377,7 +381,7 @@ fn replay_that_ends_at_a_damaged_record_fails() {
         .0
         .cluster
         .ctl(["restore", SOURCE, "--to", to.to_str().unwrap()]);
-    let stderr = refused.expect_code(1).stderr;
+    let stderr = refused.expect_code(FAILURE).stderr;
     let (_, rest) = stderr.split_once("after the record at ").expect(&stderr);
     let last_good_lsn = rest.split(',').next().unwrap();
     assert_recovered(
@@ -392,7 +396,7 @@ fn replay_that_ends_at_a_damaged_record_fails() {
     let options = fixture.server_options();
     let output = fixture.restore(&["--accept-loss", "--start", "--server-options", &options]);
     fixture.assert_rows(20);
-    let stderr = output.expect_code(1).stderr;
+    let stderr = output.expect_code(FAILURE).stderr;
     assert!(stderr.contains("missing committed transactions"), "{stderr}");
 }
 

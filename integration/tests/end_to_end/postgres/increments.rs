@@ -8,7 +8,8 @@ mod standby;
 use super::NO_FSYNC;
 use holdfast_integration::{
     harness::{
-        Archiving, Cluster, Options, Output, Server, archiving::SOURCE, as_server, entries, managed::programs,
+        Archiving, Cluster, Options, Output, Server, archiving::SOURCE, as_server, entries,
+        exit_code::FINDINGS, managed::programs,
     },
     wait,
 };
@@ -272,7 +273,7 @@ fn check_missed_page(major: u32, method: &'static str, pages: u32) {
     fixture.change_page(1);
 
     fixture.configure(FULL_READ_DUE);
-    let audit = fixture.back_up_with_code(4);
+    let audit = fixture.back_up_with_code(FINDINGS);
     assert!(
         audit.note.contains("missed a change: block 700 of data/base/"),
         "{}",

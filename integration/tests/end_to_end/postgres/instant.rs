@@ -13,6 +13,7 @@ use holdfast_integration::{
         Archiving, Cluster, Members, Options, Output, Server,
         archiving::{AGENT, SOURCE},
         entries,
+        exit_code::{CONFLICT, FAILURE},
     },
     wait,
 };
@@ -249,11 +250,11 @@ fn server_reads_and_writes_missing_pages(restored: &Restored) {
 /// Without the mount, the directory can neither be started nor be overwritten.
 fn stopped_restore_is_protected(cluster: &Cluster, restored: &Restored, command: &[&str], dir: &Path) {
     let overwrite = [command, &["--in-place", "--to", dir.to_str().unwrap()]].concat();
-    assert_reports(cluster.ctl(&overwrite), 11, "unfinished instant restore");
+    assert_reports(cluster.ctl(&overwrite), CONFLICT, "unfinished instant restore");
     let _ = restored.instant("stop", &[]).ok();
     assert!(!is_mounted(dir));
-    assert_reports(restored.instant("status", &[]), 1, "instant resume");
-    assert_reports(cluster.ctl(&overwrite), 11, "unfinished instant restore");
+    assert_reports(restored.instant("status", &[]), FAILURE, "instant resume");
+    assert_reports(cluster.ctl(&overwrite), CONFLICT, "unfinished instant restore");
     let start = tool("pg_ctl", &["start", "--wait"], dir);
     assert!(
         start.code != 0 && start.text().contains("pg_control"),
@@ -265,12 +266,12 @@ fn stopped_restore_is_protected(cluster: &Cluster, restored: &Restored, command:
 fn changed_directory_is_not_resumed(restored: &Restored, base: &Path, dir: &Path) {
     // PostgreSQL suggests creating the missing control file. That must not be taken for a finished restore.
     fs::write(dir.join("global/pg_control"), "").unwrap();
-    assert_reports(restored.instant("resume", &[]), 11, "remove that file");
+    assert_reports(restored.instant("resume", &[]), CONFLICT, "remove that file");
     fs::remove_file(dir.join("global/pg_control")).unwrap();
     // Files on a disk that is not mounted must not be taken for removed ones.
     let rename = |from: &Path, to: &Path| rustix::fs::rename(from, to).unwrap();
     rename(&dir.join("base"), &base.join("moved"));
-    assert_reports(restored.instant("resume", &[]), 1, "open base/");
+    assert_reports(restored.instant("resume", &[]), FAILURE, "open base/");
     rename(&base.join("moved"), &dir.join("base"));
 }
 
@@ -298,7 +299,7 @@ fn finish_requires_valid_settings(restored: &Restored, dir: &Path) {
     let settings = dir.join("postgresql.conf");
     let valid = fs::read_to_string(&settings).unwrap();
     fs::write(&settings, format!("{valid}shared_buffers = 12XB\n")).unwrap();
-    assert_reports(restored.instant("finish", &[]), 1, "12XB");
+    assert_reports(restored.instant("finish", &[]), FAILURE, "12XB");
     fs::write(&settings, valid).unwrap();
     assert_changed(copy);
     let _ = restored.instant("finish", &[]).ok();
@@ -340,7 +341,7 @@ fn shutdown_ends_the_mount(fixture: &Fixture, command: &[&str], dir: &Path) {
     fixture.set_paused(false);
     assert_reports(
         restored.instant("finish", &[]),
-        11,
+        CONFLICT,
         "something else has started it",
     );
     assert_eq!(restored.server.number("SELECT count(*) FROM dropped"), 50_000);
@@ -350,7 +351,11 @@ fn shutdown_ends_the_mount(fixture: &Fixture, command: &[&str], dir: &Path) {
     let _ = tool("pg_ctl", &["stop", "--mode=fast"], dir).ok();
     wait::until("the unmount", || (!is_mounted(dir)).then_some(()));
     let _ = tool("pg_checksums", &["--check"], dir).ok();
-    assert_reports(restored.instant("resume", &[]), 11, "its server is not running");
+    assert_reports(
+        restored.instant("resume", &[]),
+        CONFLICT,
+        "its server is not running",
+    );
 }
 
 fn assert_changed(copy: &Server) {
@@ -477,7 +482,7 @@ fn damaged_pages_fail_their_queries_and_prevent_the_finish() {
     query.args(["--command", "SELECT count(*) FROM noise"]);
     assert!(Output::of(query).stderr.contains("Input/output error"));
     fixture.set_paused(false);
-    assert_reports(restored.instant("finish", &[]), 1, "data cannot be fetched");
+    assert_reports(restored.instant("finish", &[]), FAILURE, "data cannot be fetched");
     assert_eq!(restored.status()["phase"], "fetching");
     assert_eq!(restored.server.number("SELECT i FROM kept"), 1);
 }
@@ -512,7 +517,7 @@ fn an_accident_is_undone_across_an_outage_of_the_controller() {
             })
         }));
         fixture.archiving.cluster.start_controller(None);
-        assert_reports(status.unwrap(), 1, "no controller could be reached");
+        assert_reports(status.unwrap(), FAILURE, "no controller could be reached");
         query.join().unwrap()
     });
     assert_eq!(rows, 200_000);

@@ -9,6 +9,7 @@ use holdfast_integration::{
     harness::{
         Archiving, Cluster, Output, Server, TcpProxy,
         archiving::{AGENT, SOURCE},
+        exit_code::{DENIED, FINDINGS, INVALID, NOT_FOUND, PARTIAL},
         transfers,
     },
     seed::{self, Rng},
@@ -149,13 +150,13 @@ fn start_isolated_server(dir: &Path) -> (Server, u16) {
 }
 
 fn check_reports_each_missing_setting(world: &mut Archiving) {
-    assert_reports(world.cluster.backup(SOURCE), 12, "invalid peer certificate");
+    assert_reports(world.cluster.backup(SOURCE), DENIED, "invalid peer certificate");
     world.reconfigure(|text| text.replace("other.crt", "main/server.crt"));
-    assert_reports(world.cluster.ctl(["check", SOURCE]), 4, "streaming: async");
+    assert_reports(world.cluster.ctl(["check", SOURCE]), FINDINGS, "streaming: async");
     apply(world, "method: replication, streaming: async");
     assert_reports(
         world.cluster.ctl(["check", SOURCE]),
-        4,
+        FINDINGS,
         "cannot see the server's free space",
     );
     world.server.set("max_slot_wal_keep_size", "1GB");
@@ -364,11 +365,11 @@ fn replication_reports_what_the_server_skips_or_finds_damaged() {
     let file = File::options().write(true).open(table).unwrap();
     file.write_all_at(&[0x7f; 8], 5 * PAGE_LEN).unwrap();
     world.server.start();
-    assert_reports(world.cluster.backup(SOURCE), 3, "block 5 is damaged");
+    assert_reports(world.cluster.backup(SOURCE), PARTIAL, "block 5 is damaged");
     file.write_all_at(&[0; 512], 4 * PAGE_LEN).unwrap();
-    assert_reports(world.cluster.backup(SOURCE), 3, "block 4 is damaged");
+    assert_reports(world.cluster.backup(SOURCE), PARTIAL, "block 4 is damaged");
     file.write_all_at(b"damage", 3 * PAGE_LEN + 5000).unwrap();
-    assert_reports(world.cluster.backup(SOURCE), 3, "block 3 is damaged");
+    assert_reports(world.cluster.backup(SOURCE), PARTIAL, "block 3 is damaged");
 }
 
 #[test]
@@ -401,7 +402,7 @@ fn replication_backs_up_a_standby_under_load() {
     apply(&world, "method: replication, streaming: async");
     assert_reports(
         world.cluster.ctl(["check", SOURCE]),
-        4,
+        FINDINGS,
         "only a primary is streamed",
     );
 }
@@ -439,10 +440,10 @@ fn an_unused_settings_file_is_replaced_and_a_hidden_wal_volume_is_refused() {
     };
     fs::remove_dir_all(&wal).unwrap();
     Server::make_dir(&wal);
-    assert_reports(restore(), 2, "pg_wal in the target is empty");
+    assert_reports(restore(), INVALID, "pg_wal in the target is empty");
     fs::remove_dir(&wal).unwrap();
     symlink("/nonexistent/wal", &wal).unwrap();
-    assert_reports(restore(), 2, "pg_wal in the target is empty");
+    assert_reports(restore(), INVALID, "pg_wal in the target is empty");
     assert!(copy.data().join("global/pg_control").exists());
     fs::remove_file(&wal).unwrap();
     let _ = restore().ok();
@@ -460,7 +461,7 @@ fn a_mapped_directory_must_be_that_of_the_connected_server() {
     standby.start();
     let section = format!("connection = \"{}\"\n#mapping", server.connection());
     let mut world = attach(server, base, &[&dir], &section, "method: local");
-    assert_reports(world.cluster.backup(SOURCE), 10, "`method: replication`");
+    assert_reports(world.cluster.backup(SOURCE), NOT_FOUND, "`method: replication`");
 
     world.reconfigure(|text| {
         text.replace(
@@ -494,7 +495,11 @@ fn a_mapped_directory_must_be_that_of_the_connected_server() {
     let (database, elsewhere) = (dir.join("volume/base/1"), dir.join("elsewhere"));
     fs::rename(&database, &elsewhere).unwrap();
     Server::make_dir(&database);
-    assert_reports(world.cluster.backup(SOURCE), 2, "base/1 is empty on this host");
+    assert_reports(
+        world.cluster.backup(SOURCE),
+        INVALID,
+        "base/1 is empty on this host",
+    );
     fs::rename(&elsewhere, &database).unwrap();
 
     Server::make_dir(&dir.join("fast"));
@@ -502,5 +507,9 @@ fn a_mapped_directory_must_be_that_of_the_connected_server() {
         "CREATE TABLESPACE fast LOCATION '{}/fast'",
         dir.display()
     ));
-    assert_reports(world.cluster.backup(SOURCE), 2, "tablespace fast is outside");
+    assert_reports(
+        world.cluster.backup(SOURCE),
+        INVALID,
+        "tablespace fast is outside",
+    );
 }

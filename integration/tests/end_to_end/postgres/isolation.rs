@@ -6,6 +6,7 @@ use holdfast_integration::{
     harness::{
         Archiving, Cluster, Output, Server,
         archiving::{AGENT, SOURCE},
+        exit_code::{CONFLICT, FINDINGS},
     },
     wait,
 };
@@ -89,7 +90,7 @@ fn copies_are_isolated_until_they_replace_the_original() {
 
     // The invalid index is a finding, but no defect of the backup.
     let tested = world.cluster.ctl(["verify", SOURCE, "--test-restore", "--wait"]);
-    assert_reports(tested, 4, "never_ready");
+    assert_reports(tested, FINDINGS, "never_ready");
     assert_reports(world.cluster.ctl(["status", "--check"]), 0, "invalid indexes");
 
     // The original has not been restarted, so any file in `logs` would come from a copy.
@@ -185,7 +186,7 @@ fn plan_check_tries_the_start_and_the_run_starts_production() {
         ("lc_time = 'xx_XX'", "setting lc_time"),
     ] {
         back_up_with(&world, lines);
-        assert_reports(check(&world, &[restore("db")]), 4, problem);
+        assert_reports(check(&world, &[restore("db")]), FINDINGS, problem);
     }
 
     // The original would be down in a disaster, and the trial does not disturb it.
@@ -195,15 +196,15 @@ fn plan_check_tries_the_start_and_the_run_starts_production() {
     assert_reports(check(&world, &[restore("db")]), 0, &conflict);
     assert_eq!(world.server.number("SELECT 1"), 1);
     let twice = check(&world, &[restore("db"), restore("second")]);
-    assert_reports(twice, 4, "the server of an earlier step also uses");
+    assert_reports(twice, FINDINGS, "the server of an earlier step also uses");
 
     // Any other server on the port fails the check, unless an earlier step may stop it.
     world.server.stop();
     let other = TcpListener::bind(("127.0.0.1", port)).unwrap();
-    assert_reports(check(&world, &[restore("db")]), 4, &conflict);
+    assert_reports(check(&world, &[restore("db")]), FINDINGS, &conflict);
     let to = targets.join("db").display().to_string();
     let dry_run = ["restore", SOURCE, "--to", &to, "--start", "--dry-run"];
-    assert_reports(world.cluster.ctl(dry_run), 11, &conflict);
+    assert_reports(world.cluster.ctl(dry_run), CONFLICT, &conflict);
     let without_tcp = ["--server-options", "-c listen_addresses="];
     let _ = world.cluster.ctl([&dry_run[..], &without_tcp].concat()).ok();
     let free = json!({"name": "free", "command": {"agent": AGENT, "name": "free"}});

@@ -8,6 +8,7 @@ use super::NO_FSYNC;
 use holdfast_integration::harness::{
     Archiving, Output, Server,
     archiving::{AGENT, SOURCE},
+    exit_code::CONFLICT,
 };
 use holdfast_integration::wait;
 use std::{fs, os::unix::fs::symlink, path::Path, process::Command};
@@ -77,7 +78,7 @@ fn a_standby_that_was_promoted_for_a_test_does_not_replace_production() {
 
     let refused = try_restore(&fixture, fixture.server.data(), &["--in-place"])
         .0
-        .expect_code(11);
+        .expect_code(CONFLICT);
     for expected in ["timeline 1 (", "timeline 2 (", "--timeline"] {
         assert!(refused.stderr.contains(expected), "{}", refused.stderr);
     }
@@ -155,7 +156,9 @@ fn separate_wal_disk_is_reused_and_recovers_every_row() {
     let other = fixture.path("other");
     Server::make_dir(&other);
     symlink(&disk, other.join("pg_wal")).unwrap();
-    let refused = try_restore(&fixture, &other, &["--in-place"]).0.expect_code(11);
+    let refused = try_restore(&fixture, &other, &["--in-place"])
+        .0
+        .expect_code(CONFLICT);
     assert!(
         refused.stderr.contains("running in another directory"),
         "{}",
@@ -177,7 +180,7 @@ fn in_place_restore_keeps_logs_and_recreates_new_tablespaces() {
     // A restore next to the running server would replay into that server's tablespace, so it is refused.
     let _ = try_restore(&fixture, &fixture.path("beside"), &[])
         .0
-        .expect_code(11);
+        .expect_code(CONFLICT);
     assert_eq!(fs::read_dir(fixture.path("beside")).unwrap().count(), 0);
 
     fixture.server.kill();
@@ -203,7 +206,7 @@ fn running_server_is_detected_even_with_a_foreign_pid() {
     fs::write(&file, original).unwrap();
     assert!(
         refused
-            .expect_code(11)
+            .expect_code(CONFLICT)
             .stderr
             .contains("a server is using that directory")
     );
@@ -219,7 +222,7 @@ fn in_a_container_every_pid_file_counts_as_a_running_server() {
     let mut restore = fixture.cluster.command(&fixture.cluster.binaries().ctl());
     restore.env("HOLDFAST_IN_CONTAINER", "1");
     restore.args(["restore", SOURCE, "--in-place", "--to"]).arg(data);
-    let stderr = Output::of(restore).expect_code(11).stderr;
+    let stderr = Output::of(restore).expect_code(CONFLICT).stderr;
     assert!(
         stderr.contains("a server is using that directory (process 99999999)"),
         "{stderr}"
@@ -248,7 +251,7 @@ fn a_restore_over_a_copy_leaves_the_tablespace_of_the_original_alone() {
     fixture.server.start();
     let stderr = try_restore(&fixture, &copy, &["--in-place"])
         .0
-        .expect_code(11)
+        .expect_code(CONFLICT)
         .stderr;
     assert!(stderr.contains("running in another directory"), "{stderr}");
     assert_eq!(fixture.server.number(SUM), 1);

@@ -2,7 +2,7 @@
 //! configuration.
 
 use holdfast_integration::{
-    harness::{Archiving, Output, Process, Server, archiving::SOURCE, as_server},
+    harness::{Archiving, Output, Process, Server, archiving::SOURCE, as_server, exit_code::FAILURE},
     wait,
 };
 use std::{env, fs};
@@ -67,7 +67,7 @@ fn source_accepts_wal_only_from_its_configured_server() {
 
     let mut push = fixture.agent_command(&["wal", "push", "pg_wal/000000010000000000000001"]);
     push.current_dir(other.data());
-    let refused = Output::of(push).expect_code(1);
+    let refused = Output::of(push).expect_code(FAILURE);
     assert!(refused.stderr.contains("correct --source"), "{}", refused.stderr);
     fixture.archive_all();
     assert_eq!(fixture.archived_names(), ["000000010000000000000001"]);

@@ -9,7 +9,9 @@ use holdfast_integration::{
     harness::{
         Archiving, Output, Server,
         archiving::{AGENT, SOURCE},
-        as_server, transfers,
+        as_server,
+        exit_code::CONFLICT,
+        transfers,
     },
     wait,
 };
@@ -275,8 +277,7 @@ fn only_one_backup_runs(fixture: &Fixture) {
     let member = cluster.agent_process(MEMBER);
     member.suspend();
     let started = cluster.ctl(["backup", "run", SOURCE, "--agent", MEMBER]).ok();
-    // Exit code 11 is a conflict.
-    let _ = cluster.ctl(["backup", "run", SOURCE]).expect_code(11);
+    let _ = cluster.ctl(["backup", "run", SOURCE]).expect_code(CONFLICT);
     member.resume();
     cluster.wait_for_job(started.text().trim(), "done", |job| job["state"] == "succeeded");
     assert_eq!(cluster.snapshots(SOURCE).len(), 4);

@@ -4,7 +4,11 @@
 
 use super::NO_FSYNC;
 use holdfast_integration::{
-    harness::{Archiving, Cluster, Options, Server, archiving::SOURCE},
+    harness::{
+        Archiving, Cluster, Options, Server,
+        archiving::SOURCE,
+        exit_code::{CONFLICT, FAILURE, NOT_FOUND},
+    },
     wait,
 };
 use std::fs;
@@ -68,7 +72,7 @@ fn archiving_backlog_is_not_mistaken_for_an_idle_server() {
     let refused = fixture
         .cluster
         .ctl(["restore", SOURCE, "--at", &time, "--to", to.to_str().unwrap()]);
-    let stderr = refused.expect_code(10).stderr;
+    let stderr = refused.expect_code(NOT_FOUND).stderr;
     assert!(
         stderr.contains("the archived WAL does not cover that time"),
         "{stderr}"
@@ -119,8 +123,8 @@ fn replay_refuses_a_different_timeline_with_the_same_number() {
     // All three copies were promoted to timeline 2, but only the first has archived it. `twin` has an identical history
     // file, and only its WAL records differ. `later` forked at another position.
     for (server, code, expected) in [
-        (twin, 1, "written by another server"),
-        (later, 11, "used that number"),
+        (twin, FAILURE, "written by another server"),
+        (later, CONFLICT, "used that number"),
     ] {
         switch_server(&mut fixture, server);
         fixture.server.execute("INSERT INTO t VALUES (2)");

@@ -2,7 +2,11 @@
 //! that fit no other module are defined here.
 
 use holdfast_integration::{
-    harness::{Archiving, Output, Server, archiving::SOURCE},
+    harness::{
+        Archiving, Output, Server,
+        archiving::SOURCE,
+        exit_code::{CONFLICT, FAILURE},
+    },
     wait,
 };
 use std::{
@@ -288,7 +292,7 @@ fn push_and_fetch_failures_use_the_right_exit_codes() {
     assert_fetch_fails(&fixture, &name, &["--socket", "/nowhere/at/all"]);
     assert_fetch_fails(&fixture, &name, &["--source", "other"]);
     let (absent, _) = fetch(&fixture, "0000000100000000000000EE", &[]);
-    assert_eq!(absent.code, 1, "{}", absent.stderr);
+    assert_eq!(absent.code, FAILURE, "{}", absent.stderr);
     fixture.cluster.stop_controller();
     assert_fetch_fails(&fixture, "0000000100000000000000EE", &[]);
     assert_fetch_fails(&fixture, &name, &[]);
@@ -360,8 +364,7 @@ fn replay_never_overwrites_the_original_tablespace() {
         fixture.cluster.ctl(args)
     };
     let refused = restore(&[]);
-    // Exit code 11 is a conflict.
-    assert_eq!(refused.code, 11, "{}", refused.stderr);
+    assert_eq!(refused.code, CONFLICT, "{}", refused.stderr);
     assert!(
         refused.stderr.contains(late.to_str().unwrap()),
         "{}",

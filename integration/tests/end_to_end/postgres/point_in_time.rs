@@ -5,7 +5,12 @@
 
 use super::NO_FSYNC;
 use holdfast_integration::{
-    harness::{Archiving, Output, Server, archiving::SOURCE, transfers},
+    harness::{
+        Archiving, Output, Server,
+        archiving::SOURCE,
+        exit_code::{FINDINGS, INVALID, NOT_FOUND},
+        transfers,
+    },
     seed::{self, Rng},
     wait,
 };
@@ -181,7 +186,7 @@ fn random_marks_are_reached(
     restores_per_backup: usize,
     rng: &mut Rng,
 ) {
-    for (id, first_mark) in &snapshots {
+    for (id, first_mark) in snapshots {
         for _ in 0..restores_per_backup {
             let mark = &fixture.marks[first_mark + rng.index(fixture.marks.len() - first_mark)];
             let kind = TARGET_KINDS[rng.index(TARGET_KINDS.len())];
@@ -259,11 +264,11 @@ fn started_server_reaches_each_state(fixture: &Fixture) {
 fn unreachable_targets_are_refused(fixture: &Fixture) {
     let to = fixture.archiving.path("never");
     for (options, code) in [
-        (["--at", "2999-01-01T00:00:00Z"], 10),
-        (["--lsn", "FFFFFFFF/0"], 10),
-        (["--lsn", "0/100"], 10),
-        (["--at", "2999-01-01 00:00"], 2),
-        (["--timeline", "7"], 2),
+        (["--at", "2999-01-01T00:00:00Z"], NOT_FOUND),
+        (["--lsn", "FFFFFFFF/0"], NOT_FOUND),
+        (["--lsn", "0/100"], NOT_FOUND),
+        (["--at", "2999-01-01 00:00"], INVALID),
+        (["--timeline", "7"], INVALID),
     ] {
         let refused = fixture.restore(&to, SOURCE, &options);
         assert_eq!(refused.code, code, "{options:?}: {}", refused.stderr);
@@ -327,7 +332,9 @@ fn target_is_located_first_and_later_wal_is_not_restored() {
         ("--name", &"nowhere".to_owned(), "is not in the WAL"),
         ("--lsn", &end, "is not in the WAL"),
     ] {
-        let refused = fixture.restore(&to, SOURCE, &[option, value]).expect_code(10);
+        let refused = fixture
+            .restore(&to, SOURCE, &[option, value])
+            .expect_code(NOT_FOUND);
         assert!(refused.stderr.contains(expected), "{option}: {}", refused.stderr);
         assert!(!to.exists(), "{option}");
     }
@@ -335,7 +342,7 @@ fn target_is_located_first_and_later_wal_is_not_restored() {
     let from = format!("{SOURCE}@{snapshot}");
     let refused = fixture
         .restore(&to, &from, &["--at", &before_backup])
-        .expect_code(10);
+        .expect_code(NOT_FOUND);
     assert!(
         refused.stderr.contains("before the end of the selected backup"),
         "{}",
@@ -458,7 +465,7 @@ fn check_reports_a_recovery_target_that_standbys_would_inherit() {
     });
 
     let fix = "ALTER SYSTEM RESET recovery_target;";
-    let found = cluster.ctl(["check", SOURCE]).expect_code(4).text();
+    let found = cluster.ctl(["check", SOURCE]).expect_code(FINDINGS).text();
     assert!(found.contains(fix), "{found}");
     server.execute(fix);
     server.execute("SELECT pg_reload_conf()");
@@ -547,7 +554,7 @@ fn either_timeline_can_be_restored_after_a_promotion() {
                 SOURCE,
                 &["--timeline", timeline, "--at", "2999-01-01T00:00:00Z"],
             )
-            .expect_code(10);
+            .expect_code(NOT_FOUND);
         let _ = fixture.restore(&to, SOURCE, &["--timeline", timeline]).ok();
         let mut server = fixture.start_recovered(&to);
         let found = transfers::count(&server);

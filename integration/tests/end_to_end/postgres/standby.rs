@@ -6,6 +6,7 @@ use holdfast_integration::{
     harness::{
         Archiving, Output, Server,
         archiving::{AGENT, SOURCE},
+        exit_code::CONFLICT,
         transfers,
     },
     wait,
@@ -172,7 +173,7 @@ fn standby_backup_is_consistent_and_replays_the_primarys_archive() {
         .archiving
         .cluster
         .ctl(["backup", "run", SOURCE])
-        .expect_code(11);
+        .expect_code(CONFLICT);
     let _ = fixture.archiving.cluster.ctl(["job", "cancel", &job]).ok();
     agent.resume();
     fixture.standby.stop();
@@ -201,7 +202,7 @@ fn standby_promoted_during_a_backup_makes_no_snapshot() {
         backup.join().unwrap()
     });
     fixture.apply_standby_source(SOURCE);
-    let refused = refused.expect_code(11);
+    let refused = refused.expect_code(CONFLICT);
     assert!(
         refused.stderr.contains("promoted during the backup")
             && refused.stderr.contains("run the backup again"),

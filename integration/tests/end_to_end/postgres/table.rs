@@ -7,7 +7,11 @@ mod several;
 use super::NO_FSYNC;
 use crate::sources::redis::assert_reports;
 use holdfast_integration::harness::{
-    Archiving, Cluster, Output, Process, Server, archiving::SOURCE, entries, transfers,
+    Archiving, Cluster, Output, Process, Server,
+    archiving::SOURCE,
+    entries,
+    exit_code::{CONFLICT, FAILURE, INTERRUPTED},
+    transfers,
 };
 use rustix::process::{Pid, Signal, kill_process};
 use std::{fs, path::PathBuf, process::Command};
@@ -81,7 +85,7 @@ fn failure_rolls_back(server: &Server, restores: &Restores<'_>) -> String {
     let damaged = server.query(DIGEST);
     assert_reports(
         restores.run("shop.orders", &["--where", "id <= 20"]),
-        1,
+        FAILURE,
         "obstacle",
     );
     server.execute("ALTER TABLE shop.orders DROP CONSTRAINT obstacle");
@@ -98,7 +102,7 @@ fn interruption_rolls_back(server: &Server, restores: &Restores<'_>, damaged: &s
     server.wait_for_session("wait_event_type = 'Lock' AND application_name = 'holdfast'");
     kill_process(Pid::from_raw(interrupted.pid() as i32).unwrap(), Signal::INT).unwrap();
     let status = holdfast_integration::wait::until("the restore to exit", || interrupted.exited());
-    assert_eq!(status.code(), Some(130), "{}", interrupted.tail(20));
+    assert_eq!(status.code(), Some(INTERRUPTED), "{}", interrupted.tail(20));
     server.end_held_sessions();
     restores.assert_clean();
     assert_eq!(server.query(DIGEST), damaged);
@@ -135,7 +139,7 @@ fn selected_rows_are_restored(setup: &Archiving, restores: &Restores<'_>, digest
 }
 
 fn table_without_a_key_needs_another_name(restores: &Restores<'_>) {
-    assert_reports(restores.run("shop.heartbeats", &[]), 11, "no primary key");
+    assert_reports(restores.run("shop.heartbeats", &[]), CONFLICT, "no primary key");
     assert_reports(
         restores.run("shop.heartbeats", &["--as", "old.heartbeats"]),
         0,

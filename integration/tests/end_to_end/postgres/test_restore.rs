@@ -6,7 +6,12 @@
 use super::NO_FSYNC;
 use holdfast_integration::{
     harness::{
-        Archiving, Output, Server, Trap, archiving::AGENT, archiving::SOURCE, as_server, entries, transfers,
+        Archiving, Output, Server, Trap,
+        archiving::AGENT,
+        archiving::SOURCE,
+        as_server, entries,
+        exit_code::{DENIED, FAILURE, FINDINGS, INVALID},
+        transfers,
     },
     wait,
 };
@@ -262,7 +267,7 @@ fn defects_are_found(fixture: &Fixture) {
     let bad = fixture.backup();
     let found = fixture
         .test_restore(&format!("{SOURCE}@{bad}"))
-        .expect_code(4)
+        .expect_code(FINDINGS)
         .json();
     let test = &found["test"];
     assert_eq!(
@@ -331,7 +336,7 @@ fn rows_are_read_from_tables_and_other_collations_are_not_damage() {
     let bad = fixture.backup();
     let found = fixture
         .test_restore(&format!("{SOURCE}@{bad}"))
-        .expect_code(4)
+        .expect_code(FINDINGS)
         .json();
     assert_eq!(*check_state(&found["test"], "rows"), "findings", "{found:#}");
     fixture.archiving.server.stop();
@@ -349,7 +354,7 @@ fn refused_test_restore_records_no_verdict() {
     server.execute(&format!("CREATE TABLESPACE late LOCATION '{}'", late.display()));
     server.execute("CREATE TABLE in_late TABLESPACE late AS SELECT generate_series(1, 100) AS i");
     fixture.archiving.archive_all();
-    let refused = fixture.test_restore(SOURCE).expect_code(1);
+    let refused = fixture.test_restore(SOURCE).expect_code(FAILURE);
     assert!(
         refused.stderr.contains("creates tablespace"),
         "{}",
@@ -384,7 +389,7 @@ fn refused_test_restore_records_no_verdict() {
         let refused = fixture.test_restore(&selector);
         let leftovers = entries(&small);
         let _ = Output::of(umount).ok();
-        assert_eq!(refused.code, 1, "{}", refused.stderr);
+        assert_eq!(refused.code, FAILURE, "{}", refused.stderr);
         assert!(
             refused.stderr.contains("nothing was written"),
             "{}",
@@ -402,14 +407,16 @@ fn refused_test_restore_records_no_verdict() {
         fixture.configure(|config, _| {
             config.insert("scratch".into(), closed.join("scratch").to_str().unwrap().into());
         });
-        let refused = fixture.test_restore(&format!("{SOURCE}@{id}")).expect_code(12);
+        let refused = fixture
+            .test_restore(&format!("{SOURCE}@{id}"))
+            .expect_code(DENIED);
         assert!(refused.stderr.contains("cannot access"), "{}", refused.stderr);
     }
 
     fixture.configure(|config, _| {
         config.remove("scratch");
     });
-    let refused = fixture.test_restore(SOURCE).expect_code(12);
+    let refused = fixture.test_restore(SOURCE).expect_code(DENIED);
     assert!(refused.stderr.contains("scratch ="), "{}", refused.stderr);
     for (kind, name) in [("snapshots", id.as_str()), ("sources", SOURCE)] {
         let test = &fixture.describe(kind, name)["last_test"];
@@ -419,7 +426,7 @@ fn refused_test_restore_records_no_verdict() {
         .archiving
         .cluster
         .ctl(["verify", "--test-restore"])
-        .expect_code(2);
+        .expect_code(INVALID);
     fixture.archiving.server.stop();
 }
 

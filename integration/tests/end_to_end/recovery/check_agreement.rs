@@ -3,7 +3,10 @@
 
 mod world;
 
-use holdfast_integration::seed::{self, Rng};
+use holdfast_integration::{
+    harness::exit_code::FINDINGS,
+    seed::{self, Rng},
+};
 use serde_json::json;
 use std::fs;
 use world::{Kind, World};
@@ -151,8 +154,7 @@ fn try_case(world: &World, name: &str, case: Case) -> Result<bool, String> {
     let _ = cluster.ctl(["delete", "plan", name]);
     let Some(ran) = ran else {
         let must_pass = matches!(target, Target::Absent | Target::NewDisk) && damage != Damage::Pack;
-        // Exit code 4 means that the check found problems.
-        if checked.code != 4 || must_pass {
+        if checked.code != FINDINGS || must_pass {
             return Err(format!("the check failed without reason: {checked:?}"));
         }
         return Ok(false);

@@ -11,7 +11,9 @@ use holdfast_integration::{
     harness::{
         Archiving, Cluster, Options, Output, Receiver, Server,
         archiving::{AGENT, SOURCE},
-        entries, free_port, restored_root,
+        entries,
+        exit_code::{FAILURE, FINDINGS},
+        free_port, restored_root,
     },
     tree, wait,
 };
@@ -180,7 +182,7 @@ steps:
     }
 
     fn assert_fails(&self, plan: &str, step: &str, reason: &str) {
-        let report = drill(&self.postgres.cluster, plan).expect_code(1).json();
+        let report = drill(&self.postgres.cluster, plan).expect_code(FAILURE).json();
         assert_eq!(report["verdict"], "failed", "{report:#}");
         assert!(states(&report).contains(&format!("{step}=failed")), "{report:#}");
         assert!(report["steps"].to_string().contains(reason), "{report:#}");
@@ -282,7 +284,12 @@ fn a_drill_cannot_reach_production_and_reports_what_a_real_start_lacks() {
             real.display()
         ));
     };
-    let check = || cluster.ctl(["plan", "check", "shop"]).expect_code(4).text();
+    let check = || {
+        cluster
+            .ctl(["plan", "check", "shop"])
+            .expect_code(FINDINGS)
+            .text()
+    };
     let missing = [
         "absent.crt (ssl_cert_file)",
         "server.key (ssl_key_file)",
@@ -298,7 +305,7 @@ fn a_drill_cannot_reach_production_and_reports_what_a_real_start_lacks() {
         "{text}"
     );
 
-    let report = drill(cluster, "shop").expect_code(1).json();
+    let report = drill(cluster, "shop").expect_code(FAILURE).json();
     assert_eq!(server.number("SELECT count(*) FROM orders"), 2);
     let findings = report["findings"].to_string();
     assert!(findings.contains("the cluster uses dblink"), "{report:#}");
@@ -338,14 +345,14 @@ fn altered_reports_fail_verification(cluster: &Cluster) {
         let _ = other
             .ctl(["plan", "verify-report", file, "--ca", &root_of(cluster)])
             .ok();
-        let _ = other.ctl(["plan", "verify-report", file]).expect_code(4);
+        let _ = other.ctl(["plan", "verify-report", file]).expect_code(FINDINGS);
         for altered in [
             text.replacen("skipped", "succeeded", 1),
             format!("{text}<p>"),
             text[..text.len() / 2].into(),
         ] {
             fs::write(&path, altered).unwrap();
-            let _ = cluster.ctl(["plan", "verify-report", file]).expect_code(4);
+            let _ = cluster.ctl(["plan", "verify-report", file]).expect_code(FINDINGS);
         }
     }
 }
@@ -391,7 +398,7 @@ fn a_drill_cleans_up_after_a_refusal_a_stop_and_restarts() {
     let mut cluster = Cluster::start();
     let scratch = add_files_agent(&mut cluster);
     apply_files_plan(&cluster, "", Some("live"));
-    let report = drill(&cluster, "shop").expect_code(1).json();
+    let report = drill(&cluster, "shop").expect_code(FAILURE).json();
     assert!(
         report["findings"][0]
             .as_str()
@@ -483,7 +490,7 @@ fn scheduled_drills_alert_when_they_miss_a_target_or_are_overdue() {
     assert_eq!(second["trend"][0]["run"], first["run"]);
     wait_for_metric("passed", 0);
     assert!(status(&cluster).contains("plan shop: the last drill missed a target"));
-    let _ = drill(&cluster, "shop").expect_code(4);
+    let _ = drill(&cluster, "shop").expect_code(FINDINGS);
 
     // The next drill hangs and becomes overdue. An alert is sent once a problem has lasted for ten minutes.
     apply_files_plan(&cluster, settings, Some("hang"));

@@ -7,7 +7,11 @@ mod consistency;
 use crate::jobs::groups::ctl;
 use holdfast_integration::{
     harness::{
-        Archiving, Cluster, Output, Server, archiving::SOURCE, entries, redis, restored_root, source_document,
+        Archiving, Cluster, Output, Server,
+        archiving::SOURCE,
+        entries,
+        exit_code::{CONFLICT, DENIED, INVALID},
+        redis, restored_root, source_document,
     },
     wait,
 };
@@ -339,7 +343,7 @@ fn missing_wal_is_reported(shop: &Shop, at: u64) {
         );
     }
     assert_eq!(shop.restored_rows("early"), 2);
-    let _ = shop.assert_refused(at, "--agent db1", 12, "db1/main, app1/main, app1/uploads");
+    let _ = shop.assert_refused(at, "--agent db1", DENIED, "db1/main, app1/main, app1/uploads");
     shop.world.archive_all();
 }
 
@@ -369,7 +373,7 @@ fn occupied_target_prevents_the_restore(shop: &Shop, at: u64) {
     let occupied = shop.world.path("occupied");
     fs::create_dir_all(occupied.join(UPLOADS)).unwrap();
     fs::write(occupied.join(UPLOADS).join("file"), "").unwrap();
-    let _ = shop.restore("occupied", at, "").expect_code(11);
+    let _ = shop.restore("occupied", at, "").expect_code(CONFLICT);
     assert!(!occupied.join("db1").exists() && !occupied.join(CACHE).exists());
 }
 
@@ -382,7 +386,7 @@ fn agent_without_keys_restores_nothing(shop: &Shop, at: u64) {
         time(at),
         on_agent.display()
     );
-    let refused = shop.ctl(&line).expect_code(12);
+    let refused = shop.ctl(&line).expect_code(DENIED);
     assert!(
         refused.stderr.contains("failed members: db1/main\n"),
         "{refused:?}"
@@ -433,10 +437,10 @@ fn group_without_streams_restores_a_run(shop: &Shop) {
     assert_eq!(fields(&report, "snapshot"), fields(&third, "snapshot"));
     assert_eq!(report["recovery_point"], third["recovery_point"]);
     assert_eq!(report["spread_ms"], third["spread_ms"]);
-    let _ = shop.restore("unused", at, "--run 3").expect_code(2);
+    let _ = shop.restore("unused", at, "--run 3").expect_code(INVALID);
     let refused = shop
         .ctl("restore --group shop --to unused --before redis-1-1")
-        .expect_code(2);
+        .expect_code(INVALID);
     assert!(refused.stderr.contains("cannot be used with"), "{refused:?}");
 }
 

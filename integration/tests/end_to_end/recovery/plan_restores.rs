@@ -2,7 +2,7 @@
 //! lost write.
 
 use holdfast_integration::{
-    harness::{Archiving, Cluster, Server, archiving, git, redis},
+    harness::{Archiving, Cluster, Server, archiving, exit_code::FINDINGS, git, redis},
     wait,
 };
 use serde_json::{Value, json};
@@ -110,7 +110,10 @@ fn postgres_replays_to_the_target_and_reports_its_last_commit() {
     fixture.archive_all();
     let step = json!({"source": archiving::SOURCE, "agent": archiving::AGENT, "to": targets.join("gap")});
     apply(cluster, &[step]);
-    let checked = cluster.ctl(["plan", "check", "test"]).expect_code(4).text();
+    let checked = cluster
+        .ctl(["plan", "check", "test"])
+        .expect_code(FINDINGS)
+        .text();
     assert!(checked.contains(&missing), "{checked}");
     let (_, suggestion) = checked.split_once("plan run test --at ").unwrap();
     restore("latest", &["--at", suggestion.split('`').next().unwrap()], 4);
@@ -196,7 +199,10 @@ fn git_commands_dumps_and_redis_keys_are_restored() {
     postgres.execute("DROP ROLE app");
     (steps[2]["rename"], steps[3]["accept_loss"]) = (json!("other"), json!(true));
     apply(&cluster, &steps[2..]);
-    let checked = cluster.ctl(["plan", "check", "test"]).expect_code(4).text();
+    let checked = cluster
+        .ctl(["plan", "check", "test"])
+        .expect_code(FINDINGS)
+        .text();
     for expected in [
         "no key matches",
         "roles of the source (app)",

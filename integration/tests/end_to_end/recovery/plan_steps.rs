@@ -4,7 +4,7 @@ mod checks;
 mod standby;
 
 use holdfast_integration::{
-    harness::{Cluster, Output},
+    harness::{Cluster, Output, exit_code::FINDINGS},
     wait,
 };
 use serde_json::Value;
@@ -112,7 +112,7 @@ fn only_configured_commands_run_and_their_daemons_survive() {
     // so the check fails (exit code 4).
     let command = "{agent: web1, name: daemon}";
     let late = format!("{{name: a, notify: {{message: hello}}, undo: {{command: {command}}}}}");
-    for (first, code) in [(format!("{{name: a, command: {command}}}"), 0), (late, 4)] {
+    for (first, code) in [(format!("{{name: a, command: {command}}}"), 0), (late, FINDINGS)] {
         apply(&cluster, "old", &[first, restore("b", &occupied)].join("\n"));
         let text = cluster.ctl(["plan", "check", "old"]).expect_code(code).text();
         assert!(text.contains("is not empty"), "{text}");

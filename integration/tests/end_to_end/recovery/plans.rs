@@ -6,7 +6,10 @@
 pub(crate) mod fixture;
 
 use fixture::{App, step};
-use holdfast_integration::wait;
+use holdfast_integration::{
+    harness::exit_code::{APPROVAL_NEEDED, CONFLICT, DENIED, FAILURE, FINDINGS, INVALID},
+    wait,
+};
 use serde_json::Value;
 use std::fs;
 
@@ -54,7 +57,7 @@ fn a_plan_is_checked_run_and_undone() {
 fn misspelled_key_is_refused(app: &App, document: &str) {
     let mistake = app
         .apply("", &document.replace("approval:", "aproval:"))
-        .expect_code(2);
+        .expect_code(INVALID);
     assert!(
         mistake.stderr.contains("did you mean `approval`?"),
         "{}",
@@ -67,13 +70,13 @@ fn problems_are_reported_in_advance(app: &mut App, document: &str) {
     app.cluster
         .apply(&document.replace("name: start}", "name: missing}"));
     wait_for_status(app, Some("has no complete snapshot"));
-    let refused = app.ctl("plan run shop").expect_code(11);
+    let refused = app.ctl("plan run shop").expect_code(CONFLICT);
     assert!(refused.stderr.contains("was not started"), "{}", refused.stderr);
     let _ = app.cluster.backup(fixture::SOURCE).ok();
     wait_for_status(app, Some("action.missing"));
     assert!(
         app.ctl("plan check shop")
-            .expect_code(4)
+            .expect_code(FINDINGS)
             .text()
             .contains("step start on app")
     );
@@ -84,7 +87,7 @@ fn problems_are_reported_in_advance(app: &mut App, document: &str) {
     assert_eq!(app.ctl("get plans -o json").ok().rows()[0]["readiness"], "ready");
     app.cluster.kill_agent("app");
     wait_for_status(app, Some("agent app: it is offline"));
-    let _ = app.ctl("plan check shop").expect_code(4);
+    let _ = app.ctl("plan check shop").expect_code(FINDINGS);
     app.restart_agent();
 }
 
@@ -92,7 +95,7 @@ fn dry_run_changes_nothing(app: &App, snapshot: &str) {
     assert!(app.ctl("plan run shop --dry-run").ok().text().contains(snapshot));
     let _ = app
         .ctl("plan run shop --dry-run --at 2020-01-01T00:00:00Z")
-        .expect_code(4);
+        .expect_code(FINDINGS);
     assert!(app.log().is_empty() && !app.target().exists());
 }
 
@@ -102,8 +105,8 @@ fn run_waits_for_approval(app: &App, document: &str, snapshot: &str) {
         .ctl_in_background(&["plan", "run", "shop", "-o", "json"]);
     app.wait_for_run("waiting");
     assert_eq!(app.log(), ["stop", "prepare"]);
-    let _ = app.ctl("plan run shop").expect_code(11);
-    let _ = app.ctl("delete plan shop").expect_code(11);
+    let _ = app.ctl("plan run shop").expect_code(CONFLICT);
+    let _ = app.ctl("delete plan shop").expect_code(CONFLICT);
     // The run keeps its own copy of the plan.
     app.cluster.apply(
         &document
@@ -119,7 +122,7 @@ fn run_waits_for_approval(app: &App, document: &str, snapshot: &str) {
         (&Value::Bool(true), &Value::Bool(true)),
         "{run}"
     );
-    assert_eq!(step(&run, "files")["snapshots"][0]["snapshot"], snapshot.as_str());
+    assert_eq!(step(&run, "files")["snapshots"][0]["snapshot"], snapshot);
     assert_eq!(app.log(), ["stop", "prepare", "start", "announce"]);
     app.assert_restored();
 }
@@ -127,7 +130,7 @@ fn run_waits_for_approval(app: &App, document: &str, snapshot: &str) {
 fn run_is_undone_once(app: &App) {
     assert!(app.ctl("plan undo shop").ok().text().contains("undone"));
     assert_eq!(app.log()[4..], ["unstart", "unstop"]);
-    let _ = app.ctl("plan undo shop").expect_code(11);
+    let _ = app.ctl("plan undo shop").expect_code(CONFLICT);
     assert_eq!(app.ctl("plan runs -o json").ok().rows().len(), 1);
     assert!(app.ctl("audit").ok().text().contains("plan.step"));
 }
@@ -148,9 +151,9 @@ fn missed_objective_is_reported(app: &App) {
         checked.contains("would lose") && checked.contains("more frequent backups"),
         "{checked}"
     );
-    let late = app.ctl("plan run shop").expect_code(4).text();
+    let late = app.ctl("plan run shop").expect_code(FINDINGS).text();
     assert!(late.contains("MISSED") && !late.contains("Warning"), "{late}");
-    let unmeasured = app.ctl("plan run shop --skip files").expect_code(4);
+    let unmeasured = app.ctl("plan run shop --skip files").expect_code(FINDINGS);
     assert!(
         unmeasured.stderr.contains("could not be measured"),
         "{}",
@@ -166,7 +169,7 @@ fn missing_path_is_reported(app: &App) {
     app.cluster.apply(&plan_document(&format!(
         "- {{name: files, restore: {renamed}}}\n"
     )));
-    let checked = app.ctl("plan check shop").expect_code(4).text();
+    let checked = app.ctl("plan check shop").expect_code(FINDINGS).text();
     assert!(checked.contains("renamed is not in this snapshot"), "{checked}");
 }
 
@@ -185,7 +188,7 @@ fn failures_timeouts_and_stops_leave_the_decision_to_a_person() {
         .concat(),
     ));
 
-    let run = app.ctl("plan run shop -o json").expect_code(1).json();
+    let run = app.ctl("plan run shop -o json").expect_code(FAILURE).json();
     assert_eq!(run["state"], "stopped");
     assert!(
         step(&run, "old")["message"]
@@ -197,11 +200,11 @@ fn failures_timeouts_and_stops_leave_the_decision_to_a_person() {
     wait_for_status(&app, Some("is stopped"));
     assert!(
         app.ctl("plan resume shop")
-            .expect_code(11)
+            .expect_code(CONFLICT)
             .stderr
             .contains("--retry fail")
     );
-    let _ = app.ctl("plan resume shop --retry fail").expect_code(1);
+    let _ = app.ctl("plan resume shop --retry fail").expect_code(FAILURE);
     assert_eq!(app.log(), ["fail", "fail"]);
 
     // A stop lets the running command finish, and starts no other.
@@ -221,7 +224,7 @@ fn failures_timeouts_and_stops_leave_the_decision_to_a_person() {
     app.wait_for_log("start");
     let run = app.ctl("plan stop shop --now -o json").ok().json();
     assert_eq!(step(&run, "start")["state"], "interrupted");
-    let _ = app.ctl("plan resume shop").expect_code(11);
+    let _ = app.ctl("plan resume shop").expect_code(CONFLICT);
     assert_eq!(
         app.ctl("plan stop shop --abandon -o json").ok().json()["state"],
         "abandoned"
@@ -235,15 +238,15 @@ fn failures_timeouts_and_stops_leave_the_decision_to_a_person() {
     app.cluster.apply(&plan_document(&format!(
         "{restore}- {{name: go, approval: {{}}, timeout: 1s}}\n"
     )));
-    let _ = app.ctl("plan run shop").expect_code(1);
+    let _ = app.ctl("plan run shop").expect_code(FAILURE);
     let run = app
         .ctl("plan resume shop --retry files -o json")
-        .expect_code(1)
+        .expect_code(FAILURE)
         .json();
     assert_eq!(step(&run, "files")["state"], "failed");
     let run = app
         .ctl("plan resume shop --retry files --in-place -o json")
-        .expect_code(1)
+        .expect_code(FAILURE)
         .json();
     assert!(
         run["reason"]
@@ -253,7 +256,7 @@ fn failures_timeouts_and_stops_leave_the_decision_to_a_person() {
         "{run}"
     );
     app.assert_restored();
-    let _ = app.ctl("plan resume shop --skip go").expect_code(11);
+    let _ = app.ctl("plan resume shop --skip go").expect_code(CONFLICT);
 
     // Only eight dry runs are retained, and they do not displace the real runs.
     for _ in 0..10 {
@@ -285,12 +288,12 @@ fn a_plan_bypasses_neither_roles_nor_approvals() {
         let name = user.split(' ').next().unwrap();
         let _ = app.ctl(&format!("user create {user} --out {name}")).ok();
     }
-    let _ = app.apply("--config-dir olga ", &document).expect_code(12);
-    let _ = app.apply("--config-dir lim ", &document).expect_code(12);
+    let _ = app.apply("--config-dir olga ", &document).expect_code(DENIED);
+    let _ = app.apply("--config-dir lim ", &document).expect_code(DENIED);
     let _ = app.ctl("approve --enable").ok();
     // Runs a command that needs approval, checks that it had no effect, and has bob approve the request.
     let request_approval = |line: &str| {
-        let (log, refused) = (app.log(), app.ctl(line).expect_code(14));
+        let (log, refused) = (app.log(), app.ctl(line).expect_code(APPROVAL_NEEDED));
         let (_, rest) = refused.stderr.split_once("holdfastctl approve ").unwrap();
         let id: String = rest.chars().take_while(char::is_ascii_digit).collect();
         let shown = app.ctl(&format!("--config-dir bob approve {id}")).ok().text();
@@ -306,28 +309,34 @@ fn a_plan_bypasses_neither_roles_nor_approvals() {
         "lim get plans",
         "lim plan runs",
     ] {
-        let _ = app.ctl(&format!("--config-dir {line}")).expect_code(12);
+        let _ = app.ctl(&format!("--config-dir {line}")).expect_code(DENIED);
     }
     let olga = |line: &str| format!("--config-dir olga plan {line}");
     let _ = app.ctl(&olga("run shop --dry-run")).ok();
 
     // An approval covers exactly the options that were shown.
     request_approval(&olga("run shop --detach"));
-    let _ = app.ctl(&olga("run shop --force")).expect_code(14);
-    let _ = app.ctl(&olga("run shop --skip stop")).expect_code(14);
+    let _ = app.ctl(&olga("run shop --force")).expect_code(APPROVAL_NEEDED);
+    let _ = app
+        .ctl(&olga("run shop --skip stop"))
+        .expect_code(APPROVAL_NEEDED);
     let _ = app.ctl(&olga("run shop --detach")).ok();
     app.wait_for_run("waiting");
-    let _ = app.ctl(&olga("approve shop")).expect_code(12);
-    let _ = app.ctl("--config-dir vic plan approve shop").expect_code(12);
+    let _ = app.ctl(&olga("approve shop")).expect_code(DENIED);
+    let _ = app.ctl("--config-dir vic plan approve shop").expect_code(DENIED);
     let _ = app.ctl("--config-dir bob plan approve shop").ok();
-    let _ = app.ctl("--config-dir vic plan show shop --follow").expect_code(1);
+    let _ = app
+        .ctl("--config-dir vic plan show shop --follow")
+        .expect_code(FAILURE);
     assert!(!app.ctl("--config-dir lim status").text().contains("plan shop"));
     request_approval(&olga("resume shop --retry fail"));
-    let _ = app.ctl(&olga("resume shop --retry fail")).expect_code(1);
-    let _ = app.ctl(&olga("resume shop --retry fail")).expect_code(14);
+    let _ = app.ctl(&olga("resume shop --retry fail")).expect_code(FAILURE);
+    let _ = app
+        .ctl(&olga("resume shop --retry fail"))
+        .expect_code(APPROVAL_NEEDED);
     request_approval(&olga("undo shop"));
     let _ = app.ctl(&olga("undo shop")).ok();
-    let _ = app.ctl(&olga("run shop")).expect_code(14);
-    let _ = app.ctl("delete plan shop").expect_code(14);
+    let _ = app.ctl(&olga("run shop")).expect_code(APPROVAL_NEEDED);
+    let _ = app.ctl("delete plan shop").expect_code(APPROVAL_NEEDED);
     assert_eq!(app.log(), ["stop", "fail", "fail", "unstop"]);
 }

@@ -4,6 +4,7 @@ use crate::sources::volumes::mock::Mock;
 use holdfast_integration::{
     harness::{
         Cluster, Output, Process, Server,
+        exit_code::{CONFLICT, FINDINGS, INVALID, NOT_FOUND, PARTIAL},
         redis::{self, Client, RestoredServer},
         stdout_of,
     },
@@ -274,7 +275,7 @@ fn plan_recovers_every_write(
     assert!(!files.join("unwanted.tmp").exists());
     assert_says(
         hosts.ctl("status --check"),
-        4,
+        FINDINGS,
         &["holdfast-agent protect recovered"],
     );
 }
@@ -317,7 +318,7 @@ fn old_names_lead_to_the_successors(hosts: &Hosts, group: &str, files: &Path, la
         ("postgres", "not a file source"),
     ] {
         let line = format!("restore h0/{source} --path {}/a --in-place", files.display());
-        assert_says(hosts.ctl(&line), 2, &[reason]);
+        assert_says(hosts.ctl(&line), INVALID, &[reason]);
     }
     assert_says(
         hosts.ctl("restore h0/uploads --to oldest"),
@@ -340,12 +341,12 @@ fn an_exercise_does_not_replace_production_and_a_failback_does() {
     ));
     assert_says(
         hosts.protect("h1", "recovered"),
-        10,
+        NOT_FOUND,
         &["no recovery plan has restored"],
     );
     assert_says(
         hosts.ctl("plan check app --agent h7=h1"),
-        2,
+        INVALID,
         &["does not use agent h7"],
     );
 
@@ -359,7 +360,7 @@ fn an_exercise_does_not_replace_production_and_a_failback_does() {
     fs::remove_file(&history).unwrap();
     assert_says(
         hosts.protect("h1", "recovered"),
-        3,
+        PARTIAL,
         &["no record of that restore", "plan protect app"],
     );
     fs::copy(&aside, &history).unwrap();
@@ -387,7 +388,11 @@ fn an_exercise_does_not_replace_production_and_a_failback_does() {
     assert_eq!(hosts.state("h0/files"), "retired");
     hosts.start("h0");
     fs::remove_dir_all(&site).unwrap();
-    assert_says(hosts.ctl("plan run app --agent h0"), 11, &["that host is back"]);
+    assert_says(
+        hosts.ctl("plan run app --agent h0"),
+        CONFLICT,
+        &["that host is back"],
+    );
     assert_eq!(hosts.state("h0/files"), "protected");
     assert_says(
         hosts.ctl("plan protect app --retire"),

@@ -25,8 +25,6 @@ use tokio::runtime::Runtime;
 /// `OWN` is in the vault to which the limited users are restricted. `FOREIGN` is in another vault.
 const OWN: &str = "own/files";
 const FOREIGN: &str = "foreign/files";
-/// The exit code for a denied permission.
-const DENIED: i32 = 12;
 
 /// Starts a cluster with two agents, each with its own vault, a source and a snapshot.
 fn start(options: Options) -> Cluster {

@@ -241,7 +241,7 @@ async fn another_vault_is_inaccessible(connection: &Connection, foreign_snapshot
 async fn anonymous_calls_are_refused(address: &str, identity: &TlsIdentity, root_certificates: &[Vec<u8>]) {
     let address = address.to_owned();
     let mut has_connected = false;
-    for root in &root_certificates {
+    for root in root_certificates {
         let fingerprint = Fingerprint::of(&root.clone().into());
         let cluster = identity.identity().cluster;
         let joined = connect_join(
@@ -303,7 +303,7 @@ async fn replaced_certificate_is_refused(
     root_certificates: &[Vec<u8>],
 ) {
     let address = scenario.cluster.address().to_string();
-    for root in &root_certificates {
+    for root in root_certificates {
         let Ok(tls) = ClientTls::new(identity, &root.clone().into()) else {
             continue;
         };

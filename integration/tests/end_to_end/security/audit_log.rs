@@ -1,7 +1,10 @@
 //! Tests that `audit export` and `audit verify` detect every change to the audit log.
 
 use crate::controllers::admin_tls;
-use holdfast_integration::harness::Cluster;
+use holdfast_integration::harness::{
+    Cluster,
+    exit_code::{CONFLICT, FINDINGS, INVALID, NOT_FOUND},
+};
 use holdfast_net::{
     audit::{Record, chain},
     client::{ConnectOptions, Connection, connect},
@@ -81,9 +84,11 @@ fn rewrite(lines: &mut [Value], records: Vec<v1::AuditRecord>) {
 fn tampering_with_an_export_or_the_history_is_detected() {
     let cluster = Cluster::start();
     let _ = cluster.ctl(["token", "create", "web1"]).ok();
-    let _ = cluster.ctl(["delete", "policy", "absent"]).expect_code(10);
+    let _ = cluster.ctl(["delete", "policy", "absent"]).expect_code(NOT_FOUND);
     let _ = cluster.ctl(["audit", "export", "--out", "early"]).ok();
-    let _ = cluster.ctl(["audit", "export", "--out", "early"]).expect_code(11);
+    let _ = cluster
+        .ctl(["audit", "export", "--out", "early"])
+        .expect_code(CONFLICT);
     let records = tokio::runtime::Runtime::new().unwrap().block_on(fill(&cluster));
     let text = cluster.ctl(["audit", "export"]).ok().text();
     let lines: Vec<Value> = text
@@ -109,7 +114,7 @@ fn tampering_with_an_export_or_the_history_is_detected() {
         verify_text(RELEASED_EXPORT).ok().json()["records"],
         RELEASED_EXPORT.lines().count() - 1
     );
-    let _ = verify(&["--against", "file"]).expect_code(2);
+    let _ = verify(&["--against", "file"]).expect_code(INVALID);
     assert_eq!(verify_text(&text).ok().json()["records"], listed.len());
     assert_eq!(
         verify(&["--against", "file"]).ok().json()["compared_records"],
@@ -118,7 +123,7 @@ fn tampering_with_an_export_or_the_history_is_detected() {
     let _ = verify(&["file", "--against", "early"]).ok();
     assert!(
         verify(&["early", "--against", "file"])
-            .expect_code(4)
+            .expect_code(FINDINGS)
             .stderr
             .contains("truncated")
     );
@@ -127,7 +132,7 @@ fn tampering_with_an_export_or_the_history_is_detected() {
         .iter()
         .position(|line| line["action"] == "policy.delete")
         .unwrap();
-    // Each change is paired with the text that its error must contain. Exit code 4 means findings.
+    // Each change is paired with the text that its error must contain.
     let changes: [(&str, Change<'_>); 9] = [
         ("its hash", &|lines| lines[2]["object"] = "other".into()),
         ("its hash", &|lines| {
@@ -146,16 +151,21 @@ fn tampering_with_an_export_or_the_history_is_detected() {
         ("header", &|lines| drop(lines.remove(0))),
     ];
     for (expected, change) in changes {
-        let error = verify_changed(change).expect_code(4).stderr;
+        let error = verify_changed(change).expect_code(FINDINGS).stderr;
         assert!(error.contains(expected), "{expected}: {error}");
     }
     for cut in [0, text.len() - 9] {
-        let _ = verify_text(&text[..cut]).expect_code(4);
+        let _ = verify_text(&text[..cut]).expect_code(FINDINGS);
     }
 
     // A rewritten history is consistent in itself; only a comparison reveals it.
     let _ = verify_changed(&|lines| rewrite(lines, records.clone())).ok();
     for args in [&["file", "--against", "early"][..], &["--against", "file"]] {
-        assert!(verify(args).expect_code(4).stderr.contains("record 2 differs"));
+        assert!(
+            verify(args)
+                .expect_code(FINDINGS)
+                .stderr
+                .contains("record 2 differs")
+        );
     }
 }

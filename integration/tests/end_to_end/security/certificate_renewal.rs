@@ -4,7 +4,7 @@
 //! The programs read their clock offset from a file, so simulated months pass instantly.
 
 use holdfast_integration::{
-    harness::{Cluster, Options, Output, source_document},
+    harness::{Cluster, Options, Output, exit_code::DENIED, source_document},
     tree,
 };
 use std::{fs, path::PathBuf};
@@ -127,7 +127,7 @@ fn renewal_invalidates_copies_of_the_old_context() {
     let _ = fixture.cluster.ctl(status).ok();
     let _ = fixture.renew(&[]).ok();
     let refused = fixture.cluster.ctl(status);
-    assert_eq!(refused.code, 12, "{}", refused.stderr);
+    assert_eq!(refused.code, DENIED, "{}", refused.stderr);
     assert!(refused.stderr.contains("admin renew"), "{}", refused.stderr);
     let _ = fixture.cluster.ctl(["status"]).ok();
 }

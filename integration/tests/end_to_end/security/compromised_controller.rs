@@ -2,7 +2,10 @@
 //! real controller's keys and proxies every request to it, falsifying the responses that a test selects.
 
 use holdfast_core::SourceRef;
-use holdfast_integration::harness::Cluster;
+use holdfast_integration::harness::{
+    Cluster,
+    exit_code::{DENIED, FAILURE},
+};
 use holdfast_net::{
     client::{ClientTls, ConnectOptions, Connection, connect},
     pem,
@@ -205,7 +208,7 @@ fn snapshots_of_another_source_are_rejected() {
     for current in [Forgery::Snapshots(other.clone()), Forgery::Relabelled(other)] {
         *forgery.lock().unwrap() = current.clone();
         let refused = cluster.restore("web1/data", &to("restored"));
-        assert_eq!(refused.code, 1, "{current:?}: {refused:?}");
+        assert_eq!(refused.code, FAILURE, "{current:?}: {refused:?}");
         assert!(refused.stderr.contains("db1/data"), "{refused:?}");
         assert!(!to("restored").exists(), "{current:?}");
         let restored = to("agent-restores/there");
@@ -217,7 +220,7 @@ fn snapshots_of_another_source_are_rejected() {
             &["restore", "web1/data", "--agent", "web1", "--to", agent_target],
         ] {
             let refused = cluster.ctl(command);
-            assert_eq!(refused.code, 1, "{current:?}: {refused:?}");
+            assert_eq!(refused.code, FAILURE, "{current:?}: {refused:?}");
         }
         assert!(!Path::new(agent_target).exists());
         let found = cluster.ctl(["verify", "web1/data"]);
@@ -246,7 +249,7 @@ fn keys_of_a_renamed_vault_are_not_put_in_a_token() {
                 .for_each(|path| fs::remove_file(path).unwrap());
         }
         let refused = create(&["guest", "--out", "guest.token"]);
-        assert_eq!(refused.code, 12, "{refused:?}");
+        assert_eq!(refused.code, DENIED, "{refused:?}");
         assert!(refused.stderr.contains("keys belong to vault db1"), "{refused:?}");
         assert!(!cluster.dir().join("guest.token").exists());
     }

@@ -11,7 +11,9 @@ use holdfast_integration::{
     harness::{
         Archiving, Cluster, Options, Output,
         archiving::{AGENT, SOURCE},
-        entries, restored_root,
+        entries,
+        exit_code::{DENIED, FINDINGS, NOT_FOUND, PARTIAL},
+        restored_root,
     },
     scenario::{self, Scenario},
     seed, tree, wait,
@@ -165,7 +167,7 @@ fn both_agents_adopt_the_new_key(cluster: &mut Cluster, secondary_store: &Path) 
     let old_keys = agent_keys(cluster, AGENT);
     let old_packs = objects(&cluster.store_dir(), "packs");
     cluster.kill_agent("web1");
-    let report = key_command(cluster, "rotate", AGENT).expect_code(3).json();
+    let report = key_command(cluster, "rotate", AGENT).expect_code(PARTIAL).json();
     assert!(report["epoch"] == 2 && report["in_effect"] == false, "{report}");
     for store in [cluster.store_dir().as_path(), secondary_store] {
         assert_eq!(epochs_in(store), [1, 2]);
@@ -174,7 +176,7 @@ fn both_agents_adopt_the_new_key(cluster: &mut Cluster, secondary_store: &Path) 
         [key_state_of(cluster, AGENT), key_state_of(cluster, "web1")],
         ["current", "offline"]
     );
-    let _ = cluster.ctl(["key", "status", AGENT]).expect_code(4);
+    let _ = cluster.ctl(["key", "status", AGENT]).expect_code(FINDINGS);
     assert!(cluster.ctl(["status"]).text().contains("key epoch 2"));
     cluster.start_agent("web1", None);
     wait_for_state(cluster, "web1", "current");
@@ -188,10 +190,10 @@ fn old_key_cannot_read_new_data(cluster: &Cluster) {
     let dry_run = format!("restore {SOURCE} --to rehearsal --dry-run");
     assert_output(cluster, &dry_run, 0, "would restore");
     for (line, code, part) in [
-        (dry_run.as_str(), 10, "encrypted with key epoch 2"),
-        ("doctor", 4, "does not have key epoch 2"),
-        ("key status", 4, "new credentials"),
-        ("verify web1/files", 4, "a key is missing"),
+        (dry_run.as_str(), NOT_FOUND, "encrypted with key epoch 2"),
+        ("doctor", FINDINGS, "does not have key epoch 2"),
+        ("key status", FINDINGS, "new credentials"),
+        ("verify web1/files", FINDINGS, "a key is missing"),
     ] {
         assert_output(cluster, &format!("--config-dir dba {line}"), code, part);
     }
@@ -246,7 +248,7 @@ fn new_cluster_takes_over_both_epochs(
     let old_kit = reinit_cluster(cluster);
     let _ = with_kit(cluster, &old_kit, &["takeover"]).ok();
     assert_eq!(
-        key_command(cluster, "rotate", AGENT).expect_code(3).json()["epoch"],
+        key_command(cluster, "rotate", AGENT).expect_code(PARTIAL).json()["epoch"],
         3
     );
     for (id, expected) in [first, second] {
@@ -311,8 +313,8 @@ fn check_rollback_of_everything_but_the_store(scenario: &mut Scenario) {
     scenario.change();
     scenario.backup();
     roll_back(&mut scenario.cluster);
-    assert_output(&scenario.cluster, "status --check", 4, "key distribute");
-    assert_output(&scenario.cluster, "key status", 4, "key distribute");
+    assert_output(&scenario.cluster, "status --check", FINDINGS, "key distribute");
+    assert_output(&scenario.cluster, "key status", FINDINGS, "key distribute");
     scenario.assert_all_restore();
     let _ = key_command(&scenario.cluster, "distribute", vault).ok();
     scenario.change();
@@ -333,7 +335,11 @@ fn check_rollback_of_everything_but_the_store(scenario: &mut Scenario) {
         let _ = cluster.ctl(format!("--config-dir two {line}").split(' ')).ok();
     }
     let create_user = format!("user create late --role operator --keys --out late --vault {vault}");
-    for (line, code) in [("doctor", 4), ("key status web3", 4), (create_user.as_str(), 12)] {
+    for (line, code) in [
+        ("doctor", FINDINGS),
+        ("key status web3", FINDINGS),
+        (create_user.as_str(), DENIED),
+    ] {
         assert_output(cluster, line, code, "admin renew --kit");
     }
     assert!(!cluster.dir().join("late").exists());
@@ -341,7 +347,7 @@ fn check_rollback_of_everything_but_the_store(scenario: &mut Scenario) {
     // The rolled-back controller does not know that signing key either, so it cannot import the new epoch
     // automatically.
     roll_back(cluster);
-    assert_output(cluster, "status --check", 4, "the store has key epoch");
+    assert_output(cluster, "status --check", FINDINGS, "the store has key epoch");
     let takeover = with_kit(cluster, &cluster.kit(), &["takeover"]).ok();
     assert!(takeover.stderr.contains("key distribute"), "{takeover:#?}");
     let _ = key_command(cluster, "distribute", vault).ok();
@@ -389,7 +395,7 @@ fn concurrent_lost_and_forged_rotations_lose_nothing() {
     assert!(
         cluster
             .ctl(["status", "--check"])
-            .expect_code(4)
+            .expect_code(FINDINGS)
             .text()
             .contains("missing from vault")
     );

@@ -1,7 +1,7 @@
 //! Reusable join tokens: each agent gets a new name and its own vault, within the token's limits.
 
 use holdfast_integration::{
-    harness::{Cluster, Members, Options, Output, Process, restored_root},
+    harness::{Cluster, Members, Options, Output, Process, exit_code::INVALID, restored_root},
     wait,
 };
 use serde_json::{Value, json};
@@ -168,7 +168,9 @@ fn refused_requests_create_no_vaults() {
         &["node", "--ttl", "8d"],
         &[&long_name, "--uses", "2"],
     ] {
-        let _ = cluster.ctl(["token", "create"].iter().chain(args)).expect_code(2);
+        let _ = cluster
+            .ctl(["token", "create"].iter().chain(args))
+            .expect_code(INVALID);
     }
     create(&cluster, "1");
     assert_refused(

@@ -2,7 +2,7 @@
 
 use crate::{monitoring::metrics, sources::commands::serve_metrics};
 use holdfast_integration::{
-    harness::{Options, Output},
+    harness::{Cluster, Options, Output},
     scenario::{AGENT, SOURCE, Scenario},
     seed, wait,
 };

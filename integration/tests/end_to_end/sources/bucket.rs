@@ -6,7 +6,7 @@ mod restores;
 
 use crate::sources::{commands::random_bytes, redis::assert_reports};
 use holdfast_integration::{
-    harness::{Cluster, ObjectServer, Output, http_mock},
+    harness::{Cluster, ObjectServer, Output, exit_code::PARTIAL, http_mock},
     seed,
 };
 use holdfast_store::{
@@ -238,7 +238,7 @@ fn a_location_without_objects_is_not_reported_as_protected() {
     let (cluster, media) = setup(ObjectServer::s3());
     let assert_refused = |text: &str| {
         for output in [cluster.ctl(["check", SOURCE]), cluster.backup(SOURCE)] {
-            assert!(output.code != 0 && output.code != 3, "{output:?}");
+            assert!(output.code != 0 && output.code != PARTIAL, "{output:?}");
             assert!((output.text() + &output.stderr).contains(text), "{output:?}");
         }
     };

@@ -10,7 +10,11 @@ use crate::{
     stores::takeover::with_kit,
 };
 use holdfast_integration::{
-    harness::{Cluster, Options, entries, free_port},
+    harness::{
+        Cluster, Options, entries,
+        exit_code::{DENIED, FAILURE, FINDINGS, INVALID, NOT_FOUND},
+        free_port,
+    },
     seed::Rng,
     wait,
 };
@@ -134,21 +138,21 @@ backup = 'trap "" TERM; echo data; sleep 600 & echo $! > DIR/pid; wait'
 fn each_failure_is_reported(cluster: &Cluster) {
     // The source, the exit code of its backup, and a part of the error message.
     let cases = [
-        ("status", 1, "exited with status 3; its messages are in"),
-        ("pipeline", 1, "exited with status 4"),
-        ("substitution", 1, "exited with status 1"),
-        ("late", 1, "exited with status 5"),
-        ("killed", 1, "killed by signal 9"),
-        ("empty", 1, "min_size"),
-        ("endless", 1, "max_size"),
+        ("status", FAILURE, "exited with status 3; its messages are in"),
+        ("pipeline", FAILURE, "exited with status 4"),
+        ("substitution", FAILURE, "exited with status 1"),
+        ("late", FAILURE, "exited with status 5"),
+        ("killed", FAILURE, "killed by signal 9"),
+        ("empty", FAILURE, "min_size"),
+        ("endless", FAILURE, "max_size"),
         (
             "slow",
-            1,
+            FAILURE,
             "timeout of 5 s: it has exited, but a background process",
         ),
-        ("missing", 10, "not an executable file"),
-        ("nobody", 10, "no user"),
-        ("undefined", 12, "[command.undefined]"),
+        ("missing", NOT_FOUND, "not an executable file"),
+        ("nobody", NOT_FOUND, "no user"),
+        ("undefined", DENIED, "[command.undefined]"),
     ];
     apply(
         cluster,
@@ -159,7 +163,11 @@ fn each_failure_is_reported(cluster: &Cluster) {
         assert!(!format!("{output:?}").contains(SECRET), "{output:?}");
         assert_reports(output, code, reason);
     }
-    assert_reports(ctl(cluster, "check db1/missing"), 4, "not an executable file");
+    assert_reports(
+        ctl(cluster, "check db1/missing"),
+        FINDINGS,
+        "not an executable file",
+    );
     // `check` starts nothing.
     assert_reports(ctl(cluster, "check db1/stubborn"), 0, "no problems found");
     assert!(!cluster.dir().join("pid").exists());
@@ -176,12 +184,16 @@ fn cancellation_kills_grandchildren(cluster: &Cluster) {
 fn invalid_documents_are_refused(cluster: &Cluster) {
     let empty = "kind: Source\nname: db1/x\ncommand: {}\nredis:\n";
     fs::write(cluster.dir().join("empty.yaml"), empty).unwrap();
-    assert_reports(ctl(cluster, "apply -f empty.yaml"), 2, "`redis` has no value");
+    assert_reports(
+        ctl(cluster, "apply -f empty.yaml"),
+        INVALID,
+        "`redis` has no value",
+    );
 
     // A source document cannot supply a command.
     let document = cluster.dir().join("source.yaml");
     fs::write(&document, "kind: Source\nname: db1/x\ncommand: {backup: id}\n").unwrap();
-    assert_reports(ctl(cluster, "apply -f source.yaml"), 2, "backup");
+    assert_reports(ctl(cluster, "apply -f source.yaml"), INVALID, "backup");
 }
 
 fn secrets_stay_in_the_message_file(cluster: &mut Cluster, metrics_ports: [u16; 2]) {
@@ -233,12 +245,16 @@ fn receiving_commands_start_only_with_complete_data() {
         0,
         "would pass 6.0 MiB",
     );
-    assert_reports(restore("--agent db1 --into other"), 12, "restore_from");
-    assert_reports(restore("--agent db1 --into absent"), 12, "[command.absent]");
-    assert_reports(restore("--agent db1 --into copy"), 1, "status 7");
-    assert_reports(restore("--agent db1 --into-command id"), 2, "agent.toml");
-    assert_reports(restore("--into app"), 2, "--agent");
-    assert_reports(restore("--into-command cat --layout files"), 2, "--layout files");
+    assert_reports(restore("--agent db1 --into other"), DENIED, "restore_from");
+    assert_reports(restore("--agent db1 --into absent"), DENIED, "[command.absent]");
+    assert_reports(restore("--agent db1 --into copy"), FAILURE, "status 7");
+    assert_reports(restore("--agent db1 --into-command id"), INVALID, "agent.toml");
+    assert_reports(restore("--into app"), INVALID, "--agent");
+    assert_reports(
+        restore("--into-command cat --layout files"),
+        INVALID,
+        "--layout files",
+    );
     assert_reports(restore("--into-command true"), 0, "read only 0 of");
     assert!(!received.exists());
     assert_reports(restore("--agent db1 --into app"), 0, "passed 6.0 MiB");
@@ -249,7 +265,7 @@ fn receiving_commands_start_only_with_complete_data() {
     let test = || ctl(&cluster, "verify db1/app --test-restore --wait -o json");
     assert_eq!(test().ok().json()["test"]["verdict"], "ok");
     fs::write(dir.join("data"), "different").unwrap();
-    assert_eq!(test().expect_code(1).json()["test"]["verdict"], "failed");
+    assert_eq!(test().expect_code(FAILURE).json()["test"]["verdict"], "failed");
     assert!(entries(&dir.join("scratch")).is_empty());
 
     let snapshot = cluster.snapshots(SOURCE).remove(0);
@@ -274,7 +290,7 @@ fn receiving_commands_start_only_with_complete_data() {
         restore("--into-command cat>received"),
         restore("--agent db1 --into app"),
     ] {
-        assert_reports(output, 1, "chunk");
+        assert_reports(output, FAILURE, "chunk");
         assert!(!received.exists());
     }
 }

@@ -10,7 +10,10 @@ mod redis;
 mod volumes;
 
 use crate::sources::redis::assert_reports;
-use holdfast_integration::harness::{Cluster, Members, Output};
+use holdfast_integration::harness::{
+    Cluster, Members, Output,
+    exit_code::{FINDINGS, PARTIAL},
+};
 use std::path::Path;
 
 /// A source of one kind, with its agent and its data.
@@ -78,7 +81,7 @@ pub(crate) fn run<F: Fixture>() {
     fixture.change();
     let truncated = fixture.back_up_truncated(cluster);
     // Exit code 3 would mean a partial snapshot.
-    assert!(truncated.code != 0 && truncated.code != 3, "{truncated:?}");
+    assert!(truncated.code != 0 && truncated.code != PARTIAL, "{truncated:?}");
     assert_eq!(cluster.snapshots(source).len(), 1, "truncated input was stored");
 
     // The bandwidth limit keeps a backup running until the limit is removed.
@@ -143,7 +146,7 @@ fn check_predicts_the_restore<F: Fixture>(cluster: &Cluster, fixture: &F, digest
     ));
     std::fs::create_dir_all(dir.join("lost+found")).unwrap();
     std::fs::write(dir.join("unrelated"), "").unwrap();
-    let _ = cluster.ctl(["plan", "check", "contract"]).expect_code(4);
+    let _ = cluster.ctl(["plan", "check", "contract"]).expect_code(FINDINGS);
     let refused = cluster.ctl(restore);
     assert!(refused.code != 0 && dry_run().code == refused.code, "{refused:?}");
 

@@ -2,7 +2,7 @@
 
 use crate::sources::redis::{assert_reports, ctl};
 use holdfast_integration::{
-    harness::{Cluster, Options, Output, console::Console},
+    harness::{Cluster, Options, Output, console::Console, exit_code::CONFLICT},
     wait,
 };
 use std::{fs, io::Write as _, path::PathBuf, time::Duration};
@@ -115,7 +115,11 @@ fn a_listed_kind_is_backed_up_and_restored_by_commands_and_plans() {
          steps: [{{name: ledger, restore: {{source: {SOURCE}, agent: web1, to: {to:?}, replay: latest}}}}]\n"
     ));
     let _ = ctl(&cluster, &format!("plan run rewind --at {at} -o json")).ok();
-    assert_reports(restore(&format!("{SOURCE} --in-place")), 11, "the file exists");
+    assert_reports(
+        restore(&format!("{SOURCE} --in-place")),
+        CONFLICT,
+        "the file exists",
+    );
     assert_eq!(take_restored(&cluster), "one\ntwo\n");
 
     // A replaced file begins a new stream, which gets its own base. The earlier stream remains recoverable.

@@ -9,6 +9,7 @@ use crate::{
 use holdfast_integration::{
     harness::{
         Cluster, Options, Output, entries,
+        exit_code::{CONFLICT, DENIED, FAILURE, FINDINGS, INVALID, NOT_FOUND, PARTIAL},
         git::{SOURCE, checked_refs, command, commit, git},
     },
     seed, wait,
@@ -128,10 +129,10 @@ fn start_with_git_wrapper(tools: &tempfile::TempDir) -> Cluster {
 
 fn partial_clones_need_permission(cluster: &Cluster, tools: &tempfile::TempDir, root: &Path) {
     cluster.apply_git(&format!("roots: [{root:?}]"));
-    assert_reports(cluster.ctl(["check", SOURCE]), 4, "partial clone");
+    assert_reports(cluster.ctl(["check", SOURCE]), FINDINGS, "partial clone");
     // `check` ran `git version` as root. Remove the record of that.
     fs::remove_file(tools.path().join("uid-0")).unwrap();
-    assert_reports(cluster.backup(SOURCE), 3, "partial clone");
+    assert_reports(cluster.backup(SOURCE), PARTIAL, "partial clone");
     cluster.apply_git(&format!("roots: [{root:?}], allow_partial_clones: true"));
     assert_reports(cluster.backup(SOURCE), 0, "need their origin");
     assert!(!ran(tools, "uid-0"), "the backup started Git");
@@ -148,7 +149,7 @@ fn test_restore_and_special_repositories_are_reported(cluster: &Cluster, dir: &P
     );
     assert_reports(
         restore(cluster, "--repository partial --bundle --to bundles"),
-        2,
+        INVALID,
         "partial clone",
     );
     assert_reports(
@@ -162,7 +163,7 @@ fn test_restore_and_special_repositories_are_reported(cluster: &Cluster, dir: &P
 /// Restore one repository on the agent. A deleted branch is then restored into it, and a rewritten one is not
 /// overwritten.
 fn deleted_branch_is_restored_on_the_agent(cluster: &Cluster, dir: &Path, root: &Path) -> String {
-    assert_reports(on_agent(cluster, "forbidden"), 12, "restore_targets");
+    assert_reports(on_agent(cluster, "forbidden"), DENIED, "restore_targets");
     assert_reports(
         on_agent(cluster, "agent-restores/app --repository team/app --dry-run"),
         0,
@@ -191,7 +192,7 @@ fn deleted_branch_is_restored_on_the_agent(cluster: &Cluster, dir: &Path, root: 
     };
     assert_reports(add("topic"), 0, "LFS objects are not included");
     assert_reports(add("main"), 0, "was not changed");
-    assert_reports(add("missing"), 10, "no ref");
+    assert_reports(add("missing"), NOT_FOUND, "no ref");
     let snapshot = cluster.snapshots(SOURCE).remove(0);
     let refs = checked_refs(&live);
     assert!(
@@ -225,7 +226,7 @@ fn one_ref_becomes_a_repository(cluster: &Cluster, dir: &Path, root: &Path) {
             cluster,
             "agent-restores/new --repository team/fork --ref main --in-place",
         ),
-        11,
+        CONFLICT,
         "belongs to root",
     );
 }
@@ -237,17 +238,17 @@ fn bundles_are_restored(cluster: &Cluster, dir: &Path, root: &Path) {
     assert_eq!(checked_refs(&dir.join("unbundled.git")), checked_refs(&app));
     assert_reports(
         restore(cluster, "--repository team/app --bundle --to bundles"),
-        11,
+        CONFLICT,
         "already exists",
     );
     assert_reports(
         restore(cluster, "--repository empty --bundle --to bundles"),
-        2,
+        INVALID,
         "no refs",
     );
     assert_reports(
         restore(cluster, "--repository shallow --bundle --to bundles"),
-        2,
+        INVALID,
         "shallow",
     );
     assert_eq!(entries(&dir.join("bundles")).len(), 1);
@@ -256,11 +257,15 @@ fn bundles_are_restored(cluster: &Cluster, dir: &Path, root: &Path) {
 fn invalid_restores_are_refused(cluster: &Cluster) {
     assert_reports(
         restore(cluster, "--repository nothing --to x"),
-        10,
+        NOT_FOUND,
         "no repository",
     );
-    assert_reports(restore(cluster, "--to bundles"), 11, "not empty");
-    assert_reports(restore(cluster, "--to bundles --in-place"), 2, "empty directory");
+    assert_reports(restore(cluster, "--to bundles"), CONFLICT, "not empty");
+    assert_reports(
+        restore(cluster, "--to bundles --in-place"),
+        INVALID,
+        "empty directory",
+    );
     assert_reports(cluster.ctl(["check", SOURCE]), 0, "no problems found");
 }
 
@@ -338,13 +343,13 @@ fn a_restore_that_failed_halfway_can_be_completed() {
     fs::remove_dir_all(target.join("objects")).unwrap();
     fs::set_permissions(&target, fs::Permissions::from_mode(0o700)).unwrap();
 
-    assert_reports(restore("--repository app"), 11, "add --in-place");
-    assert_reports(restore("--in-place"), 11, "another snapshot or repository");
+    assert_reports(restore("--repository app"), CONFLICT, "add --in-place");
+    assert_reports(restore("--in-place"), CONFLICT, "another snapshot or repository");
     let _ = restore("--repository app --in-place").ok();
     assert_eq!(checked_refs(&target), checked_refs(&app));
     assert!(fs::read(target.join("lfs/large")).unwrap() == data && !marker.exists());
     assert_eq!(target.metadata().unwrap().mode() & 0o777, 0o750);
-    assert_reports(restore("--repository app --in-place"), 2, "empty directory");
+    assert_reports(restore("--repository app --in-place"), INVALID, "empty directory");
 }
 
 #[test]
@@ -355,9 +360,9 @@ fn failures_are_reported_and_do_not_stop_other_repositories() {
     let (root, second) = (dir.join("git/root"), dir.join("git/second"));
     fs::create_dir(&second).unwrap();
     cluster.apply_git(&format!("roots: [{second:?}]"));
-    assert_reports(cluster.backup(SOURCE), 2, "no Git repository");
+    assert_reports(cluster.backup(SOURCE), INVALID, "no Git repository");
     cluster.apply_git(&format!("roots: [{:?}]", dir.join("agents")));
-    assert_reports(cluster.backup(SOURCE), 12, "not allowed");
+    assert_reports(cluster.backup(SOURCE), DENIED, "not allowed");
 
     // Packing hundreds of loose objects must not look like the loss of most files.
     let work = dir.join("work");
@@ -392,8 +397,8 @@ fn failures_are_reported_and_do_not_stop_other_repositories() {
         "outside the roots",
         "no Git repository",
     ] {
-        assert_reports(check.clone(), 4, problem);
-        assert_reports(backup.clone(), 3, problem);
+        assert_reports(check.clone(), FINDINGS, problem);
+        assert_reports(backup.clone(), PARTIAL, problem);
     }
     let partial = format!("{SOURCE}@{}", cluster.snapshots(SOURCE)[0]);
     let _ = ctl(
@@ -403,7 +408,7 @@ fn failures_are_reported_and_do_not_stop_other_repositories() {
     .ok();
     assert_reports(
         ctl(&cluster, &format!("restore {partial} --to all")),
-        3,
+        PARTIAL,
         "headless.git",
     );
     assert_eq!(checked_refs(&dir.join("all/root/good.git")), checked_refs(&good));
@@ -416,8 +421,8 @@ fn failures_are_reported_and_do_not_stop_other_repositories() {
     fs::remove_file(root.join(format!("damaged/.git/objects/{}/{}", &blob[..2], &blob[2..]))).unwrap();
     let _ = cluster.backup(SOURCE).ok();
     let tested = cluster.ctl(["verify", SOURCE, "--test-restore", "--wait"]);
-    assert_reports(tested.clone(), 1, "1 of 2 repositories failed");
-    assert_reports(tested, 1, &blob);
+    assert_reports(tested.clone(), FAILURE, "1 of 2 repositories failed");
+    assert_reports(tested, FAILURE, &blob);
 }
 
 /// A repository that receives pushes.

@@ -8,7 +8,11 @@ mod rotation;
 mod verification;
 
 use holdfast_integration::{
-    harness::{Cluster, Output, restored_root},
+    harness::{
+        Cluster, Output,
+        exit_code::{CONFLICT, FINDINGS, INVALID, PARTIAL},
+        restored_root,
+    },
     wait,
 };
 use std::{
@@ -88,7 +92,7 @@ fn time_ranges_select_lines_and_outages_and_gaps_are_reported() {
     wait_for(&cluster, "", "during the outage");
     wait_for(&cluster, "--file deleted.log", "gap: ");
     wait_for(&cluster, "--file packed.log", "only gzip and zstd");
-    let all = logs(&cluster, "").expect_code(3);
+    let all = logs(&cluster, "").expect_code(PARTIAL);
     assert_eq!(all.text().lines().count(), 5, "{all:?}");
 
     let lines = json_lines(&logs(&cluster, "--file app.log -o json").ok());
@@ -108,7 +112,7 @@ fn time_ranges_select_lines_and_outages_and_gaps_are_reported() {
     assert!(after.stderr.contains("was not reading"), "{after:?}");
     assert_eq!(range("--since 1d".into()).text().lines().count(), 3);
     assert_eq!(range("--until 1d".into()).text(), "");
-    let _ = logs(&cluster, "--since 2027-03-01").expect_code(2);
+    let _ = logs(&cluster, "--since 2027-03-01").expect_code(INVALID);
     wait::until("the gap in the status", || {
         let status = cluster.ctl(["status", "-o", "json"]);
         status
@@ -134,7 +138,7 @@ fn a_file_beyond_the_limit_leaves_a_gap_after_its_deletion() {
     append(&dir.join("new.log"), b"unread\n");
     wait_for(&cluster, "--file new.log", "too many files");
     fs::remove_file(dir.join("new.log")).unwrap();
-    let _ = logs(&cluster, "--file new.log").expect_code(3);
+    let _ = logs(&cluster, "--file new.log").expect_code(PARTIAL);
 }
 
 #[test]
@@ -163,7 +167,7 @@ fn numbered_logs_stay_separate_and_missing_files_are_reported() {
         "half whole\n"
     );
     assert_eq!(logs(&cluster, "--file worker.log").ok().text(), "main\n");
-    let findings = cluster.ctl(["check", SOURCE]).expect_code(4).text();
+    let findings = cluster.ctl(["check", SOURCE]).expect_code(FINDINGS).text();
     assert!(
         findings.contains("typo.log\" matches no regular file"),
         "{findings}"
@@ -172,7 +176,7 @@ fn numbered_logs_stay_separate_and_missing_files_are_reported() {
     cluster.kill_agent(AGENT);
     shell(&dir, "echo unread >>current/worker.log; mv current moved");
     cluster.start_agent(AGENT, None);
-    let _ = wait_for(&cluster, "--file worker.log", "directory has disappeared").expect_code(3);
+    let _ = wait_for(&cluster, "--file worker.log", "directory has disappeared").expect_code(PARTIAL);
     wait_for_status(&cluster, "nothing is being stored");
     shell(&dir, "mv moved current");
     assert_eq!(
@@ -253,11 +257,11 @@ fn any_bytes_are_restored_and_recovered_but_only_from_allowed_files() {
     assert!(dry_run().ok().text().contains("would restore 2 files"));
     assert!(!dir.with_file_name("restored").exists());
     let _ = cluster.ctl(["restore", SOURCE, "--to", "restored"]).ok();
-    let _ = dry_run().expect_code(11);
+    let _ = dry_run().expect_code(CONFLICT);
     check_restored("restored");
     let _ = cluster
         .ctl(["restore", SOURCE, "--to", "restored"])
-        .expect_code(11);
+        .expect_code(CONFLICT);
 
     cluster.kill_agent(AGENT);
     cluster.kill_controller();
@@ -280,7 +284,7 @@ fn any_bytes_are_restored_and_recovered_but_only_from_allowed_files() {
     cluster.start_agent(AGENT, None);
     cluster.wait_connected(AGENT);
     apply(&cluster, &format!("files: [{patterns}], journald: {{}}"));
-    let findings = cluster.ctl(["check", SOURCE]).expect_code(4).text();
+    let findings = cluster.ctl(["check", SOURCE]).expect_code(FINDINGS).text();
     for expected in [
         "add it to `allow`",
         "not a regular file",

@@ -10,13 +10,14 @@ mod redis;
 mod remote;
 
 use holdfast_integration::{
-    harness::{Cluster, Options, Output, Process, Server, git, restored_root},
+    harness::{
+        Cluster, Options, Output, Process, Server,
+        exit_code::{CONFLICT, DENIED, FAILURE, FINDINGS, INVALID, KILLED, NOT_FOUND},
+        git, restored_root,
+    },
     seed,
 };
 use std::{collections::BTreeSet, fs, os::unix::fs::PermissionsExt as _, path::PathBuf};
-
-/// The exit code of a process that SIGKILL has ended.
-const KILLED: i32 = 137;
 
 /// The host `db1`, with the configuration exactly as `join` writes it.
 struct Host {
@@ -141,15 +142,15 @@ fn files_and_repositories_are_protected_and_undone() {
     let (work, joined) = (host.path("srv/work"), fs::read(host.path("agent.toml")).unwrap());
     git::commit(&work, "file", "content");
     fs::create_dir(host.path("empty")).unwrap();
-    host.assert_refused("files missing", 10, "missing");
-    host.assert_refused("files srv srv/work", 2, "is inside");
-    host.assert_refused("files srv --policy unknown", 10, "unknown");
-    host.assert_refused("git empty", 2, "no Git repository");
+    host.assert_refused("files missing", NOT_FOUND, "missing");
+    host.assert_refused("files srv srv/work", INVALID, "is inside");
+    host.assert_refused("files srv --policy unknown", NOT_FOUND, "unknown");
+    host.assert_refused("git empty", INVALID, "no Git repository");
     let _ = host.ctl("agent deny-protect db1").ok();
-    host.assert_refused("files srv", 12, "allow-protect");
+    host.assert_refused("files srv", DENIED, "allow-protect");
     let _ = host.ctl("agent allow-protect db1").ok();
 
-    let preview = host.run("files srv", 0).expect_code(2).text();
+    let preview = host.run("files srv", 0).expect_code(INVALID).text();
     assert!(
         host.run("files srv --dry-run", 0)
             .ok()
@@ -165,18 +166,18 @@ fn files_and_repositories_are_protected_and_undone() {
             .contains("db1/git is protected")
     );
     assert_eq!(host.cluster.snapshots("db1/git").len(), 1);
-    host.assert_refused("files srv/work --name files", 11, "--name");
+    host.assert_refused("files srv/work --name files", CONFLICT, "--name");
     assert!(
         host.protect("files srv/work --policy none")
             .ok()
             .text()
             .contains("db1/files-work has a backup")
     );
-    host.assert_refused("files --undo", 2, "--undo --name files-work");
+    host.assert_refused("files --undo", INVALID, "--undo --name files-work");
 
     // A drop-in file cannot override the main file.
     fs::write(host.path("agent.d/bad.toml"), "state_dir = '/'").unwrap();
-    host.assert_refused("files srv", 2, "bad.toml");
+    host.assert_refused("files srv", INVALID, "bad.toml");
     fs::remove_file(host.path("agent.d/bad.toml")).unwrap();
 
     for selector in ["files srv", "files --name files-work", "git", "git"] {
@@ -195,16 +196,16 @@ fn files_and_repositories_are_protected_and_undone() {
     assert_eq!(fs::read(host.path("agent.toml")).unwrap(), joined);
 
     // A source is resumed only by name and with the same settings, and gets a new backup.
-    host.assert_refused("files srv", 11, "--name files");
-    host.assert_refused("files srv --name files --exclude x", 11, "exclusions");
+    host.assert_refused("files srv", CONFLICT, "--name files");
+    host.assert_refused("files srv --name files --exclude x", CONFLICT, "exclusions");
     let _ = host.ctl("policy set none --source db1/files").ok();
     assert!(
         host.protect("files srv --name files")
-            .expect_code(4)
+            .expect_code(FINDINGS)
             .stderr
             .contains("policy set standard")
     );
     assert_eq!(host.cluster.snapshots("db1/files").len(), 2);
     host.agent.kill();
-    host.assert_refused("files srv", 1, "not running");
+    host.assert_refused("files srv", FAILURE, "not running");
 }

@@ -8,6 +8,7 @@ mod isolation;
 use crate::stores::takeover::{reinit_cluster, with_kit};
 use holdfast_integration::harness::{
     Cluster, Output, entries,
+    exit_code::{CONFLICT, DENIED, FAILURE, FINDINGS, NOT_FOUND},
     redis::{KEYS, RestoredServer, Server},
 };
 use std::{fs, os::unix::fs::PermissionsExt as _};
@@ -65,7 +66,7 @@ fn every_method_restores_the_same_data_with_appendonly_on_or_off() {
         // from an AOF.
         let is_at_risk = method == "aof" && server.query::<String>("INFO keyspace").contains("subexpiry=1");
         let (code, text) = if is_at_risk {
-            (4, "hash fields")
+            (FINDINGS, "hash fields")
         } else {
             (0, "no problems found")
         };
@@ -120,7 +121,7 @@ fn agents_start_servers_and_test_restores_load_the_data() {
             ),
         )
     };
-    assert_reports(restore("forbidden"), 12, "restore_targets");
+    assert_reports(restore("forbidden"), DENIED, "restore_targets");
     assert_reports(restore("agent-restores/data --dry-run"), 0, "would restore");
     assert!(!cluster.dir().join("agent-restores").exists());
     let started = RestoredServer::at(&cluster.dir().join("agent-restores/data"));
@@ -176,8 +177,12 @@ fn matching_keys_are_restored_into_a_running_server() {
         0,
         "30 keys match",
     );
-    assert_reports(restore(&server.url, "--keys absent"), 10, "no key matches");
-    assert_reports(restore("main", "--keys * --agent cache1"), 12, "allow_restore");
+    assert_reports(restore(&server.url, "--keys absent"), NOT_FOUND, "no key matches");
+    assert_reports(
+        restore("main", "--keys * --agent cache1"),
+        DENIED,
+        "allow_restore",
+    );
     assert_eq!(server.digest(), damaged);
 
     assert_reports(
@@ -221,9 +226,9 @@ fn in_place_restore_needs_a_stopped_compatible_server_and_keeps_old_files() {
     server.run("SET later value; SAVE");
     let later_digest = server.digest();
     let restore = |options: &str| ctl(&cluster, &format!("restore {SOURCE} {options}"));
-    assert_reports(restore("--to redis --in-place"), 11, "running server");
+    assert_reports(restore("--to redis --in-place"), CONFLICT, "running server");
     server.process.terminate();
-    assert_reports(restore("--to redis"), 11, "not empty");
+    assert_reports(restore("--to redis"), CONFLICT, "not empty");
 
     let old_program = cluster.dir().join("old-server");
     fs::write(&old_program, "#!/bin/sh\necho Redis server v=6.2.0\n").unwrap();
@@ -231,7 +236,7 @@ fn in_place_restore_needs_a_stopped_compatible_server_and_keeps_old_files() {
     for options in ["--to redis --in-place", "--to new --start"] {
         assert_reports(
             restore(&format!("{options} --server-program old-server")),
-            1,
+            FAILURE,
             "no compatible server",
         );
     }
@@ -274,7 +279,7 @@ fn a_store_and_the_kit_recover_the_data_and_the_source_kind() {
     // Without a catalog backup, a takeover derives the source's kind from its snapshot.
     fs::remove_dir_all(cluster.store_dir().join("catalog")).unwrap();
     let kit = reinit_cluster(&mut cluster);
-    let _ = with_kit(&cluster, &kit, &["takeover", "--accept-loss"]).expect_code(4);
+    let _ = with_kit(&cluster, &kit, &["takeover", "--accept-loss"]).expect_code(FINDINGS);
     assert_eq!(
         ctl(&cluster, "get sources -o json").ok().rows()[0]["kind"],
         "redis"

@@ -7,7 +7,7 @@ pub(super) mod podman;
 
 use super::redis::assert_reports;
 use holdfast_integration::{
-    harness::{Cluster, Options, Output},
+    harness::{Cluster, Options, Output, exit_code::FINDINGS},
     seed::Rng,
     wait,
 };
@@ -104,7 +104,7 @@ fn containers_are_resumed_however_the_backup_ends() {
     engine.refuse("unpause");
     assert_reports(
         cluster.backup("web1/paused"),
-        4,
+        FINDINGS,
         "container app may still be PAUSED",
     );
     assert!(ctl(&cluster, "status").text().contains("may still be PAUSED"));
@@ -161,23 +161,23 @@ fn unusual_containers_are_refused_or_reported() {
     engine.set_quirk(Quirk::InnerVolume);
     let found = ctl(&cluster, "check web1/paused");
     assert!(!found.text().contains("tools:3"), "{}", found.text());
-    assert_reports(found, 4, "mounts it inside volume data");
+    assert_reports(found, FINDINGS, "mounts it inside volume data");
 
     engine.set_quirk(Quirk::SharedNetwork);
     assert_failure(cluster.backup("web1/stopped"), "reader would lose its network");
 
     engine.set_quirk(Quirk::Restarting);
-    assert_reports(cluster.backup("web1/paused"), 4, "may be inconsistent");
-    assert_reports(cluster.backup("web1/stopped"), 4, "app is NOT RUNNING");
+    assert_reports(cluster.backup("web1/paused"), FINDINGS, "may be inconsistent");
+    assert_reports(cluster.backup("web1/stopped"), FINDINGS, "app is NOT RUNNING");
     assert_eq!(engine.take_calls(), ["app/stop", "app/start"]);
 
     engine.set_quirk(Quirk::Killed);
-    assert_reports(cluster.backup("web1/stopped"), 4, "app was killed");
+    assert_reports(cluster.backup("web1/stopped"), FINDINGS, "app was killed");
 
     engine.set_quirk(Quirk::Removed);
     assert_reports(
         cluster.backup("web1/stopped"),
-        4,
+        FINDINGS,
         "app was removed while it was stopped",
     );
 }
@@ -227,8 +227,8 @@ fn unreadable_selections_and_forbidden_restores_are_refused() {
         assert_failure(cluster.backup(&format!("web1/{name}")), reason);
     }
     assert_failure(ctl(&cluster, "check web1/hidden"), "cannot reach volume hidden");
-    assert_reports(ctl(&cluster, "check web1/live"), 4, "method: replication");
-    assert_reports(cluster.backup("web1/live"), 4, "the copy may be unusable");
+    assert_reports(ctl(&cluster, "check web1/live"), FINDINGS, "method: replication");
+    assert_reports(cluster.backup("web1/live"), FINDINGS, "the copy may be unusable");
     let found = ctl(&cluster, "discover").ok().text();
     assert!(
         found.contains("volume with a PostgreSQL database, used by app, frozen, idle: not covered"),

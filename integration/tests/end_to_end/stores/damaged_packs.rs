@@ -4,7 +4,7 @@
 //! A damaged root object cannot be uploaded again, so its source is at risk until the object is repaired or replaced.
 
 use holdfast_integration::{
-    harness::{Archiving, Cluster, Options, archiving},
+    harness::{Archiving, Cluster, Options, archiving, exit_code::FINDINGS},
     seed::{self, Rng},
     tree,
 };
@@ -43,7 +43,7 @@ fn next_backup_uploads_corrupt_data_again() {
     let mut byte = [0];
     pack.read_exact_at(&mut byte, len / 2).unwrap();
     pack.write_all_at(&[byte[0] ^ 1], len / 2).unwrap();
-    assert_eq!(cluster.ctl(["verify", "--read-data"]).code, 4);
+    assert_eq!(cluster.ctl(["verify", "--read-data"]).code, FINDINGS);
     cluster.stop_controller();
     cluster.start_controller(None);
     cluster.wait_connected(AGENT);
@@ -78,7 +78,6 @@ fn a_damaged_root_puts_its_source_at_risk_and_pauses_retention() {
     let files = postgres.cluster.dir().join("source");
     fs::create_dir(&files).unwrap();
     fs::write(files.join("note"), "text").unwrap();
-    // `status --check` exits with 4 if it finds a problem.
     let status = |cluster: &Cluster, code| {
         cluster
             .ctl(["status", "--check", "-o", "wide"])
@@ -97,8 +96,8 @@ fn a_damaged_root_puts_its_source_at_risk_and_pauses_retention() {
     postgres.wait_drained();
     let _ = status(&postgres.cluster, 0);
     fs::write(&page, "").unwrap();
-    let _ = postgres.cluster.ctl(["verify"]).expect_code(4);
-    let text = status(&postgres.cluster, 4);
+    let _ = postgres.cluster.ctl(["verify"]).expect_code(FINDINGS);
+    let text = status(&postgres.cluster, FINDINGS);
     let id = page.file_name().unwrap().to_str().unwrap();
     assert!(text.contains(&format!("cannot pass WAL page {id}")), "{text}");
     assert!(text.contains("recoverable only until"), "{text}");
@@ -144,7 +143,7 @@ fn a_damaged_root_puts_its_source_at_risk_and_pauses_retention() {
     assert_damaged(cluster, true);
     fs::write(&root, intact).unwrap();
     // The snapshot is intact again. `verify` still exits with 4 because the WAL page is damaged.
-    let _ = cluster.ctl(["verify"]).expect_code(4);
+    let _ = cluster.ctl(["verify"]).expect_code(FINDINGS);
     assert_damaged(cluster, false);
 
     fs::write(&root, "corrupt").unwrap();

@@ -10,7 +10,7 @@ pub(crate) use fixture::PrimaryBucket;
 
 use crate::controllers::network;
 use holdfast_integration::{
-    harness::{Cluster, ObjectServer, Options, Output, entries},
+    harness::{Cluster, ObjectServer, Options, Output, entries, exit_code::FINDINGS},
     scenario::{SOURCE, Scenario},
     seed, wait,
 };
@@ -132,7 +132,10 @@ fn backups_wait_for_the_bucket_and_a_lost_pack_is_repaired() {
     bucket.assert_all_recover(&scenario);
     fs::remove_file(copy.join(pack.as_str())).unwrap();
     bucket.delete(&pack);
-    let verified = scenario.cluster.ctl(["verify", "--read-data"]).expect_code(4);
+    let verified = scenario
+        .cluster
+        .ctl(["verify", "--read-data"])
+        .expect_code(FINDINGS);
     assert!(
         verified
             .stderr
@@ -149,7 +152,7 @@ fn status_notices_a_lifecycle_rule_and_a_bucket_that_was_rolled_back() {
     let status = scenario
         .cluster
         .ctl(["status", "--check", "-o", "json"])
-        .expect_code(4)
+        .expect_code(FINDINGS)
         .text();
     assert!(status.contains("has an expiry rule"), "{status}");
     bucket.announce_expiration(false);
@@ -181,7 +184,7 @@ fn status_notices_a_lifecycle_rule_and_a_bucket_that_was_rolled_back() {
             .is_some()
     );
     wait::until("`status` to fail", || {
-        (cluster.ctl(["status", "--check"]).code == 4).then_some(())
+        (cluster.ctl(["status", "--check"]).code == FINDINGS).then_some(())
     });
 }
 
@@ -284,7 +287,7 @@ fn a_migration_with_accept_damage_keeps_the_intact_snapshots() {
         .migrate(&scenario.cluster, &["--accept-damage", "--wait"])
         .ok();
     assert_ne!(scenario.restore_is_right_or_fails(&damaged).code, 0);
-    let _ = scenario.cluster.ctl(["verify"]).expect_code(4);
+    let _ = scenario.cluster.ctl(["verify"]).expect_code(FINDINGS);
 
     // The next backup uploads the lost content again.
     let next = scenario.backup();

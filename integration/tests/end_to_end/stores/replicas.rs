@@ -3,7 +3,7 @@
 //!
 //! This module also holds the helpers that its submodules share. The secondary store of most tests is named `copy` and
 //! belongs to the site `standby`. Renaming its directory to `drawer` simulates an unplugged disk, which has the state
-//! `away`. Exit code 4 means that a command found problems.
+//! `away`.
 
 mod accounts;
 mod admission;
@@ -32,7 +32,7 @@ use crate::{
     stores::takeover::{reinit_cluster, with_kit},
 };
 use holdfast_integration::{
-    harness::{Cluster, Options, Output, free_port, restored_root, source_document},
+    harness::{Cluster, Options, Output, exit_code::FINDINGS, free_port, restored_root, source_document},
     scenario::{SOURCE, Scenario},
     seed, tree, wait,
 };
@@ -216,7 +216,7 @@ fn secondary_store_restores_alone_and_its_lag_is_not_understated() {
     assert!(
         cluster
             .ctl(["status", "--check"])
-            .expect_code(4)
+            .expect_code(FINDINGS)
             .text()
             .contains("policy's `max_lag` is 24 h")
     );
@@ -368,7 +368,7 @@ fn overdue_corrupt_or_unreadable_disk_is_not_reported_as_ok() {
             .contains(text.lines().last().unwrap())
             .then_some(())
     });
-    let _ = cluster.ctl(["status", "--check"]).expect_code(4);
+    let _ = cluster.ctl(["status", "--check"]).expect_code(FINDINGS);
 }
 
 #[test]
@@ -413,8 +413,8 @@ fn a_source_is_pending_until_its_new_roots_are_backed_up() {
     let paths = objects(&store).into_iter().map(|name| store.join(name));
     let pack = paths.max_by_key(|path| path.metadata().unwrap().len()).unwrap();
     flip_byte(&pack, 50);
-    let _ = cluster.ctl(["verify", "--read-data"]).expect_code(4);
-    let _ = cluster.ctl(["doctor"]).expect_code(4);
+    let _ = cluster.ctl(["verify", "--read-data"]).expect_code(FINDINGS);
+    let _ = cluster.ctl(["doctor"]).expect_code(FINDINGS);
     let cluster = &mut scenario.cluster;
     let old_kit = reinit_cluster(cluster);
     let _ = with_kit(cluster, &old_kit, &["takeover"]).ok();

@@ -1,10 +1,10 @@
 //! Tests that one store and the recovery kit are enough to restore everything, even if the store lost a file or the
 //! controller is new. An incomplete copy of the store is reported.
 //!
-//! The tests run `doctor` to wait until the catalog backup is written. Exit code 4 means that a command found problems.
+//! The tests run `doctor` to wait until the catalog backup is written.
 
 use holdfast_integration::{
-    harness::{Archiving, Cluster, Options, Output, Server, archiving},
+    harness::{Archiving, Cluster, Options, Output, Server, archiving, exit_code::FINDINGS},
     scenario::{AGENT, SOURCE, Scenario},
     seed,
 };
@@ -98,7 +98,7 @@ fn keys_and_catalog_backups_are_redundant_and_repaired() {
     fs::remove_file(&key).unwrap();
     fs::write(files(&store.join("catalog")).last().unwrap(), "rotten").unwrap();
     assert!(recover_list(cluster).ok().text().contains(&id));
-    let output = cluster.ctl(["doctor"]).expect_code(4).text();
+    let output = cluster.ctl(["doctor"]).expect_code(FINDINGS).text();
     assert!(
         output.contains("keys/") && output.contains("catalog/"),
         "{output}"
@@ -114,7 +114,13 @@ fn keys_and_catalog_backups_are_redundant_and_repaired() {
     let _ = cluster.ctl(["doctor"]).ok();
     let _ = recover_list(cluster).ok();
     fs::remove_file(&files(&store.join("packs"))[0]).unwrap();
-    assert!(cluster.ctl(["doctor"]).expect_code(4).text().contains("1 pack"));
+    assert!(
+        cluster
+            .ctl(["doctor"])
+            .expect_code(FINDINGS)
+            .text()
+            .contains("1 pack")
+    );
 }
 
 #[test]
@@ -134,9 +140,9 @@ fn incomplete_store_copy_reports_missing_objects() {
     for path in all_objects.filter(|path| !before.contains(path)) {
         let original = fs::read(&path).unwrap();
         fs::write(&path, &original[..original.len() / 3]).unwrap();
-        let truncated = recover_list(cluster).expect_code(4);
+        let truncated = recover_list(cluster).expect_code(FINDINGS);
         fs::remove_file(&path).unwrap();
-        for output in [truncated, recover_list(cluster).expect_code(4)] {
+        for output in [truncated, recover_list(cluster).expect_code(FINDINGS)] {
             assert!(
                 output.stderr.contains("copy the store again") && !output.stderr.contains("forged"),
                 "{}",
@@ -155,7 +161,7 @@ fn incomplete_store_copy_reports_missing_objects() {
     fs::remove_dir_all(store.join("catalog")).unwrap();
     assert!(
         recover_list(cluster)
-            .expect_code(4)
+            .expect_code(FINDINGS)
             .stderr
             .contains("a catalog backup")
     );
@@ -186,7 +192,7 @@ fn a_new_controller_takes_the_old_store_over() {
             "{output:?}"
         );
     }
-    let wrong_kit = with_kit(cluster, &cluster.kit(), &["takeover"]).expect_code(4);
+    let wrong_kit = with_kit(cluster, &cluster.kit(), &["takeover"]).expect_code(FINDINGS);
     assert!(
         wrong_kit.stderr.contains("not for this kit"),
         "{}",
@@ -225,7 +231,7 @@ fn a_new_controller_takes_the_old_store_over() {
     let _ = scenario
         .cluster
         .ctl(["doctor", "--kit", "old-kit.txt"])
-        .expect_code(4);
+        .expect_code(FINDINGS);
     let _ = recover_list(&scenario.cluster).ok();
     scenario.assert_all_restore();
 
@@ -233,14 +239,14 @@ fn a_new_controller_takes_the_old_store_over() {
     scenario.cluster.kill_controller();
     fs::remove_dir_all(scenario.cluster.store_dir().join("catalog")).unwrap();
     let old_kit = reinit_cluster(&mut scenario.cluster);
-    let refused = with_kit(&scenario.cluster, &old_kit, &["takeover"]).expect_code(4);
+    let refused = with_kit(&scenario.cluster, &old_kit, &["takeover"]).expect_code(FINDINGS);
     assert!(
         refused.stderr.contains("--accept-loss") && refused.text().is_empty(),
         "{refused:?}"
     );
     assert!(
         with_kit(&scenario.cluster, &old_kit, &["takeover", "--accept-loss"])
-            .expect_code(4)
+            .expect_code(FINDINGS)
             .text()
             .contains("Apply these sources")
     );
@@ -294,7 +300,7 @@ fn takeover_with_the_same_kit_restores_lost_controller_state() {
     // By the time of the takeover, the newest catalog backup is that of the new, empty catalog. The takeover must still
     // restore the hold.
     let _ = cluster.ctl(["token", "create", "other"]).ok();
-    let _ = cluster.ctl(["doctor"]).expect_code(4);
+    let _ = cluster.ctl(["doctor"]).expect_code(FINDINGS);
     let _ = with_kit(cluster, &cluster.kit(), &["takeover"]).ok();
     assert!(cluster.ctl(["snapshot", "delete", &id]).stderr.contains("audit"));
     cluster.wait_connected(AGENT);

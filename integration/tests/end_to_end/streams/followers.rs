@@ -204,7 +204,7 @@ fn memory_and_objects_are_bounded(
 }
 
 /// After a clean stop, the pages alone contain everything.
-fn pages_are_complete_after_a_stop(fixture: &mut Archiving, log: &mut File, lines: String) {
+fn pages_are_complete_after_a_stop(fixture: &mut Archiving, log: &mut File, mut lines: String) {
     let agent = fixture.cluster.agent_process(AGENT);
     lines.push_str("last\n");
     writeln!(log, "last").unwrap();

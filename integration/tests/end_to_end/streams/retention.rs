@@ -3,7 +3,13 @@
 
 use crate::sources::redis::{assert_reports, ctl};
 use holdfast_integration::{
-    harness::{Archiving, Cluster, Options, console::Console, entries, redis::Server},
+    harness::{
+        Archiving, Cluster, Options,
+        console::Console,
+        entries,
+        exit_code::{FINDINGS, INVALID},
+        redis::Server,
+    },
     wait,
 };
 use serde_json::Value;
@@ -117,7 +123,7 @@ fn logs_are_copied_expire_by_time_and_outlast_their_deletion_by_a_week() {
     ));
     fixture.change_and_wait_for_page(|| writeln!(file, "first").unwrap());
     fixture.wait_for_protection("protected");
-    assert_reports(fixture.cluster.backup("web1/logs"), 2, "needs no backup");
+    assert_reports(fixture.cluster.backup("web1/logs"), INVALID, "needs no backup");
     assert_reports(ctl(&fixture.cluster, "status"), 0, "web1/logs: streaming");
     assert_reports(ctl(&fixture.cluster, "cluster upgrade"), 0, "already at level 16");
     let first = wait::until("a copy of a page", || root_objects(&copy).pop());
@@ -158,7 +164,7 @@ fn logs_are_copied_expire_by_time_and_outlast_their_deletion_by_a_week() {
             .unwrap()
             .contains("not being recorded")
     );
-    let _ = ctl(&fixture.cluster, "status --check").expect_code(4);
+    let _ = ctl(&fixture.cluster, "status --check").expect_code(FINDINGS);
 
     assert_reports(
         ctl(&fixture.cluster, "delete source web1/logs"),

@@ -3,7 +3,7 @@
 //! A *tree* is one of the paths that a snapshot backed up, with everything below it. The *target* is the directory that
 //! is restored to.
 
-use super::{Layout, RestoreOptions, Totals, side_files};
+use super::{Layout, RestoreOptions, side_files};
 use crate::{
     BlobOpener, RestoreError, Result, Snapshot,
     path::{join_path, names},
@@ -15,6 +15,13 @@ use crate::{
 };
 use holdfast_repo::{Entry, EntryKind, RootTree};
 use std::collections::BTreeMap;
+
+/// The number of selected regular files, and the sum of their sizes.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Totals {
+    pub files: u64,
+    pub bytes: u64,
+}
 
 /// The selected entries of one tree, and their location in the target.
 pub(super) struct SelectedTree<'s> {

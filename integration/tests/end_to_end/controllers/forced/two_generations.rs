@@ -10,7 +10,7 @@ pub(super) fn primary_continues_alone(
     shared_snapshot: &str,
 ) -> FileSource {
     kill_standby(&world.cluster, members);
-    let mut late_files = FileSource::add(&mut world.cluster, "web2");
+    let late_files = FileSource::add(&mut world.cluster, "web2");
     let cluster = &world.cluster;
     ctl_with_retries(
         cluster,

@@ -2,7 +2,9 @@
 
 use super::{Bank, SOURCE};
 use crate::sources::redis::assert_reports;
-use holdfast_integration::harness::{Cluster, Process, restored_root, source_document, stdout_of};
+use holdfast_integration::harness::{
+    Cluster, Process, exit_code::PARTIAL, restored_root, source_document, stdout_of,
+};
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -90,7 +92,7 @@ fn sources_are_read_from_a_snapshot_and_keep_their_paths() {
     stdout_of(Command::new("btrfs").args(["subvolume", "create"]).arg(&nested));
     assert_reports(
         cluster.backup(SOURCE),
-        3,
+        PARTIAL,
         "nested: the file system snapshot lacks this nested subvolume",
     );
     for (root, reason) in [

@@ -1,6 +1,7 @@
 //! Restores of a database that is known to be corrupt.
 
 use super::*;
+use holdfast_integration::harness::exit_code::{FINDINGS, PARTIAL};
 
 #[test]
 fn every_restore_names_known_damage_and_the_intact_copy_is_retained() {
@@ -31,7 +32,7 @@ fn every_restore_names_known_damage_and_the_intact_copy_is_retained() {
     // A test of the intact copy says nothing about the current data.
     let advice = format!("last intact copy: {SOURCE}@{intact}");
     assert_eq!(test(&intact), 0);
-    assert_reports(run("status --check".into()), 4, &advice);
+    assert_reports(run("status --check".into()), FINDINGS, &advice);
 
     let target = root.with_file_name("plan");
     cluster.apply(&format!(
@@ -99,7 +100,7 @@ fn an_inconsistent_copy_is_named_without_a_controller() {
     for suffix in ["-wal", "-shm"] {
         fs::remove_file(root.join(format!("app.db{suffix}"))).unwrap();
     }
-    let _ = cluster.backup(SOURCE).expect_code(3);
+    let _ = cluster.backup(SOURCE).expect_code(PARTIAL);
     let (ids, store) = (cluster.snapshots(SOURCE), cluster.store_dir());
     let advice = format!("app.db (last intact copy: {SOURCE}@{})", ids[1]);
     assert_reports(
@@ -139,7 +140,7 @@ fn a_database_without_its_header_fails_the_test() {
     );
     assert_reports(
         ctl(&cluster, &format!("verify {SOURCE} --test-restore --wait")),
-        4,
+        FINDINGS,
         &finding,
     );
 }

@@ -3,7 +3,11 @@
 use super::{SOURCE, setup, side_files, sql, sql_and_crash};
 use crate::sources::redis::{assert_reports, ctl};
 use holdfast_integration::{
-    harness::{Cluster, Output, Process, entries, restored_root, source_document},
+    harness::{
+        Cluster, Output, Process, entries,
+        exit_code::{CONFLICT, FINDINGS, PARTIAL},
+        restored_root, source_document,
+    },
     wait,
 };
 use std::{
@@ -13,7 +17,6 @@ use std::{
 
 const FILL: &str = "CREATE TABLE t (v); INSERT INTO t SELECT randomblob(100) FROM generate_series(1, 5000)";
 const IN_USE: &str = "is a SQLite database that is in use";
-const EXIT_CONFLICT: i32 = 11;
 
 /// Starts a cluster whose source has one database in WAL mode, and backs it up.
 fn with_database(name: &str) -> (Cluster, PathBuf) {
@@ -75,11 +78,15 @@ fn a_database_with_a_hidden_log_is_neither_protected_nor_replaced() {
         (snapshots["items"][0]["stats"]["files_unchanged"] == 1).then_some(())
     });
     let running = application(&cluster, &alias, "DELETE FROM t WHERE rowid > 10", "");
-    assert_reports(restore_in_place(&cluster, &[]), EXIT_CONFLICT, IN_USE);
-    assert_reports(cluster.backup(SOURCE), 3, "keeps the write-ahead log elsewhere");
+    assert_reports(restore_in_place(&cluster, &[]), CONFLICT, IN_USE);
+    assert_reports(
+        cluster.backup(SOURCE),
+        PARTIAL,
+        "keeps the write-ahead log elsewhere",
+    );
     assert_reports(
         ctl(&cluster, "status --check"),
-        4,
+        FINDINGS,
         "Database was not backed up consistently",
     );
 
@@ -105,14 +112,14 @@ fn a_restore_leaves_open_and_unchanged_databases_alone() {
         "",
     );
     let deleting = restore_in_place(&cluster, &["--delete", "--yes"]);
-    assert_reports(deleting, 3, "was not deleted");
+    assert_reports(deleting, PARTIAL, "was not deleted");
     assert!(newer.exists() && side_files(&newer) == ["-shm", "-wal"]);
     drop(running);
 
     // Only the index is still locked.
     let running = application(&cluster, &database, "DELETE FROM t WHERE rowid > 10", "");
     fs::remove_file(&database).unwrap();
-    assert_reports(restore_in_place(&cluster, &[]), EXIT_CONFLICT, IN_USE);
+    assert_reports(restore_in_place(&cluster, &[]), CONFLICT, IN_USE);
     drop(running);
     let _ = restore_in_place(&cluster, &[]).ok();
     assert_eq!(rows(&database), "ok\n5000\n");
@@ -120,7 +127,7 @@ fn a_restore_leaves_open_and_unchanged_databases_alone() {
     // This transaction has no side file.
     let statements = "PRAGMA journal_mode = MEMORY; BEGIN; DELETE FROM t";
     let _running = application(&cluster, &database, statements, "");
-    assert_reports(restore_in_place(&cluster, &[]), EXIT_CONFLICT, IN_USE);
+    assert_reports(restore_in_place(&cluster, &[]), CONFLICT, IN_USE);
 }
 
 /// Puts a file in the place of the directory for temporary copies, which is beside the source's node cache.
@@ -160,7 +167,7 @@ fn a_log_or_journal_that_cannot_be_merged_is_stored() {
     let _ = cluster.backup("web1/file").ok();
     prevent_copies(&cluster.agent("web1").state_dir);
     sql_and_crash(&logged, "DELETE FROM t WHERE rowid > 5");
-    assert_reports(cluster.backup("web1/file"), 3, "may be corrupt or outdated");
+    assert_reports(cluster.backup("web1/file"), PARTIAL, "may be corrupt or outdated");
 }
 
 #[test]

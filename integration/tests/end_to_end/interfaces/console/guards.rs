@@ -3,12 +3,15 @@
 use holdfast_integration::harness::{
     Cluster,
     console::{Console, Response},
+    exit_code::INVALID,
 };
 
 #[test]
 fn requests_need_the_session_a_loopback_host_and_a_form_of_the_console() {
     let cluster = Cluster::start();
-    let refused = cluster.ctl(["console", "--listen", "0.0.0.0:0"]).expect_code(2);
+    let refused = cluster
+        .ctl(["console", "--listen", "0.0.0.0:0"])
+        .expect_code(INVALID);
     assert!(refused.stderr.contains("only on loopback"), "{}", refused.stderr);
 
     let (console, other) = (Console::start(&cluster), Console::start(&cluster));

@@ -5,6 +5,7 @@ use holdfast_integration::{
     harness::{
         Cluster,
         console::{Console, Response},
+        exit_code::FAILURE,
     },
     wait,
 };
@@ -125,7 +126,7 @@ fn a_report_can_be_read_and_downloaded(cluster: &Cluster, console: &Console) {
     let scratch = cluster.dir().join("scratch");
     fs::remove_dir_all(&scratch).unwrap();
     fs::write(&scratch, "").unwrap();
-    let _ = cluster.ctl(["plan", "drill", "shop"]).expect_code(1);
+    let _ = cluster.ctl(["plan", "drill", "shop"]).expect_code(FAILURE);
     fs::remove_file(&scratch).unwrap();
     let plan = page(console, "/plan?name=shop").shows(&["Drill of shop Failed"]);
     let _ = follow_link(console, &plan, "/report?").shows(&[

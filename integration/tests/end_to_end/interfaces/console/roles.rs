@@ -1,6 +1,6 @@
 //! The console acts with its user's rights: it shows what they may see, and explains what they may not do.
 
-use holdfast_integration::harness::{Cluster, console::Console};
+use holdfast_integration::harness::{Cluster, console::Console, exit_code::APPROVAL_NEEDED};
 use std::fs;
 
 #[test]
@@ -48,7 +48,7 @@ fn pages_follow_the_role_and_a_second_person_approves() {
             .field("id");
         console.post("/approvals/decide", &[("id", &id), ("approve", approve)])
     };
-    let _ = delete().expect_code(14);
+    let _ = delete().expect_code(APPROVAL_NEEDED);
     let _ = first
         .get("/approvals")
         .shows(&["Another administrator must approve"]);
@@ -56,7 +56,7 @@ fn pages_follow_the_role_and_a_second_person_approves() {
     let _ = second
         .follow(decide(&second, "false"))
         .shows(&["No open requests"]);
-    let _ = delete().expect_code(14);
+    let _ = delete().expect_code(APPROVAL_NEEDED);
     let _ = second.follow(decide(&second, "true")).shows(&["Approved by"]);
     let _ = delete().ok();
 

@@ -1,7 +1,7 @@
 //! Runs the restore example of the API page. Only its address and its target directory are replaced.
 
 use super::repository_path;
-use holdfast_integration::harness::{Cluster, Output, entries, restored_root};
+use holdfast_integration::harness::{Cluster, Output, entries, exit_code::FAILURE, restored_root};
 use std::{fs, os::unix::fs::symlink, path::Path};
 
 const SOURCE: &str = "web1/uploads";
@@ -85,6 +85,6 @@ fn the_example_restores_the_state_before_a_mass_deletion() {
     let _ = restore("earlier", &format!("--at {earlier}")).ok();
     assert_eq!(count("earlier"), FILES);
     // The job fails, because the target is no longer empty.
-    let failed = restore("newest", "").expect_code(1);
+    let failed = restore("newest", "").expect_code(FAILURE);
     assert!(failed.text().contains("job is failed"), "{failed:#?}");
 }

@@ -2,7 +2,7 @@
 
 use super::{create_member, ctl, restored_version, runs, snapshot_of, status};
 use holdfast_integration::{
-    harness::{Cluster, Options},
+    harness::{Cluster, Options, exit_code::CONFLICT},
     wait,
 };
 use serde_json::Value;
@@ -86,7 +86,7 @@ fn held_run_is_restored_and_policy_is_inherited(cluster: &Cluster) {
         .ok()
         .rows();
     assert_eq!(source[0]["policy"], "nightly");
-    let _ = ctl(cluster, "delete policy nightly").expect_code(11);
+    let _ = ctl(cluster, "delete policy nightly").expect_code(CONFLICT);
 }
 
 /// An expired run is listed until its snapshots can no longer be undeleted.

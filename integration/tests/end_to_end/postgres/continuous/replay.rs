@@ -3,6 +3,7 @@
 use super::{AGENT, NOT_RECOVERABLE, Protected, SOURCE, contents, options};
 use holdfast_integration::harness::{
     Cluster, Output,
+    exit_code::CONFLICT,
     managed::{ADMIN, BACKUP, DATABASE, Flavor, Managed, programs},
 };
 use holdfast_integration::wait;
@@ -184,7 +185,7 @@ fn a_streamed_database_is_replaced_and_protected_again() {
     );
     let remedy = "GRANT pg_signal_backend TO master";
     for options in ["--dry-run", ""] {
-        assert_reports(&replace(options).expect_code(11), remedy);
+        assert_reports(&replace(options).expect_code(CONFLICT), remedy);
     }
     db.execute(remedy);
     assert_reports(&replace("").ok(), "was renamed to holdfast_replaced_");

@@ -5,7 +5,10 @@
 
 use super::{SOURCE, apply, restore};
 use crate::{postgres::NO_FSYNC, sources::redis::assert_reports};
-use holdfast_integration::harness::{Cluster, Server};
+use holdfast_integration::harness::{
+    Cluster, Server,
+    exit_code::{CONFLICT, FAILURE, FINDINGS, PARTIAL},
+};
 
 const TABLES: &str = "
     CREATE FUNCTION stamp() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN NEW.n = -1; RETURN NEW; END';
@@ -57,7 +60,7 @@ fn rows_are_exact_and_minor_errors_keep_the_loaded_database() {
     server.query_in("b", "TRUNCATE stamped, deferred, ruled, bare, divisor");
     assert_reports(
         restore(cluster, &into, "--database a --as b --dry-run"),
-        11,
+        CONFLICT,
         "DISABLE TRIGGER",
     );
 
@@ -69,12 +72,12 @@ fn rows_are_exact_and_minor_errors_keep_the_loaded_database() {
         "SELECT string_agg(datname, ', ') FROM pg_database WHERE datallowconn AND datname <> 'postgres'",
     );
     apply(cluster, &format!("exclude_databases: [{others}]"));
-    assert_reports(cluster.ctl(["check", SOURCE]), 4, "snapshots are partial");
-    assert_reports(cluster.backup(SOURCE), 3, "accepts no connections");
+    assert_reports(cluster.ctl(["check", SOURCE]), FINDINGS, "snapshots are partial");
+    assert_reports(cluster.backup(SOURCE), PARTIAL, "accepts no connections");
 
     standby.execute("SELECT pg_wal_replay_pause()");
     apply(cluster, "instance: standby, databases: [postgres]");
-    assert_reports(cluster.ctl(["check", SOURCE]), 4, "paused its replay");
+    assert_reports(cluster.ctl(["check", SOURCE]), FINDINGS, "paused its replay");
     assert_reports(cluster.backup(SOURCE), 0, "may lack recent changes");
 }
 
@@ -128,8 +131,12 @@ fn check_database_restores(cluster: &Cluster, server: &Server) {
 
     // The role may not rename `b`. The fully loaded database is retained and accepts connections.
     let refused = restore(cluster, &admin, "--database a --as b --no-owner --replace");
-    assert_reports(refused.clone(), 1, "is retained as");
-    assert_reports(refused, 1, r#"ALTER DATABASE "b" RENAME TO holdfast_replaced_"#);
+    assert_reports(refused.clone(), FAILURE, "is retained as");
+    assert_reports(
+        refused,
+        FAILURE,
+        r#"ALTER DATABASE "b" RENAME TO holdfast_replaced_"#,
+    );
     assert_eq!(server.query_in(&retained(), STAMPED), "1|t");
 }
 

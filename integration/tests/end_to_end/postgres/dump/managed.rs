@@ -6,6 +6,7 @@ use super::{SOURCE, apply, restore};
 use crate::sources::redis::assert_reports;
 use holdfast_integration::harness::{
     Cluster, Output,
+    exit_code::{DENIED, FINDINGS},
     managed::{ADMIN, BACKUP, DATABASE, Flavor, HOST_NAME, Managed},
 };
 
@@ -56,7 +57,7 @@ fn a_dump_moves_between_providers_without_a_superuser() {
     cluster.apply("kind: Source\nname: db1/physical\npostgres: {method: replication}\n");
     assert_reports(
         cluster.ctl(["check", "db1/physical"]),
-        4,
+        FINDINGS,
         "use a postgres_dump source",
     );
 
@@ -150,18 +151,18 @@ fn check_source(cluster: &Cluster, source: &Managed) {
             "{output:?}"
         );
     }
-    assert_reports(check("exclude_tables: [invoices]"), 4, "row security");
+    assert_reports(check("exclude_tables: [invoices]"), FINDINGS, "row security");
     assert_reports(
         check("instance: any-name, exclude_tables: [invoices, public.jobs]"),
         0,
         "no problems found",
     );
-    assert_reports(check("databases: [azure_sys]"), 4, "azure_sys");
+    assert_reports(check("databases: [azure_sys]"), FINDINGS, "azure_sys");
 
     // Only `pg_dump` itself reads this catalog.
     source.execute("ALTER ROLE backup BYPASSRLS; REVOKE pg_read_all_data FROM backup");
     source.query_in("postgres", "REVOKE SELECT ON pg_transform FROM PUBLIC");
-    assert_reports(check("databases: [postgres]"), 4, "pg_dump failed");
+    assert_reports(check("databases: [postgres]"), FINDINGS, "pg_dump failed");
     source.execute("GRANT pg_read_all_data TO backup; GRANT SELECT ON pg_transform TO PUBLIC");
     assert_reports(check(""), 0, "no problems found");
 }
@@ -180,7 +181,7 @@ fn check_target(cluster: &Cluster, target: &Managed) {
 
     // A refusal is the same in a dry run, and changes nothing.
     target.execute("REVOKE app FROM master; ALTER ROLE master NOCREATEROLE");
-    let refusals = ["--dry-run", ""].map(|options| restore(options).expect_code(12).stderr);
+    let refusals = ["--dry-run", ""].map(|options| restore(options).expect_code(DENIED).stderr);
     assert_eq!(refusals[0], refusals[1]);
     // Only a superuser can grant a superuser's role, so the restoring role takes its place.
     target.execute("ALTER ROLE master CREATEROLE; ALTER ROLE app SUPERUSER");

@@ -3,7 +3,7 @@
 use super::{NO_FSYNC, SOURCE, apply, assert_reports, back_up_blocked, restore};
 use holdfast_integration::{
     bench::measure::stored_bytes,
-    harness::{Cluster, Options, Output, Server, managed::programs},
+    harness::{Cluster, Options, Output, Server, exit_code::FAILURE, managed::programs},
 };
 use std::{env, fs::File, process::Command};
 
@@ -181,7 +181,7 @@ fn parallel_dumps_survive_migrations_and_fail_with_a_worker() {
     let killed = back_up_blocked(cluster, server, "shop", "a", |pid| {
         server.execute(&format!("SELECT pg_terminate_backend({pid})"));
     });
-    assert_reports(killed, 1, "psql failed");
+    assert_reports(killed, FAILURE, "psql failed");
     apply(
         cluster,
         "databases: [shop], globals: false, jobs: 2, yield_to_locks: true",

@@ -4,7 +4,10 @@
 
 use super::restore;
 use crate::sources::redis::assert_reports;
-use holdfast_integration::harness::{Cluster, Server};
+use holdfast_integration::harness::{
+    Cluster, Server,
+    exit_code::{CONFLICT, FAILURE},
+};
 
 /// Tables whose restore depends on the target's triggers, time zone and default privileges.
 pub(super) const LEDGER: &str = "
@@ -32,7 +35,7 @@ pub(super) fn assert_table_restores(cluster: &Cluster, server: &Server, into: &s
     // Returns the sum of the payments, and the balance to which the trigger adds each inserted payment.
     let ledger = || sql("SELECT sum(amount), (TABLE balance) FROM pay");
     sql("DELETE FROM pay WHERE id = 3; ALTER SEQUENCE ids RESTART");
-    assert_reports(restore("--table pay"), 11, r#""book"; add `--triggers"#);
+    assert_reports(restore("--table pay"), CONFLICT, r#""book"; add `--triggers"#);
     assert_reports(restore("--table pay --triggers disable"), 0, "restored 1 of 3");
     assert_eq!(
         (ledger(), sql("SELECT nextval('ids')")),
@@ -56,7 +59,7 @@ pub(super) fn assert_table_restores(cluster: &Cluster, server: &Server, into: &s
             "--table events --where {condition} --triggers {triggers}"
         ))
     };
-    assert_reports(events("fire"), 1, "changed its key");
+    assert_reports(events("fire"), FAILURE, "changed its key");
     assert_reports(events("disable"), 0, "restored 24 of 24");
     assert_eq!(sql("SELECT count(*) FROM events"), "48");
 

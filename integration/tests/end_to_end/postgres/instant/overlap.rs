@@ -3,7 +3,7 @@
 use super::{Fixture, IS_BALANCED, Restored, is_mounted, kill, pgbench};
 use crate::sources::redis::assert_reports;
 use holdfast_integration::{
-    harness::{Output, Process, Server, archiving::SOURCE, entries},
+    harness::{Output, Process, Server, archiving::SOURCE, entries, exit_code::CONFLICT},
     wait,
 };
 use std::fs;
@@ -141,7 +141,7 @@ fn a_tablespace_in_late_wal_is_checked_before_it_is_replayed() {
 
     let restored = fixture.restored(&dir);
     let restore = || Output::of(restored.restore_command(cluster, &RESTORE, ""));
-    assert_reports(restore(), 11, "creates tablespace");
+    assert_reports(restore(), CONFLICT, "creates tablespace");
     assert!(!is_mounted(&dir) && entries(&dir).is_empty());
 
     server.execute("DROP TABLESPACE space");

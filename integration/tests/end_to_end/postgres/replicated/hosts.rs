@@ -1,7 +1,10 @@
 //! The hosts of a cluster's nodes. Each has its own agent, with the configuration that `join` writes.
 
 use holdfast_integration::{
-    harness::{Cluster, Output, Process, Server},
+    harness::{
+        Cluster, Output, Process, Server,
+        exit_code::{CONFLICT, PARTIAL},
+    },
     wait,
 };
 use serde_json::Value;
@@ -13,9 +16,7 @@ use std::{
 };
 
 /// The exit code of a set-up that needs a step on another host.
-pub(super) const UNFINISHED: i32 = 3;
-pub(super) const FINDINGS: i32 = 4;
-pub(super) const CONFLICT: i32 = 11;
+pub(super) const UNFINISHED: i32 = PARTIAL;
 pub(super) const SLOTS: &str = "SELECT count(*) FROM pg_replication_slots WHERE slot_name LIKE 'holdfast%'";
 
 pub(super) struct Hosts {

@@ -1,7 +1,13 @@
 //! `protect postgres` on the nodes of a cluster that has no failover manager.
 
-use super::hosts::{CONFLICT, FINDINGS, Hosts, SLOTS, UNFINISHED};
-use holdfast_integration::{harness::Server, wait};
+use super::hosts::{Hosts, SLOTS, UNFINISHED};
+use holdfast_integration::{
+    harness::{
+        Server,
+        exit_code::{CONFLICT, FINDINGS},
+    },
+    wait,
+};
 use std::{fs, io::Write as _, path::Path};
 
 const SOURCE: &str = "db1/postgres";

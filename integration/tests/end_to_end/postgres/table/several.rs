@@ -8,6 +8,7 @@ use holdfast_integration::harness::{
     Archiving, Output,
     archiving::{AGENT, SOURCE},
     entries,
+    exit_code::{CONFLICT, DENIED, FAILURE, NOT_FOUND},
 };
 use std::path::PathBuf;
 
@@ -78,14 +79,14 @@ fn tables_are_compared_and_restored_in_one_transaction() {
     assert_eq!(plan["counts"]["rows_missing"], 1007, "{plan}");
     assert_eq!(plan["counts"]["rows_differing"], 1, "{plan}");
     // The warning precedes the write, which fails and leaves every table unchanged.
-    let failed = tables("--replace").expect_code(1);
+    let failed = tables("--replace").expect_code(FAILURE);
     for text in [r#"other values (1 in "email")"#, "lacks 5 rows", "obstacle"] {
         assert!(failed.stderr.contains(text), "{}", failed.stderr);
     }
     assert_eq!(state(&setup), damaged);
     sql("ALTER TABLE orders DROP CONSTRAINT obstacle");
     let on_agent = format!("{ALL_TABLES} --at {at} --agent {AGENT} --replace");
-    assert_reports(restore(&setup, "closed", &on_agent), 12, "allow_restore");
+    assert_reports(restore(&setup, "closed", &on_agent), DENIED, "allow_restore");
     assert_reports(
         restore(&setup, "live", &on_agent),
         0,
@@ -106,7 +107,7 @@ fn tables_are_compared_and_restored_in_one_transaction() {
     // A new user reuses a key, and must not receive the orders of the lost one.
     sql("TRUNCATE users, teams RESTART IDENTITY CASCADE;
          WITH t AS (INSERT INTO teams VALUES (1, 1)) INSERT INTO users (team, email) VALUES (1, 'stranger')");
-    assert_reports(tables(""), 11, "would refer to the wrong rows");
+    assert_reports(tables(""), CONFLICT, "would refer to the wrong rows");
     assert_eq!(sql("SELECT count(*) FROM orders"), "0");
 
     sql("DROP TABLE orders, users, teams");
@@ -131,7 +132,11 @@ fn dropped_database_is_restored_into_the_running_server() {
     let into = format!("{} dbname=shop", server.connection());
 
     let unknown = format!("--database missing --at {at} --dry-run");
-    assert_reports(restore(&setup, &server.connection(), &unknown), 10, r#""shop""#);
+    assert_reports(
+        restore(&setup, &server.connection(), &unknown),
+        NOT_FOUND,
+        r#""shop""#,
+    );
     assert_reports(
         restore(&setup, &into, &before),
         0,
@@ -142,7 +147,7 @@ fn dropped_database_is_restored_into_the_running_server() {
         server.query_in("shop", "SELECT count(*), nextval('users_id_seq') > 10 FROM cache"),
         "0|t"
     );
-    assert_reports(restore(&setup, &into, &before), 11, "already exists");
+    assert_reports(restore(&setup, &into, &before), CONFLICT, "already exists");
 
     // The earlier state has no table `cache`.
     let replace = format!("--database shop --at {at} --agent {AGENT} --replace");

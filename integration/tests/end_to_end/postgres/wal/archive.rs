@@ -8,6 +8,7 @@ use holdfast_integration::{
     harness::{
         Archiving, Output, Server,
         archiving::{AGENT, SOURCE},
+        exit_code::{FAILURE, FINDINGS, WAL_FATAL},
     },
     wait,
 };
@@ -110,7 +111,7 @@ fn archived_wal_is_retained_and_can_be_fetched() {
 
     // Exit status 1 means that the file is not in the archive.
     let (absent, _) = fixture.fetch("00000009.history", &[]);
-    assert_eq!(absent.code, 1, "{}", absent.stderr);
+    assert_eq!(absent.code, FAILURE, "{}", absent.stderr);
 
     // Archived WAL survives a backup followed by garbage collection.
     let _ = fixture.cluster.backup(SOURCE).ok();
@@ -126,10 +127,10 @@ fn archived_wal_is_retained_and_can_be_fetched() {
     fixture.cluster.stop_controller();
     let waiting = fixture.write_segment(8);
     let (offline, _) = fixture.fetch("00000009.history", &["--fetch-timeout", "1"]);
-    assert_eq!(offline.code, 126, "{}", offline.stderr);
+    assert_eq!(offline.code, WAL_FATAL, "{}", offline.stderr);
     let (offline, _) = fixture.fetch("00000009.history", &["--fetch-timeout", "1", "--standby"]);
-    assert_eq!(offline.code, 1, "{}", offline.stderr);
-    assert_eq!(fixture.push(&waiting).code, 1);
+    assert_eq!(offline.code, FAILURE, "{}", offline.stderr);
+    assert_eq!(fixture.push(&waiting).code, FAILURE);
     fixture.cluster.start_controller(None);
     fixture.cluster.wait_ready();
     fixture.wait_archived(&waiting);
@@ -171,7 +172,7 @@ fn archived_file_cannot_be_replaced_by_different_content() {
         .unwrap();
     for _ in 0..2 {
         let refused = fixture.push(&name);
-        assert_eq!(refused.code, 1);
+        assert_eq!(refused.code, FAILURE);
         assert!(refused.stderr.contains("different content"), "{}", refused.stderr);
     }
     fixture.assert_fetched(&name, &original);
@@ -191,7 +192,7 @@ fn archived_file_cannot_be_replaced_by_different_content() {
     let owner = fs::metadata(fixture.server.data()).unwrap();
     std::os::unix::fs::chown(&planted, Some(owner.uid()), Some(owner.gid())).unwrap();
     let refused = fixture.push("0000000100000000000000F1");
-    assert_eq!(refused.code, 1);
+    assert_eq!(refused.code, FAILURE);
     assert!(
         refused.stderr.contains("does not match: its"),
         "{}",
@@ -203,11 +204,11 @@ fn archived_file_cannot_be_replaced_by_different_content() {
         ("pg_wal/000000010000000000000FFF", "not the name"),
     ] {
         let refused = fixture.agent(&["wal", "push", path]);
-        assert_eq!(refused.code, 1, "{path}");
+        assert_eq!(refused.code, FAILURE, "{path}");
         assert!(refused.stderr.contains(expected), "{path}: {}", refused.stderr);
     }
     let (refused, _) = fixture.fetch(&name, &["--no-such-option"]);
-    assert_eq!(refused.code, 126, "{}", refused.stderr);
+    assert_eq!(refused.code, WAL_FATAL, "{}", refused.stderr);
     if rustix::process::geteuid().is_root() {
         let mut command = std::process::Command::new("setpriv");
         command
@@ -218,7 +219,7 @@ fn archived_file_cannot_be_replaced_by_different_content() {
             .args([&name, "/dev/null"])
             .current_dir(Path::new("/"));
         let refused = Output::of(command);
-        assert_eq!(refused.code, 126);
+        assert_eq!(refused.code, WAL_FATAL);
         assert!(
             refused.stderr.contains("may not push or fetch"),
             "{}",
@@ -253,9 +254,8 @@ fn verify_detects_corrupt_archived_wal() {
         }
     }
     assert!(corrupted > 0);
-    // Exit code 4 means that problems were found.
-    let found = verify().expect_code(4);
+    let found = verify().expect_code(FINDINGS);
     assert!(found.stderr.contains("WAL of db1/main"), "{}", found.stderr);
     let (fetched, _) = fixture.fetch(&name, &["--fetch-timeout", "1"]);
-    assert_eq!(fetched.code, 126, "{}", fetched.stderr);
+    assert_eq!(fetched.code, WAL_FATAL, "{}", fetched.stderr);
 }

@@ -7,6 +7,7 @@ use holdfast_integration::{
     harness::{
         Archiving, Cluster, Output, Process, Server, TcpProxy,
         archiving::{AGENT, SOURCE},
+        exit_code::{FAILURE, WAL_FATAL},
         streaming::SLOT,
     },
     wait,
@@ -198,8 +199,8 @@ fn the_commands_of_a_rewind_work_in_any_directory_and_do_not_wait() {
     assert!(fs::read(&path).unwrap() == original);
     for outage in Outage::ALL {
         outage.begin(&mut fixture.cluster);
-        let _ = run(&fixture, &["wal", "push"]).expect_code(1);
-        let _ = run(&fixture, &["wal", "fetch", &name]).expect_code(126);
+        let _ = run(&fixture, &["wal", "push"]).expect_code(FAILURE);
+        let _ = run(&fixture, &["wal", "fetch", &name]).expect_code(WAL_FATAL);
         outage.end(&mut fixture.cluster);
         // The stalled fetch continues in the background, and its file would be delivered during the next outage.
         fs::remove_file(&path).unwrap();

@@ -2,7 +2,7 @@
 //! standby archives the missing WAL.
 
 use holdfast_integration::{
-    harness::{Archiving, archiving::SOURCE},
+    harness::{Archiving, archiving::SOURCE, exit_code::FINDINGS},
     wait,
 };
 use std::{fs::File, time::SystemTime};
@@ -23,7 +23,7 @@ fn wait_for_reason(fixture: &Archiving, reason: &str) {
         let status = fixture.cluster.ctl(["status", "-o", "json"]).ok().json();
         (status["recoverable"][0]["reason"] == reason).then_some(())
     });
-    let code = if reason == "end-of-archive" { 0 } else { 4 };
+    let code = if reason == "end-of-archive" { 0 } else { FINDINGS };
     // The agent reports its own alerts separately.
     wait::until(&format!("status to exit with {code}"), || {
         (fixture.cluster.ctl(["status", "--check"]).code == code).then_some(())
@@ -42,7 +42,7 @@ fn broken_archive_is_reported_until_the_next_backup() {
         alter_system(&fixture, setting);
     }
     restart(&mut fixture);
-    let _ = fixture.cluster.ctl(["check", SOURCE]).expect_code(4);
+    let _ = fixture.cluster.ctl(["check", SOURCE]).expect_code(FINDINGS);
     wait_for_reason(&fixture, "archiving-off");
 
     // Archiving resumes and no segment is missing, but replay cannot pass the WAL written with `wal_level = minimal`.

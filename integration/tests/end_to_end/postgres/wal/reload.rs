@@ -5,6 +5,7 @@ use holdfast_integration::{
     harness::{
         Archiving, Cluster,
         archiving::{AGENT, SOURCE},
+        exit_code::FINDINGS,
     },
     wait,
 };
@@ -44,16 +45,16 @@ fn a_reload_reaches_the_wal_archive_or_is_reported() {
     reload(cluster, AGENT, |text| {
         text.replace(&format!("{data}\"]"), &format!("{data}/base\"]"))
     });
-    wait_for_status(4, "its WAL cannot be archived");
+    wait_for_status(FINDINGS, "its WAL cannot be archived");
     reload(cluster, AGENT, |_| format!("{valid_config}spool = \"32MiB\"\n"));
-    wait_for_status(4, "`spool` in [postgres.main]");
+    wait_for_status(FINDINGS, "`spool` in [postgres.main]");
     reload(cluster, AGENT, |_| {
         valid_config.replace(&socket, &format!("{data}/PG_VERSION/socket"))
     });
-    wait_for_status(4, "`socket` in agent.toml");
+    wait_for_status(FINDINGS, "`socket` in agent.toml");
     assert!(fixture.path("agent.sock").exists());
     reload(cluster, AGENT, |_| format!("mistake = 1\n{valid_config}"));
-    wait_for_status(4, "agent.toml is invalid");
+    wait_for_status(FINDINGS, "agent.toml is invalid");
 
     reload(cluster, AGENT, |_| {
         format!("state_dir = {:?}", cluster.agent(AGENT).state_dir)
@@ -74,12 +75,15 @@ fn an_invalid_reload_puts_a_file_source_at_risk() {
     cluster.apply_source("web/files", &root);
     let _ = cluster.backup("web/files").ok();
     let valid_config = fs::read_to_string(&cluster.agent("web").config).unwrap();
-    for (text, code) in [(format!("mistake = 1\n{valid_config}"), 4), (valid_config, 0)] {
+    for (text, code) in [
+        (format!("mistake = 1\n{valid_config}"), FINDINGS),
+        (valid_config, 0),
+    ] {
         reload(&cluster, "web", |_| text);
         wait::until(&format!("status to exit with {code}"), || {
             let status = cluster.ctl(["status", "--check"]);
             let is_reported = status.text().contains("agent.toml is invalid");
-            (status.code == code && is_reported == (code == 4)).then_some(())
+            (status.code == code && is_reported == (code == FINDINGS)).then_some(())
         });
     }
 }

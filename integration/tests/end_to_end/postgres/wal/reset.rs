@@ -3,7 +3,7 @@
 
 use crate::stores::takeover::{reinit_cluster, with_kit};
 use holdfast_integration::{
-    harness::{Archiving, Output, archiving::SOURCE},
+    harness::{Archiving, Output, archiving::SOURCE, exit_code::CONFLICT},
     wait,
 };
 use std::{fs, process::Command};
@@ -64,7 +64,7 @@ fn divergence_is_reported(fixture: &mut Archiving) {
     let data = fixture.server.data().to_str().unwrap();
     let stderr = cluster
         .ctl(["restore", SOURCE, "--to", data, "--in-place"])
-        .expect_code(11)
+        .expect_code(CONFLICT)
         .stderr;
     assert!(
         stderr.contains("wrote WAL that differs from the archive"),

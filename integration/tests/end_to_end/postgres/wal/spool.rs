@@ -8,6 +8,7 @@ use holdfast_integration::{
     harness::{
         Archiving, Output, Server,
         archiving::{AGENT, SOURCE},
+        exit_code::{CONFLICT, FAILURE, NOT_FOUND, WAL_FATAL},
         transfers,
     },
     seed, wait,
@@ -246,15 +247,15 @@ fn spooled_wal_keeps_the_spool_record_open() {
     let content = fs::read(fixture.pg_wal_path(&spooled_segment)).unwrap();
     fixture.assert_fetched(&spooled_segment, &content);
     let (unknown, _) = fixture.fetch("00000009.history", &[]);
-    assert_eq!(unknown.code, 126, "{}", unknown.stderr);
+    assert_eq!(unknown.code, WAL_FATAL, "{}", unknown.stderr);
 
     fixture.cluster.kill_agent(AGENT);
     fixture.start_controller_again();
-    let refused = fixture.restore("refused", &["--latest"]).expect_code(11);
+    let refused = fixture.restore("refused", &["--latest"]).expect_code(CONFLICT);
     assert!(refused.stderr.contains("agent db1"), "{}", refused.stderr);
     assert!(refused.stderr.contains("--accept-loss"), "{}", refused.stderr);
     // A restore without a target means `--latest`, so it is refused too.
-    let _ = fixture.restore("refused", &[]).expect_code(11);
+    let _ = fixture.restore("refused", &[]).expect_code(CONFLICT);
     assert!(!fixture.path("refused").exists());
     assert_eq!(fixture.spool_records()[0]["open"], true);
     fixture.wait_status("may contain unarchived WAL");
@@ -275,7 +276,7 @@ fn spooled_wal_keeps_the_spool_record_open() {
     assert!(fixture.archived_names().contains(&first) && fixture.archived_names().contains(&spooled_segment));
     // The spool is empty, so a missing file is reported as absent again.
     let (absent, _) = fixture.fetch("00000009.history", &[]);
-    assert_eq!(absent.code, 1, "{}", absent.stderr);
+    assert_eq!(absent.code, FAILURE, "{}", absent.stderr);
     fixture.server.stop();
 }
 
@@ -290,7 +291,7 @@ fn given_up_spool_blocks_no_restore_until_it_returns() {
             .cluster
             .ctl(["journal", "give-up", SOURCE, "--agent", AGENT])
     };
-    let refused = give_up(&fixture).expect_code(11);
+    let refused = give_up(&fixture).expect_code(CONFLICT);
     assert!(refused.stderr.contains("has that spool"), "{}", refused.stderr);
 
     let lose_spool = |fixture: &mut Fixture| {
@@ -298,13 +299,13 @@ fn given_up_spool_blocks_no_restore_until_it_returns() {
         let spooled_segment = fixture.archive_segment();
         fixture.cluster.kill_agent(AGENT);
         fixture.start_controller_again();
-        let _ = fixture.restore("refused", &["--latest"]).expect_code(11);
+        let _ = fixture.restore("refused", &["--latest"]).expect_code(CONFLICT);
         spooled_segment
     };
     let spooled_segment = lose_spool(&mut fixture);
     let _ = give_up(&fixture).ok();
     assert!(fixture.spool_records().is_null(), "{}", fixture.spool_records());
-    let _ = give_up(&fixture).expect_code(10);
+    let _ = give_up(&fixture).expect_code(NOT_FOUND);
     let _ = fixture.restore("without", &["--latest"]).ok();
 
     // The spool's disk was not lost after all: its WAL arrives, and the spool is registered again.
@@ -391,7 +392,7 @@ fn spool_corruption_is_detected_and_repaired_if_possible() {
     assert!(set_aside[0].to_str().unwrap().contains(&lost));
     fixture.wait_status("set aside");
     assert_eq!(fixture.spool_records()[0]["open"], true);
-    let _ = fixture.restore("refused", &["--latest"]).expect_code(11);
+    let _ = fixture.restore("refused", &["--latest"]).expect_code(CONFLICT);
 
     // An operator pushes an intact copy from elsewhere, and deletes the damaged file.
     fs::write(fixture.pg_wal_path(&lost), lost_content).unwrap();
@@ -463,7 +464,7 @@ fn conflicting_content_is_refused_or_set_aside() {
     file.write_all_at(b"scribbled", original.len() as u64 / 2)
         .unwrap();
     let refused = fixture.push(&name);
-    assert_eq!(refused.code, 1);
+    assert_eq!(refused.code, FAILURE);
     assert!(refused.stderr.contains("different content"), "{}", refused.stderr);
 
     // Without the controllers, the spool accepts the different content. It then refuses any further change under that
@@ -475,7 +476,7 @@ fn conflicting_content_is_refused_or_set_aside() {
     let _ = fixture.push(&name).ok();
     file.write_all_at(b"and otherwise", original.len() as u64 / 4)
         .unwrap();
-    assert_eq!(fixture.push(&name).code, 1);
+    assert_eq!(fixture.push(&name).code, FAILURE);
     fixture.start_controller_again();
     fixture.cluster.wait_connected(AGENT);
     fixture.wait_drained();
@@ -536,7 +537,7 @@ fn full_spool_disk_is_bypassed_or_wal_stays_on_the_server() {
     // The archiver may lag, so that the next segment still fits.
     let mut pushes = names.iter().map(|name| fixture.push(name));
     let refused = pushes.find(|output| output.code != 0).expect("a refused push");
-    assert_eq!(refused.code, 1, "{}", refused.stderr);
+    assert_eq!(refused.code, FAILURE, "{}", refused.stderr);
     fixture.start_controller_again();
     for name in &names {
         fixture.wait_archived(name);

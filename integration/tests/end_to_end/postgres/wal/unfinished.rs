@@ -6,6 +6,7 @@ use holdfast_integration::{
         Archiving, Cluster, Output, Server,
         archiving::{self, AGENT, SOURCE},
         entries,
+        exit_code::{FAILURE, NOT_FOUND},
     },
     wait,
 };
@@ -228,7 +229,7 @@ fn damage_and_gaps_are_reported(
     for page in early_pages {
         fs::remove_file(page).unwrap();
     }
-    let refused = recover("hole", &[]).expect_code(10);
+    let refused = recover("hole", &[]).expect_code(NOT_FOUND);
     assert!(refused.stderr.contains(segment), "{refused:?}");
 }
 
@@ -241,7 +242,7 @@ fn a_standby_fetches_the_growing_segment_and_cannot_archive_it() {
     // archive".
     let _ = fixture
         .agent(&["wal", "fetch", &segment, "pg_wal/RECOVERYXLOG"])
-        .expect_code(1);
+        .expect_code(FAILURE);
 
     let mut standby = Server::at(&fixture.path("standby"), &fixture.path("standby.socket"));
     let _ = fixture.cluster.restore(SOURCE, standby.data()).ok();

@@ -3,7 +3,11 @@
 
 use super::{add_files_agent, assert_clean, drill, status};
 use holdfast_integration::{
-    harness::{Cluster, Server, redis},
+    harness::{
+        Cluster, Server,
+        exit_code::{FAILURE, FINDINGS},
+        redis,
+    },
     wait,
 };
 use serde_json::Value;
@@ -136,7 +140,7 @@ fn ready_plan_can_run_and_its_result_is_unprotected_until_backed_up() {
         ));
     };
     apply("", &cluster.dir().join("forbidden"));
-    let failed = drill(&cluster, "shop").expect_code(1).json();
+    let failed = drill(&cluster, "shop").expect_code(FAILURE).json();
     assert_contains(&failed["findings"], "restore_targets");
     assert_contains(&failed["findings"], "no step recovers its member web1/cache");
     assert_eq!(readiness(), "not-ready");
@@ -223,9 +227,9 @@ fn partial_recovery_keeps_the_policy_and_encrypted_member_is_refused() {
     let _ = ctl("plan check all").ok();
     // Random content looks encrypted, so the backup reports an anomaly (exit code 4, findings).
     write(|index| crate::sources::commands::random_bytes(index, 8000));
-    let backup = ctl("backup run --group shop --wait").expect_code(4);
+    let backup = ctl("backup run --group shop --wait").expect_code(FINDINGS);
     assert!(backup.stderr.contains("has an anomaly"), "{backup:?}");
-    let check = ctl("plan check all").expect_code(4);
+    let check = ctl("plan check all").expect_code(FINDINGS);
     assert!(check.text().contains("retention accept web1/data"), "{check:?}");
     let _ = ctl("retention accept web1/data").ok();
     let _ = ctl("plan check all").ok();

@@ -8,7 +8,9 @@ use super::{
     postgres::{programs_of, run},
 };
 use crate::sources::redis::assert_reports;
-use holdfast_integration::harness::{Archiving, Cluster, Options, Output, Server, archiving::SOURCE};
+use holdfast_integration::harness::{
+    Archiving, Cluster, Options, Output, Server, archiving::SOURCE, exit_code::CONFLICT,
+};
 use serde_json::Value;
 use std::{
     env, fs,
@@ -317,7 +319,7 @@ fn advised_undo_succeeds(world: &Archiving, accidents: &[Accident<'_>], purges: 
     let (id, into) = (accidents[14].1["id"].as_str().unwrap(), server.connection());
     assert_reports(cluster.ctl(["events", SOURCE]), 0, &undo_advice(id));
     let purge = cluster.ctl(["undo", SOURCE, purges.id(24), "--into", &into, "--yes"]);
-    assert_reports(purge, 11, "repeat the command with --recurring");
+    assert_reports(purge, CONFLICT, "repeat the command with --recurring");
     let _ = cluster.ctl(["undo", SOURCE, id, "--into", &into, "--yes"]).ok();
     assert_eq!(
         server.query("SELECT count(*), max(id) FROM messages"),

@@ -2,7 +2,13 @@
 
 use super::Listing;
 use crate::sources::redis::{assert_reports, ctl};
-use holdfast_integration::harness::{Cluster, console::Console, entries, restored_root};
+use holdfast_integration::harness::{
+    Cluster,
+    console::Console,
+    entries,
+    exit_code::{INVALID, NOT_FOUND},
+    restored_root,
+};
 use std::fs;
 
 const SOURCE: &str = "web1/data";
@@ -48,14 +54,18 @@ fn a_mass_deletion_is_listed_and_undone_but_a_move_is_not_listed() {
             &format!("restore {SOURCE} --to {} {options}", to.display()),
         )
     };
-    assert_reports(restore("--before yesterday"), 2, "not a valid event ID");
+    assert_reports(restore("--before yesterday"), INVALID, "not a valid event ID");
     assert_reports(
         restore(&format!("--before {id} --latest")),
-        2,
+        INVALID,
         "cannot be used with",
     );
-    assert_reports(restore("--before pg-1-1000028-0000"), 10, "do not contain event");
-    assert_reports(restore("--before redis-1-1"), 10, "do not contain event");
+    assert_reports(
+        restore("--before pg-1-1000028-0000"),
+        NOT_FOUND,
+        "do not contain event",
+    );
+    assert_reports(restore("--before redis-1-1"), NOT_FOUND, "do not contain event");
     let _ = restore(&format!("--before {id}")).ok();
     let restored = restored_root(&to, &root);
     assert_eq!(entries(&restored.join("<b>uploads")).len(), 120);

@@ -6,7 +6,11 @@ use super::Listing;
 use crate::sources::redis::assert_reports;
 use holdfast_integration::{
     harness::{
-        Archiving, Cluster, Options, Output, Process, Server, archiving::SOURCE, console::Console, transfers,
+        Archiving, Cluster, Options, Output, Process, Server,
+        archiving::SOURCE,
+        console::Console,
+        exit_code::{INVALID, NOT_FOUND},
+        transfers,
     },
     seed::{self, Rng},
     wait,
@@ -344,12 +348,16 @@ fn table_is_restored_before_its_event(cluster: &Cluster, server: &Server, listin
         ])
     };
     // A shell has removed the double quotes.
-    assert_reports(restore("postgres.shop.Users"), 2, "ambiguous without quotes");
-    assert_reports(restore("copy.shop.f"), 2, "with --database");
+    assert_reports(
+        restore("postgres.shop.Users"),
+        INVALID,
+        "ambiguous without quotes",
+    );
+    assert_reports(restore("copy.shop.f"), INVALID, "with --database");
     let elsewhere = format!("{connection} dbname=template1");
     let options = ["--before", id, "--table", "shop.f", "--into", &elsewhere];
     let refused = cluster.ctl([&["restore", SOURCE], &options[..]].concat());
-    assert_reports(refused, 2, "is in database \"postgres\"");
+    assert_reports(refused, INVALID, "is in database \"postgres\"");
     assert_reports(restore("postgres.shop.f"), 0, "with 1500 rows");
 }
 
@@ -417,7 +425,7 @@ fn events_are_found_in_streamed_wal_on_every_timeline_and_after_a_gap() {
     let restore = |id: &str| cluster.ctl(["restore", SOURCE, "--agent", "db1", "--to", &to, "--before", id]);
     let (head, check) = listing.id(0).rsplit_once('-').unwrap();
     let mistyped = format!("{head}-{:X}", !u16::from_str_radix(check, 16).unwrap());
-    assert_reports(restore(&mistyped), 10, "do not contain event");
+    assert_reports(restore(&mistyped), NOT_FOUND, "do not contain event");
     let _ = restore(listing.id(0)).ok();
     copy.start();
     wait::until("the end of recovery", || {

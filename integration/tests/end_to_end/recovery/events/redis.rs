@@ -6,6 +6,7 @@ use holdfast_integration::{
     harness::{
         Cluster, Output,
         console::Console,
+        exit_code::{INVALID, NOT_FOUND},
         redis::{AGENT, Server},
     },
     wait,
@@ -108,7 +109,7 @@ fn invalid_targets_are_refused(cluster: &Cluster, parent: &Path, id: &str) {
     let mistyped = format!("--before {head}-{}", offset.parse::<u64>().unwrap() + 1);
     assert_reports(
         restore(cluster, parent, "unused", &mistyped).0,
-        10,
+        NOT_FOUND,
         "do not contain event",
     );
     assert_reports(
@@ -119,7 +120,7 @@ fn invalid_targets_are_refused(cluster: &Cluster, parent: &Path, id: &str) {
             &format!("--before {id} --layout files"),
         )
         .0,
-        2,
+        INVALID,
         "replay no changes",
     );
 }

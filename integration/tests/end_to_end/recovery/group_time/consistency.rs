@@ -2,6 +2,7 @@
 //! point. Plans list suspect backups first, and can choose among them in advance.
 
 use super::*;
+use holdfast_integration::harness::exit_code::{CONFLICT, FINDINGS};
 use serde_json::json;
 
 /// A source with `on_change` whose files never change.
@@ -289,11 +290,11 @@ fn suspect_backups_are_listed_first_and_chosen_in_advance() {
 
     plan("undecided", true, [None, None]);
     assert_first(
-        ctl(&cluster, "plan check undecided").expect_code(4),
+        ctl(&cluster, "plan check undecided").expect_code(FINDINGS),
         0,
         "if_suspect",
     );
-    let _ = ctl(&cluster, "plan run undecided").expect_code(11);
+    let _ = ctl(&cluster, "plan run undecided").expect_code(CONFLICT);
     plan("empty", true, [Some("newest"), None]);
     assert_eq!(run("empty"), (0, 41));
     plan("older", true, [Some("last-good"), None]);

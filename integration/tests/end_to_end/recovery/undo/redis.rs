@@ -9,6 +9,7 @@ use holdfast_core::ErrorKind;
 use holdfast_integration::{
     harness::{
         Cluster, Output,
+        exit_code::INVALID,
         redis::{RestoredServer, Server},
     },
     wait,
@@ -81,7 +82,7 @@ fn refusals_change_nothing(cluster: &Cluster, server: &Server, twin: &Server, fi
     let preview = undo(cluster, server, first, "--dry-run --skip-conflicts -o json")
         .ok()
         .json();
-    assert_reports(undo(cluster, server, first, "--skip-conflicts"), 2, "--yes");
+    assert_reports(undo(cluster, server, first, "--skip-conflicts"), INVALID, "--yes");
     assert_eq!(server.digest(), damaged);
     preview
 }

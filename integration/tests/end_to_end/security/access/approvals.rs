@@ -1,13 +1,17 @@
 //! Tests two-person approval: which commands need it, who can give it, and that an approval survives a failover but can
 //! be used only once.
 
-use super::{DENIED, FOREIGN, OWN, admin, as_user, assert_stream_ends, create_user, start};
-use holdfast_integration::harness::{Cluster, Members, Options, Output, source_document};
+use super::{FOREIGN, OWN, admin, as_user, assert_stream_ends, create_user, start};
+use holdfast_integration::harness::{
+    Cluster, Members, Options, Output,
+    exit_code::{APPROVAL_NEEDED, CONFLICT, DENIED, INVALID, NOT_FOUND},
+    source_document,
+};
 use std::{fs, path::Path};
 
 /// Asserts exit code 14 (approval required), and returns the ID of the request.
 pub(super) fn expect_approval_request(output: Output) -> String {
-    let output = output.expect_code(14);
+    let output = output.expect_code(APPROVAL_NEEDED);
     let (_, rest) = output
         .stderr
         .split_once("holdfastctl approve ")
@@ -91,7 +95,7 @@ fn the_kit_revokes_an_administrator(cluster: &Cluster, renew: &str) {
         created_by_kit.len() == 2 && created_by_kit.iter().any(|user| user["name"] == "rescue"),
         "{users:?}"
     );
-    let refused = admin(cluster, "user revoke rescue").expect_code(2);
+    let refused = admin(cluster, "user revoke rescue").expect_code(INVALID);
     assert!(refused.stderr.contains("--admin rescue"), "{}", refused.stderr);
     let _ = as_user(cluster, "discard", renew).ok();
     fs::remove_dir_all(cluster.dir().join("discard")).unwrap();
@@ -224,7 +228,7 @@ fn approval_covers_one_request(cluster: &Cluster, held: &str, restore: &str) {
     let _ = admin(cluster, restore).ok();
     let again = expect_approval_request(admin(cluster, restore));
     let _ = as_user(cluster, "bob", &format!("approve {again} --reject")).ok();
-    let _ = as_user(cluster, "bob", &format!("approve {again} --yes")).expect_code(10);
+    let _ = as_user(cluster, "bob", &format!("approve {again} --yes")).expect_code(NOT_FOUND);
 }
 
 /// An administrator cannot approve their own request, either directly or through a user that they created. Nor can
@@ -268,7 +272,7 @@ fn approvals_and_revocations_survive_a_failover() {
     let mut members = Members::three(&mut cluster);
     let cluster = &cluster;
     // Approval cannot be enabled without a second administrator (exit code 11, conflict).
-    let _ = admin(cluster, "approve --enable").expect_code(11);
+    let _ = admin(cluster, "approve --enable").expect_code(CONFLICT);
     create_user(cluster, "bob", "--role admin");
     create_user(cluster, "gone", "--role viewer");
     let _ = admin(cluster, "approve --enable").ok();

@@ -6,7 +6,7 @@ use super::{
     as_user, connect_with, create_user, start, user_identity,
 };
 use holdfast_core::{ErrorKind, VaultId};
-use holdfast_integration::harness::{Cluster, Options};
+use holdfast_integration::harness::{Cluster, Options, exit_code::INVALID};
 use holdfast_net::status::from_status;
 use holdfast_proto::v1::{
     self, data_service_client::DataServiceClient, stream_service_client::StreamServiceClient,
@@ -95,7 +95,7 @@ fn reads_are_audited_and_can_require_approval() {
     assert_eq!(recorded(&cluster, "ann", "content.read").len(), 17);
 
     // All attempts share one request and one record.
-    let _ = admin(&cluster, "approve --reads").expect_code(2);
+    let _ = admin(&cluster, "approve --reads").expect_code(INVALID);
     let _ = admin(&cluster, "approve --enable --reads").ok();
     let id = expect_approval_request(as_user(&cluster, "eve", &ls));
     for line in &reads {

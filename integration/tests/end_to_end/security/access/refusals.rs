@@ -1,8 +1,8 @@
 //! Tests that the refused calls of users are audited.
 
-use super::{DENIED, FOREIGN, OWN, admin, as_user, create_user, start};
+use super::{FOREIGN, OWN, admin, as_user, create_user, start};
 use holdfast_integration::{
-    harness::{Cluster, Options},
+    harness::{Cluster, Options, exit_code::DENIED},
     wait,
 };
 

@@ -1,7 +1,7 @@
 //! A host can register only its own sources, only with permission, and cannot weaken their protection unnoticed.
 
 use super::{OWN, connect_with, start};
-use holdfast_integration::harness::{Cluster, Options, Output, entries};
+use holdfast_integration::harness::{Cluster, Options, Output, entries, exit_code::FINDINGS};
 use holdfast_net::{client::Connection, pki::TlsIdentity};
 use holdfast_proto::v1::{self, registration_service_client::RegistrationServiceClient};
 use serde_json::Value;
@@ -97,7 +97,7 @@ fn existing_source_is_not_changed(cluster: &Cluster, host: &Host, root: &str) {
     assert!(
         cluster
             .ctl(["status", "--check"])
-            .expect_code(4)
+            .expect_code(FINDINGS)
             .text()
             .contains("stopped protecting")
     );

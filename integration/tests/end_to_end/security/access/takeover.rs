@@ -1,13 +1,17 @@
 //! Tests the signed audit objects in the stores, and what a takeover imports from them.
 
 use super::{
-    DENIED, OWN, admin,
+    OWN, admin,
     approvals::{expect_approval_request, run_with_approval},
     as_user, create_user, start,
 };
 use crate::{security::audit_log::control, stores::takeover::reinit_cluster};
 use holdfast_integration::{
-    harness::{Cluster, Options, Output, entries, source_document},
+    harness::{
+        Cluster, Options, Output, entries,
+        exit_code::{CONFLICT, DENIED, FINDINGS},
+        source_document,
+    },
     wait,
 };
 use holdfast_net::{audit::chain, audit_copy::Object, catalog_copy, kit::RecoveryKit};
@@ -102,12 +106,23 @@ fn the_stored_audit_log_is_signed_and_repaired() {
     );
     cluster.stop_controller();
 
-    let verified = offline(&cluster, &store, "verify --against live -o json")
+    only_complete_signed_exports_are_verified(&cluster, &store);
+    changed_and_missing_segments_are_detected(&cluster, &store, &first, &original);
+    fs::write(&first, "rotten").unwrap();
+    cluster.start_controller(None);
+    cluster.wait_ready();
+    let log = wait_for_copy(&cluster, &store);
+
+    lost_catalog_keeps_the_old_log(&mut cluster, &store, &first, &original, &log);
+}
+
+fn only_complete_signed_exports_are_verified(cluster: &Cluster, store: &Path) {
+    let verified = offline(cluster, store, "verify --against live -o json")
         .ok()
         .json();
     assert_eq!(verified["signed_by"], "controller/ctl1");
-    let _ = offline(&cluster, &store, "export --signed --out stored").ok();
-    let _ = offline(&cluster, &store, "export --out unsigned").ok();
+    let _ = offline(cluster, store, "export --signed --out stored").ok();
+    let _ = offline(cluster, store, "export --out unsigned").ok();
     // Remove the last record, and adjust the header to match.
     let text = fs::read_to_string(cluster.dir().join("live")).unwrap();
     let mut lines: Vec<Value> = text
@@ -124,57 +139,68 @@ fn the_stored_audit_log_is_signed_and_repaired() {
     )
     .unwrap();
     let ca = cluster.config_dir().join("root-certificate.pem");
-    for (file, code) in [("live", 0), ("stored", 0), ("unsigned", 4), ("cut", 4)] {
-        let _ = admin(&cluster, &format!("audit verify {file}")).ok();
-        let _ = admin(&cluster, &format!("audit verify {file} --ca {}", ca.display())).expect_code(code);
+    for (file, code) in [
+        ("live", 0),
+        ("stored", 0),
+        ("unsigned", FINDINGS),
+        ("cut", FINDINGS),
+    ] {
+        let _ = admin(cluster, &format!("audit verify {file}")).ok();
+        let _ = admin(cluster, &format!("audit verify {file} --ca {}", ca.display())).expect_code(code);
     }
+}
 
+fn changed_and_missing_segments_are_detected(cluster: &Cluster, store: &Path, first: &Path, original: &[u8]) {
     // Change a record, recompute its hash, and encrypt the segment again.
     let kit = RecoveryKit::load(&cluster.kit()).unwrap();
-    let plain = catalog_copy::open(&original, &kit.recovery_key).unwrap();
+    let plain = catalog_copy::open(original, &kit.recovery_key).unwrap();
     let Object::Segment(mut segment) = serde_json::from_slice(&plain).unwrap() else {
         panic!("not a segment")
     };
     segment.records[255].actor = "admin/other".into();
     segment.records[255].hash = chain(&segment.records[254].hash, &segment.records[255]);
     fs::write(
-        &first,
+        first,
         Object::Segment(segment)
             .seal(kit.recovery_key.recipient())
             .unwrap(),
     )
     .unwrap();
     assert!(
-        offline(&cluster, &store, "verify")
-            .expect_code(4)
+        offline(cluster, store, "verify")
+            .expect_code(FINDINGS)
             .stderr
             .contains("signature")
     );
-    fs::remove_file(&first).unwrap();
+    fs::remove_file(first).unwrap();
     assert!(
-        offline(&cluster, &store, "export")
-            .expect_code(4)
+        offline(cluster, store, "export")
+            .expect_code(FINDINGS)
             .stderr
             .contains("gap before record 257")
     );
-    fs::write(&first, "rotten").unwrap();
-    cluster.start_controller(None);
-    cluster.wait_ready();
-    let log = wait_for_copy(&cluster, &store);
+}
 
-    // A controller that lost its catalog keeps the old log. Damage to that log does not keep the backups from it.
+/// A controller that lost its catalog keeps the old log. Damage to that log does not keep the backups from it.
+fn lost_catalog_keeps_the_old_log(
+    cluster: &mut Cluster,
+    store: &Path,
+    first: &Path,
+    original: &[u8],
+    log: &str,
+) {
     cluster.stop_controller();
     fs::remove_dir_all(cluster.data_dir()).unwrap();
-    fs::remove_file(&first).unwrap();
+    fs::remove_file(first).unwrap();
     cluster.start_controller(None);
     cluster.wait_ready();
     let takeover = format!("takeover --from {} --kit kit.txt", store.display());
-    let _ = admin(&cluster, &takeover).expect_code(4);
-    let _ = admin(&cluster, &format!("ls {OWN}")).ok();
-    fs::write(&first, original).unwrap();
-    let _ = admin(&cluster, &takeover).ok();
-    assert_eq!(admin(&cluster, "audit export --log 1").ok().text(), log);
-    assert_eq!(admin(&cluster, "audit logs -o json").ok().rows().len(), 2);
+    let _ = admin(cluster, &takeover).expect_code(FINDINGS);
+    let _ = admin(cluster, &format!("ls {OWN}")).ok();
+    fs::write(first, original).unwrap();
+    let _ = admin(cluster, &takeover).ok();
+    assert_eq!(admin(cluster, "audit export --log 1").ok().text(), log);
+    assert_eq!(admin(cluster, "audit logs -o json").ok().rows().len(), 2);
 }
 
 /// Restarts the controller without its catalog, after the store has received the whole log, which bob reads.
@@ -302,7 +328,7 @@ fn takeover_suspends_users(cluster: &Cluster, primary: &Path) {
         "ann=suspended bob=suspended early=revoked late=suspended unwanted=suspended"
     );
     assert_ne!(as_user(cluster, "late", "status").code, 0);
-    let _ = admin(cluster, "user reissue early --out early2").expect_code(11);
+    let _ = admin(cluster, "user reissue early --out early2").expect_code(CONFLICT);
     let _ = admin(cluster, "user revoke unwanted").ok();
 }
 
@@ -318,7 +344,7 @@ fn administrator_reissues_credentials(cluster: &Cluster, users: &[Value]) {
             .text()
             .contains("without approval")
     );
-    let _ = admin(cluster, "approve --enable").expect_code(11);
+    let _ = admin(cluster, "approve --enable").expect_code(CONFLICT);
     fs::remove_dir_all(cluster.dir().join("bob")).unwrap();
     for (name, out) in [("ann", "ann2"), ("bob", "bob"), ("late", "late2")] {
         let new = admin(cluster, &format!("user reissue {name} --out {out} -o json"))

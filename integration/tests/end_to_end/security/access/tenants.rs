@@ -1,9 +1,13 @@
 //! Tests that a user who is limited to one vault learns nothing about another vault from responses, page tokens or
 //! errors.
 
-use super::{DENIED, FOREIGN, OWN, admin, as_user, connect_with, matrix::LIMITED, user_identity};
+use super::{FOREIGN, OWN, admin, as_user, connect_with, matrix::LIMITED, user_identity};
 use holdfast_core::{JobId, SnapshotId, VaultId};
-use holdfast_integration::harness::{Cluster, source_document};
+use holdfast_integration::harness::{
+    Cluster,
+    exit_code::{DENIED, INVALID},
+    source_document,
+};
 use holdfast_net::client::Connection;
 use holdfast_proto::v1::{
     self, control_service_client::ControlServiceClient, data_service_client::DataServiceClient,
@@ -66,7 +70,7 @@ pub(super) fn other_vaults_are_invisible(cluster: &Cluster) {
     }
     assert_eq!(status["stores"], serde_json::json!([]));
     let _ = as_user(cluster, "own-admin", "audit").expect_code(DENIED);
-    let _ = admin(cluster, "user create a --role auditor --vault own --out a").expect_code(2);
+    let _ = admin(cluster, "user create a --role auditor --vault own --out a").expect_code(INVALID);
     assert!(!cluster.dir().join("a").exists());
 }
 

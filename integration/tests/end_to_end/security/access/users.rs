@@ -1,7 +1,11 @@
 //! Tests users' configuration directories and keys, and the revocation and expiry of their access.
 
-use super::{DENIED, FOREIGN, OWN, admin, as_user, assert_stream_ends, create_user};
-use holdfast_integration::harness::{Cluster, entries, restored_root};
+use super::{FOREIGN, OWN, admin, as_user, assert_stream_ends, create_user};
+use holdfast_integration::harness::{
+    Cluster, entries,
+    exit_code::{DENIED, INVALID, NOT_FOUND},
+    restored_root,
+};
 use std::{fs, process::Command};
 
 fn restored_file(cluster: &Cluster, target: &str) -> String {
@@ -47,7 +51,7 @@ pub(super) fn keys_are_granted_only_on_request(cluster: &Cluster) {
     let _ = as_user(cluster, "reader", &format!("restore {OWN} --to local")).ok();
     assert_eq!(restored_file(cluster, "local"), "own");
     let _ = as_user(cluster, "reader", "find file").ok();
-    let _ = as_user(cluster, "reader", &format!("restore {FOREIGN} --to other")).expect_code(10);
+    let _ = as_user(cluster, "reader", &format!("restore {FOREIGN} --to other")).expect_code(NOT_FOUND);
 
     let audit = admin(cluster, "audit -o json").ok().rows();
     let is_recorded = |record: &serde_json::Value| {
@@ -61,7 +65,7 @@ pub(super) fn second_admin_cannot_create_what_the_kit_cannot_recover(cluster: &C
     let refused = as_user(cluster, "bob", "token create new").expect_code(DENIED);
     assert!(refused.stderr.contains("recovery kit"), "{}", refused.stderr);
     let _ = as_user(cluster, "bob", "token create new --vault own").ok();
-    let _ = as_user(cluster, "bob", "admin renew --kit kit.txt").expect_code(2);
+    let _ = as_user(cluster, "bob", "admin renew --kit kit.txt").expect_code(INVALID);
 }
 
 pub(super) fn revoked_and_expired_users_stay_out(cluster: &mut Cluster) {

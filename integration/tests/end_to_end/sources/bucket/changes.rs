@@ -2,7 +2,11 @@
 
 use super::{PREFIX, SOURCE, apply, is_listing, names_in, restore_files, setup};
 use crate::sources::{commands::random_bytes, redis::assert_reports};
-use holdfast_integration::harness::{ObjectServer, http_mock};
+use holdfast_integration::harness::{
+    ObjectServer,
+    exit_code::{FINDINGS, PARTIAL},
+    http_mock,
+};
 use holdfast_store::objects::{ObjectMetadata, RANGE_LEN};
 use std::{
     fs,
@@ -43,7 +47,7 @@ fn an_object_that_is_replaced_during_its_download_is_never_mixed() {
     assert!(fs::read(restore_files(&cluster, "once").join("video")).unwrap() == version(1));
 
     replacements.store(100, Ordering::SeqCst);
-    assert_reports(cluster.backup(SOURCE), 3, "changed while it was read");
+    assert_reports(cluster.backup(SOURCE), PARTIAL, "changed while it was read");
     assert_eq!(replacements.load(Ordering::SeqCst), 97);
 }
 
@@ -69,8 +73,8 @@ fn only_a_confirmed_deletion_leaves_a_snapshot_complete() {
 
     // The URL of this key would address the object `kept`.
     list_also("x/../kept");
-    assert_reports(cluster.ctl(["check", SOURCE]), 4, "a URL cannot express");
-    assert_reports(cluster.backup(SOURCE), 3, "a URL cannot express");
+    assert_reports(cluster.ctl(["check", SOURCE]), FINDINGS, "a URL cannot express");
+    assert_reports(cluster.backup(SOURCE), PARTIAL, "a URL cannot express");
 
     // A gateway that cannot find an object that exists.
     media.put("hidden", "hidden");
@@ -78,7 +82,7 @@ fn only_a_confirmed_deletion_leaves_a_snapshot_complete() {
         true => request.forward(port),
         false => http_mock::response(404, ""),
     });
-    assert_reports(cluster.backup(SOURCE), 3, "/bucket/hidden: it is listed");
+    assert_reports(cluster.backup(SOURCE), PARTIAL, "/bucket/hidden: it is listed");
 }
 
 #[test]
@@ -97,8 +101,8 @@ fn archived_objects_are_kept_if_known_and_reported_otherwise() {
     let _ = cluster.backup(SOURCE).ok();
 
     media.put("unknown", "unknown");
-    assert_reports(cluster.ctl(["check", SOURCE]), 4, "archive tier");
-    assert_reports(cluster.backup(SOURCE), 3, "archive tier");
+    assert_reports(cluster.ctl(["check", SOURCE]), FINDINGS, "archive tier");
+    assert_reports(cluster.backup(SOURCE), PARTIAL, "archive tier");
     apply(&cluster, "{skip_archived: true}");
     assert_reports(cluster.backup(SOURCE), 0, "1 object omitted");
     assert_eq!(names_in(&restore_files(&cluster, "restored")), ["old"]);
@@ -127,7 +131,7 @@ fn a_store_in_the_source_is_omitted_and_a_damaged_object_is_named() {
         }
         response
     });
-    let backup = cluster.backup(SOURCE).expect_code(3);
+    let backup = cluster.backup(SOURCE).expect_code(PARTIAL);
     let report = backup.text() + &backup.stderr;
     assert!(
         report.contains("damaged.jpg") && report.contains("was interrupted"),

@@ -4,6 +4,7 @@ use super::{PREFIX, SOURCE, is_listing, setup};
 use crate::sources::{commands::random_bytes, redis::assert_reports};
 use holdfast_integration::harness::{
     ObjectServer,
+    exit_code::PARTIAL,
     http_mock::{Request, response, with_header},
 };
 use holdfast_store::objects::{ObjectBucket, ObjectMetadata, PART_LEN, RANGE_LEN, Written};
@@ -54,7 +55,7 @@ fn encoded_objects_keep_their_stored_bytes() {
 
     media.put_in(PREFIX, "stuck.gz", "stuck", &gzip);
     media.intercept(transcode);
-    assert_reports(cluster.backup(SOURCE), 3, "listed 5 bytes, but returned 11");
+    assert_reports(cluster.backup(SOURCE), PARTIAL, "listed 5 bytes, but returned 11");
 
     // A restore into such a service compares the stored object.
     let head = async {

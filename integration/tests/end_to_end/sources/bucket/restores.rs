@@ -2,7 +2,11 @@
 
 use super::{Media, PREFIX, SOURCE, metadata, restore_files, setup};
 use crate::sources::{commands::random_bytes, redis::assert_reports};
-use holdfast_integration::harness::{Cluster, ObjectServer, http_mock};
+use holdfast_integration::harness::{
+    Cluster, ObjectServer,
+    exit_code::{FAILURE, FINDINGS},
+    http_mock,
+};
 use holdfast_store::objects::{ObjectMetadata, PART_LEN};
 use std::{
     fs,
@@ -114,7 +118,7 @@ fn existing_objects_are_replaced_only_on_request() {
         );
     }
     plan("");
-    assert_reports(cluster.ctl(["plan", "check", "media"]), 4, "may differ");
+    assert_reports(cluster.ctl(["plan", "check", "media"]), FINDINGS, "may differ");
     assert_reports(
         restore(&["--replace", "--dry-run"]),
         0,
@@ -174,7 +178,7 @@ fn a_refused_part_is_reported_and_its_upload_is_aborted() {
         counter.fetch_add(usize::from(is_aborted), Ordering::SeqCst);
         response
     });
-    assert_reports(cluster.ctl(ON_AGENT), 1, "1 object could not be restored");
+    assert_reports(cluster.ctl(ON_AGENT), FAILURE, "1 object could not be restored");
     assert_eq!(aborts.load(Ordering::SeqCst), 1);
     assert_eq!(Vec::from_iter(media.contents("copy").into_keys()), ["small"]);
 }

@@ -3,7 +3,10 @@
 use super::{add_agent, apply};
 use crate::sources::redis::{assert_reports, ctl};
 use holdfast_integration::{
-    harness::{Cluster, Output, Process},
+    harness::{
+        Cluster, Output, Process,
+        exit_code::{FAILURE, FINDINGS},
+    },
     wait,
 };
 use std::{fs, path::Path};
@@ -53,7 +56,7 @@ fn sqlite_is_restored_and_a_damaged_database_fails_the_backup() {
         "7\n42\nwal\n"
     );
     // A second restore fails, because the restored database exists already.
-    assert_reports(restore(), 1, "exited with status 1");
+    assert_reports(restore(), FAILURE, "exited with status 1");
 
     // sqlite3 exits with status 0 although it cannot read these pages.
     let mut bytes = fs::read(cluster.dir().join("app.db")).unwrap();
@@ -61,17 +64,17 @@ fn sqlite_is_restored_and_a_damaged_database_fails_the_backup() {
     fs::write(cluster.dir().join("app.db"), bytes).unwrap();
     assert_reports(
         cluster.backup("db1/sqlite"),
-        1,
+        FAILURE,
         "backup command of [command.sqlite]",
     );
     assert_eq!(cluster.snapshots("db1/sqlite").len(), 1);
 
     // sqlite3 accepts an empty file as a database. The backup reports the shrunken output, and the test restore fails.
     fs::write(cluster.dir().join("app.db"), "").unwrap();
-    assert_reports(cluster.backup("db1/sqlite"), 4, "output shrank");
+    assert_reports(cluster.backup("db1/sqlite"), FINDINGS, "output shrank");
     assert!(ctl(&cluster, "status").text().contains("output shrank"));
     let tested = ctl(&cluster, "verify db1/sqlite --test-restore --wait");
-    assert_reports(tested, 1, "exited with status 1");
+    assert_reports(tested, FAILURE, "exited with status 1");
 }
 
 #[test]
@@ -125,7 +128,7 @@ fn mariadb_is_restored_after_its_database_was_dropped() {
     let before = state();
     let _ = cluster.backup("db1/mariadb").ok();
     let _ = sql("DROP DATABASE shop").ok();
-    assert_reports(cluster.backup("db1/mariadb"), 1, "exited with status 2");
+    assert_reports(cluster.backup("db1/mariadb"), FAILURE, "exited with status 2");
     let _ = ctl(&cluster, "restore db1/mariadb --agent db1 --into mariadb").ok();
     assert_eq!(state(), before);
     server.terminate();

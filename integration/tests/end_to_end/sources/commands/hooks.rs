@@ -2,7 +2,13 @@
 
 use super::{AGENT, SECRET, add_agent, apply, assert_no_secret, wait_for_exit, wait_for_pid};
 use crate::sources::redis::{assert_reports, ctl};
-use holdfast_integration::{harness::Cluster, wait};
+use holdfast_integration::{
+    harness::{
+        Cluster,
+        exit_code::{FAILURE, FINDINGS},
+    },
+    wait,
+};
 use std::{fs, path::Path};
 
 const SOURCE: &str = "db1/site";
@@ -50,7 +56,7 @@ fn post_hook_runs_after_a_failure(cluster: &Cluster, dir: &Path) {
         failed.stderr.contains("the post-hook exited with status 4"),
         "{failed:?}"
     );
-    assert_reports(failed, 1, "the pre-hook exited with status 3");
+    assert_reports(failed, FAILURE, "the pre-hook exited with status 3");
     assert_eq!(calls(dir,), "db1/site failed\n");
 
     // The source's directory does not exist yet, so the backup itself fails.
@@ -68,7 +74,7 @@ fn failed_post_hook_keeps_the_snapshot(cluster: &Cluster, dir: &Path) {
     );
     assert_reports(
         cluster.backup(SOURCE),
-        4,
+        FINDINGS,
         "created a snapshot, but the post-hook exited with status 5",
     );
     assert_eq!(
@@ -122,7 +128,7 @@ fn post_hook_runs_after_a_restart(cluster: &mut Cluster, dir: &Path, marker: &Pa
 /// A post-hook that is killed is repeated immediately, and again when the agent next starts.
 fn killed_post_hook_is_repeated(cluster: &mut Cluster, dir: &Path, marker: &Path) {
     set_hooks(dir, "true", "kill -TERM $$");
-    assert_reports(cluster.backup(SOURCE), 4, "killed by signal 15");
+    assert_reports(cluster.backup(SOURCE), FINDINGS, "killed by signal 15");
     assert_eq!(calls(dir,).lines().count(), 2);
     cluster.kill_agent(AGENT);
     set_hooks(dir, "true", "true");
@@ -179,7 +185,7 @@ fn the_post_hook_runs_within_a_limit_without_the_controller() {
             Some(text.strip_suffix('\n')?.to_owned())
         })
     };
-    assert_reports(cluster.backup("db1/long"), 1, "raise `backup_timeout`");
+    assert_reports(cluster.backup("db1/long"), FAILURE, "raise `backup_timeout`");
     assert_eq!(result("long"), "failed");
 
     // The post-hooks also run if the controller is lost during the backup.

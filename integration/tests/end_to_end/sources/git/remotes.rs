@@ -3,7 +3,9 @@
 use crate::sources::redis::{assert_reports, ctl};
 use holdfast_integration::{
     harness::{
-        Cluster, Output, Process, entries, free_port,
+        Cluster, Output, Process, entries,
+        exit_code::{DENIED, FAILURE, FINDINGS, PARTIAL},
+        free_port,
         git::{AGENT, SOURCE, checked_refs, commit, git},
     },
     wait,
@@ -74,7 +76,7 @@ fn create_repositories(dir: &Path, work: &Path) {
 
 fn only_configured_remotes_are_backed_up(cluster: &Cluster) {
     cluster.apply_git("remotes: [unknown]");
-    assert_reports(cluster.backup(SOURCE), 12, "[git.unknown]");
+    assert_reports(cluster.backup(SOURCE), DENIED, "[git.unknown]");
     cluster.apply_git("remotes: [app, empty, shallow]");
     assert_reports(cluster.ctl(["check", SOURCE]), 0, "no problems found");
     let _ = cluster.backup(SOURCE).ok();
@@ -130,15 +132,15 @@ fn damaged_mirror_is_repaired(cluster: &Cluster, dir: &Path, app: &Path, mirrors
 fn lost_remotes_are_reported(cluster: &Cluster, dir: &Path, mirrors: &Path) {
     fs::remove_dir_all(dir.join("served/shallow.git")).unwrap();
     git(dir, "init -q --bare served/shallow.git");
-    assert_reports(cluster.backup(SOURCE), 3, "lost all its refs");
+    assert_reports(cluster.backup(SOURCE), PARTIAL, "lost all its refs");
     fs::remove_dir_all(mirrors.join("shallow.git")).unwrap();
     let _ = cluster.backup(SOURCE).ok();
 
     fs::remove_dir_all(dir.join("served/empty.git")).unwrap();
-    assert_reports(cluster.ctl(["check", SOURCE]), 4, "[git.empty]");
-    assert_reports(cluster.backup(SOURCE), 3, "cannot fetch it");
+    assert_reports(cluster.ctl(["check", SOURCE]), FINDINGS, "[git.empty]");
+    assert_reports(cluster.backup(SOURCE), PARTIAL, "cannot fetch it");
     cluster.apply_git("remotes: [empty]");
-    assert_reports(cluster.backup(SOURCE), 1, "all of them failed");
+    assert_reports(cluster.backup(SOURCE), FAILURE, "all of them failed");
 }
 
 /// Cancelling the job stops a Git process that is waiting for a server.
@@ -281,7 +283,7 @@ fn private_remote_is_mirrored(cluster: &mut Cluster, dir: &Path, home: &Path, po
 fn wrong_password_is_not_revealed(cluster: &Cluster, dir: &Path) {
     fs::write(dir.join("password"), format!("{PASSWORD}, but wrong")).unwrap();
     let rejected = cluster.backup(SOURCE);
-    assert_reports(rejected.clone(), 3, "Authentication failed");
+    assert_reports(rejected.clone(), PARTIAL, "Authentication failed");
     let mut search = Command::new("grep");
     search
         .args(["-rF", "planted"])

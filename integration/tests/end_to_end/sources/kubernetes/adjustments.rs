@@ -4,7 +4,11 @@ use super::{
     SECRET, SOURCE, add_agent, apply_source, assert_no_leak, assert_prints, ctl, helm::WIDGET_CRD, restore,
     set_target,
 };
-use holdfast_integration::harness::{Cluster, kubernetes::ControlPlane};
+use holdfast_integration::harness::{
+    Cluster,
+    exit_code::{CONFLICT, FINDINGS, PARTIAL},
+    kubernetes::ControlPlane,
+};
 use serde_json::{Value, json};
 
 const OBJECTS: &str = "
@@ -135,7 +139,7 @@ fn objects_survive_a_restore_into_a_new_and_into_a_used_cluster() {
     assert_eq!(ports(&new_plane, "shop"), [30080, 30081]);
     assert_eq!(new_plane.get("-n shop widget main")["status"]["phase"], "Ready");
     new_plane.wait_for_field("-n shop pvc data", "/status/phase", |phase| phase == "Bound");
-    assert_prints(restore(cluster, "--existing fail"), 11, &["already exists"]);
+    assert_prints(restore(cluster, "--existing fail"), CONFLICT, &["already exists"]);
 
     // A copy in another namespace conflicts with the original's webhook, node ports and volume.
     let copy_options = "--namespace shop --map-namespace shop=copy";
@@ -146,7 +150,7 @@ fn objects_survive_a_restore_into_a_new_and_into_a_used_cluster() {
         "30081",
         "new, empty volume",
     ];
-    assert_prints(restore(cluster, copy_options), 3, &reports);
+    assert_prints(restore(cluster, copy_options), PARTIAL, &reports);
     let _ = new_plane
         .kubectl("delete validatingwebhookconfiguration policy")
         .ok();
@@ -185,7 +189,7 @@ fn objects_survive_a_restore_into_a_new_and_into_a_used_cluster() {
     new_plane.wait_for("-n shop wait --for=delete secret/token");
     assert_prints(
         restore(cluster, "--resource secrets/token"),
-        3,
+        PARTIAL,
         &["the cluster deleted it"],
     );
     super::drift::check(cluster, &new_plane);
@@ -210,7 +214,7 @@ fn back_up_with_filters(cluster: &Cluster, plane: &ControlPlane) {
     );
     assert_prints(
         ctl(cluster, &format!("check {SOURCE}")),
-        4,
+        FINDINGS,
         &["namespaces/shoe", "no such resource"],
     );
     apply_source(cluster, "{namespaces: [shop]}");
@@ -220,7 +224,7 @@ fn back_up_with_filters(cluster: &Cluster, plane: &ControlPlane) {
         "/status/conditions/0/status",
         |status| status == "False",
     );
-    let _ = cluster.backup(SOURCE).expect_code(3);
+    let _ = cluster.backup(SOURCE).expect_code(PARTIAL);
     assert!(list().contains("persistentvolumes/disk.yaml"));
     let _ = plane.kubectl("delete apiservice v1.broken.example.com").ok();
 }

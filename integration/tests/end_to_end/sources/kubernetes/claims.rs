@@ -5,7 +5,12 @@ mod retained;
 
 use super::{assert_prints, ctl};
 use holdfast_integration::{
-    harness::{Cluster, kubernetes::ControlPlane, stdout_of},
+    harness::{
+        Cluster,
+        exit_code::{CONFLICT, FAILURE, FINDINGS, INVALID, PARTIAL},
+        kubernetes::ControlPlane,
+        stdout_of,
+    },
     wait,
 };
 use node::Nodes;
@@ -177,15 +182,15 @@ fn volumes_are_not_overwritten_and_mappings_are_checked(site: &Site) {
     );
     site.assert(
         &restore_line("--existing replace"),
-        11,
+        CONFLICT,
         &["never overwrites a volume"],
     );
     site.assert(
         &copy_line("--map-storage-class csi=typo"),
-        11,
+        CONFLICT,
         &["storage class \"typo\""],
     );
-    site.assert(&copy_line("--map-node n1=typo"), 11, &["no node typo"]);
+    site.assert(&copy_line("--map-node n1=typo"), CONFLICT, &["no node typo"]);
     site.assert(&copy_line("--dry-run"), 0, &["would fill 2 claims"]);
     assert_eq!(site.names("namespace copy --ignore-not-found"), "");
 }
@@ -195,7 +200,7 @@ fn interrupted_restore_continues(site: &Site, uploads: &str, cache: &str) {
     site.nodes.state.cuts_input.store(true, Ordering::Relaxed);
     site.assert(
         &copy_line("--map-storage-class csi=local-path"),
-        3,
+        PARTIAL,
         &["lost its connection", "no workload was created"],
     );
     wait::until("the helper's deletion", || {
@@ -234,7 +239,7 @@ fn deleted_claim_is_restored(site: &Site, cache: &str) {
         .wait_for_field("pods -n shop -l app=cache", "/items/0/status/phase", |phase| {
             phase == "Pending"
         });
-    site.assert(&restore_line(""), 11, &["before it is filled"]);
+    site.assert(&restore_line(""), CONFLICT, &["before it is filled"]);
     let _ = site
         .plane
         .kubectl("-n shop delete deployment cache --cascade=foreground")
@@ -273,7 +278,7 @@ fn used_volume_is_refused(site: &Site) {
         .store(true, Ordering::Relaxed);
     site.assert(
         &restore_line("--map-namespace shop=used --resource persistentvolumeclaims/cache"),
-        3,
+        PARTIAL,
         &["not empty", "is now Retain"],
     );
     assert_eq!(shell(&site.nodes.dir_of("used/cache"), "ls -A").trim(), "other");
@@ -281,7 +286,7 @@ fn used_volume_is_refused(site: &Site) {
         .apply("kind: Source\nname: n1/used\nkubernetes: {instance: shop, namespaces: [used], claims: {}}\n");
     site.assert(
         "backup run n1/used --wait",
-        3,
+        PARTIAL,
         &["a restore has not finished filling it"],
     );
 }
@@ -323,12 +328,16 @@ fn second_node_needs_its_own_source(site: &Site) {
         .apply("kind: Source\nname: n1/shop\nkubernetes: {namespaces: [shop], claims: {}}\n");
     site.assert(
         "backup run n1/shop --wait",
-        3,
+        PARTIAL,
         &["/claims/shop/second", "node n2, which no source covers"],
     );
 
     fs::write(site.cluster.dir().join("main.yaml"), MAIN_SOURCE).unwrap();
-    site.assert("apply -f main.yaml", 2, &["n2/shop is not a Kubernetes source"]);
+    site.assert(
+        "apply -f main.yaml",
+        INVALID,
+        &["n2/shop is not a Kubernetes source"],
+    );
     site.cluster.apply(&two_nodes());
     site.back_up_group();
 }
@@ -337,7 +346,7 @@ fn group_restores_both_nodes(site: &Site, first: &str, second: &str) {
     let copy = "--into admin.kubeconfig --map-namespace shop=copy";
     site.assert(
         &format!("restore n1/shop {copy}"),
-        11,
+        CONFLICT,
         &["are in the snapshots of n2/shop"],
     );
     site.assert(
@@ -445,7 +454,7 @@ fn a_claim_that_changes_its_node_never_disappears_from_a_good_run() {
         "for n in $(seq 300); do echo $n >$n; done",
     );
     site.cluster.apply(&two_nodes());
-    site.assert("check n2/shop", 4, &["no running container typo"]);
+    site.assert("check n2/shop", FINDINGS, &["no running container typo"]);
     let (first, moved_to) = (site.nodes.dir_of("shop/first"), |node: &str| {
         let patch = json!({"spec": {"template": {"metadata": {"annotations": null}, "spec": {"nodeSelector": {"kubernetes.io/hostname": node}}}}});
         let _ = site
@@ -472,7 +481,7 @@ fn a_claim_that_changes_its_node_never_disappears_from_a_good_run() {
     // It moves to the node that has already been read.
     shell(&first, "rm go waiting");
     std::thread::scope(|scope| {
-        scope.spawn(|| site.assert("backup run --group shop --wait", 3, &[]));
+        scope.spawn(|| site.assert("backup run --group shop --wait", PARTIAL, &[]));
         wait::until("the hook", || first.join("waiting").exists().then_some(()));
         moved_to("n1");
         fs::write(first.join("go"), "").unwrap();
@@ -514,7 +523,7 @@ fn hooks_are_undone_and_volumes_are_released_in_every_case() {
     shell(&dir, "touch broken; head -c 100M /dev/urandom >slow");
     site.assert(
         "backup run n1/shop --wait",
-        1,
+        FAILURE,
         &["holdfast/pre-backup failed in container app", "status 1"],
     );
     assert!(!dir.join("frozen").exists() && site.cluster.snapshots("n1/shop").is_empty());
@@ -542,5 +551,5 @@ fn hooks_are_undone_and_volumes_are_released_in_every_case() {
     wait::until("a partial snapshot", || {
         (!site.cluster.snapshots("n1/shop").is_empty()).then_some(())
     });
-    site.assert("check n1/shop", 4, &["no running Pod mounts it"]);
+    site.assert("check n1/shop", FINDINGS, &["no running Pod mounts it"]);
 }

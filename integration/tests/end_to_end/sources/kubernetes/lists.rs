@@ -3,6 +3,7 @@
 use super::{SECRET, SOURCE, add_agent, apply_source, assert_no_leak, assert_prints, ctl};
 use holdfast_integration::harness::{
     Cluster,
+    exit_code::{DENIED, FAILURE, FINDINGS, INVALID, PARTIAL},
     http_mock::{Request, response, serve},
     kubernetes::kubeconfig,
 };
@@ -131,38 +132,46 @@ fn a_snapshot_is_complete_only_if_every_list_was_read() {
     let _ = back_up(Fault::None).ok();
     let _ = diff().ok();
 
-    let _ = back_up(Fault::Forbidden).expect_code(3);
+    let _ = back_up(Fault::Forbidden).expect_code(PARTIAL);
     assert_prints(describe(), 0, &["secrets", "HTTP 403"]);
     assert_prints(
         ctl(cluster, &format!("check {SOURCE}")),
-        4,
+        FINDINGS,
         &["secrets", "HTTP 403"],
     );
-    assert_prints(diff(), 4, &["secrets/first.yaml", "+  a: visible", "[hidden]"]);
-    let _ = back_up(Fault::AlwaysExpires).expect_code(3);
+    assert_prints(
+        diff(),
+        FINDINGS,
+        &["secrets/first.yaml", "+  a: visible", "[hidden]"],
+    );
+    let _ = back_up(Fault::AlwaysExpires).expect_code(PARTIAL);
     assert_prints(describe(), 0, &["HTTP 410"]);
-    let _ = back_up(Fault::BrokenApi).expect_code(3);
+    let _ = back_up(Fault::BrokenApi).expect_code(PARTIAL);
     assert_prints(describe(), 0, &["*.example.com"]);
     apply_source(cluster, "{exclude_resources: ['*.example.com']}");
     assert_prints(back_up(Fault::BrokenApi), 0, &["metrics.k8s.io is unavailable"]);
 
     let last = newest();
-    assert_prints(back_up(Fault::TokenExpires), 12, &["rejected the credentials"]);
+    assert_prints(
+        back_up(Fault::TokenExpires),
+        DENIED,
+        &["rejected the credentials"],
+    );
     assert_prints(
         back_up(Fault::Truncated),
-        1,
+        FAILURE,
         &["connection to the Kubernetes API server failed"],
     );
     let other = config["contexts"][0].clone();
     config["contexts"].as_array_mut().unwrap().push(other);
     fs::write(&path, config.to_string()).unwrap();
-    assert_prints(back_up(Fault::None), 2, &["several contexts"]);
+    assert_prints(back_up(Fault::None), INVALID, &["several contexts"]);
     fs::write(&path, format!("users: {}", SECRET[0])).unwrap();
-    assert_prints(back_up(Fault::None), 2, &["not a valid kubeconfig"]);
+    assert_prints(back_up(Fault::None), INVALID, &["not a valid kubeconfig"]);
     assert_eq!(newest(), last);
     assert_prints(
         ctl(cluster, &format!("restore {SOURCE} --agent k8s1 --into prod")),
-        12,
+        DENIED,
         &["allow_restore"],
     );
     assert_no_leak(cluster);

@@ -3,6 +3,7 @@
 use super::{SOURCE, add_agent, apply_source, assert_prints, ctl, restore};
 use holdfast_integration::harness::{
     Cluster,
+    exit_code::FAILURE,
     http_mock::{Request, response, serve},
     kubernetes::kubeconfig,
 };
@@ -122,7 +123,7 @@ fn a_restore_names_what_is_missing_and_a_failed_step_can_be_retried() {
     cluster.apply(&format!(
         "kind: RecoveryPlan\nname: shop\nsteps: [{{name: objects, restore: {step}}}]\n"
     ));
-    assert_prints(ctl(cluster, "plan run shop"), 1, &["shop/deployments/web"]);
+    assert_prints(ctl(cluster, "plan run shop"), FAILURE, &["shop/deployments/web"]);
     api.lock().unwrap().refuses_deployments = false;
     let _ = ctl(cluster, "plan resume shop --retry objects").ok();
     let objects = &api.lock().unwrap().objects;

@@ -1,7 +1,10 @@
 //! Tests journald sources with the real `journalctl`, which reads a private journal directory.
 
 use super::{AGENT, apply, json_lines, logs, shell, start, wait_for};
-use holdfast_integration::wait;
+use holdfast_integration::{
+    harness::exit_code::{FINDINGS, PARTIAL},
+    wait,
+};
 use std::{fs, ops::Range, path::Path};
 
 const JOURNAL_REMOTE_PROGRAM: &str = "/lib/systemd/systemd-journal-remote";
@@ -54,7 +57,7 @@ fn entries_are_stored_once_across_boots_and_deleted_ones_are_a_gap() {
     shell(work, "rm journal/*");
     write_boot(work, 60..70);
     cluster.start_agent(AGENT, None);
-    let output = wait_for(&cluster, "", "number 69").expect_code(3);
+    let output = wait_for(&cluster, "", "number 69").expect_code(PARTIAL);
     assert!(output.stderr.contains("gap: journald"), "{output:?}");
     assert_eq!(output.text().matches("number 60").count(), 1);
 }
@@ -88,10 +91,10 @@ fn late_entries_are_a_gap_and_omitted_namespaces_are_reported() {
     // This entry arrives after a newer one was read, so it is skipped. The gap must be reported although its host
     // writes no later entry.
     write(2, 30);
-    let _ = wait_for(&cluster, "", "gap: journald").expect_code(3);
+    let _ = wait_for(&cluster, "", "gap: journald").expect_code(PARTIAL);
 
     fs::create_dir(dir.join(format!("{:032}.shop", 1))).unwrap();
-    let findings = cluster.ctl(["check", super::SOURCE]).expect_code(4).text();
+    let findings = cluster.ctl(["check", super::SOURCE]).expect_code(FINDINGS).text();
     assert!(findings.contains("namespaces [\"shop\"]"), "{findings}");
     wait::until("the namespace in the status", || {
         cluster

@@ -4,7 +4,10 @@ use super::{AGENT, SOURCE, append, apply, logs, wait_for};
 use crate::streams::tail::client::tail_files;
 use holdfast_core::StreamId;
 use holdfast_integration::{
-    harness::{Cluster, Options},
+    harness::{
+        Cluster, Options,
+        exit_code::{FINDINGS, PARTIAL},
+    },
     wait,
 };
 use holdfast_repo::{
@@ -61,10 +64,10 @@ fn verify_reports_a_foreign_frame_and_a_corrupt_tail() {
         damage(&mut bytes);
         fs::write(&tail, bytes).unwrap();
         let read = logs(&cluster, &from_store);
-        assert!(read.code == 3 && read.stderr.contains(expected), "{read:?}");
+        assert!(read.code == PARTIAL && read.stderr.contains(expected), "{read:?}");
         cluster.start_controller(None);
         cluster.wait_ready();
-        let verified = cluster.ctl(["verify", SOURCE]).expect_code(4);
+        let verified = cluster.ctl(["verify", SOURCE]).expect_code(FINDINGS);
         assert!(verified.stderr.contains(expected), "{verified:?}");
     };
     check(append_foreign_frame, "cannot be decrypted");

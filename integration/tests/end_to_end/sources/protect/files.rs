@@ -1,7 +1,13 @@
 //! Restores to the original location, and later additions to a file source.
 
 use super::Host;
-use holdfast_integration::{harness::Output, wait};
+use holdfast_integration::{
+    harness::{
+        Output,
+        exit_code::{DENIED, FINDINGS, INVALID, NOT_FOUND},
+    },
+    wait,
+};
 use serde_json::json;
 use std::{fs, path::Path};
 
@@ -56,34 +62,34 @@ fn a_deleted_file_is_put_back_only_with_the_hosts_consent() {
     fs::remove_file(&file).unwrap();
 
     // Both advised commands work as printed, and `--yes` alone has allowed nothing.
-    let refused = restore("--to /").expect_code(12);
+    let refused = restore("--to /").expect_code(DENIED);
     assert!(!refused.stderr.contains("add it to"), "{}", refused.stderr);
     let target = format!("--to {}", advised(&refused, "    --to "));
     assert_eq!(target, format!("--to {uploads} --strip-prefix {uploads}"));
-    let refused = restore(&target).expect_code(12);
+    let refused = restore(&target).expect_code(DENIED);
     let allow = advised(&refused, "holdfast-agent protect ");
     assert!(allow.contains(" --config /"), "{allow}");
     let _ = host.protect(&allow).ok();
     let _ = restore(&target).ok();
     assert_eq!(fs::read_to_string(&file).unwrap(), "uploads");
     assert!(host.protect(&allow).ok().text().contains("Nothing to do"));
-    let _ = restore("--to /").expect_code(12);
-    let _ = restore(&format!("--to {other}")).expect_code(12);
+    let _ = restore("--to /").expect_code(DENIED);
+    let _ = restore(&format!("--to {other}")).expect_code(DENIED);
 
-    host.assert_refused("files --undo --allow-in-place", 2, "entire set-up");
+    host.assert_refused("files --undo --allow-in-place", INVALID, "entire set-up");
     let _ = host.protect("files --undo").ok();
-    let _ = restore(&target).expect_code(12);
-    host.assert_refused(&allow, 10, "restore_targets");
+    let _ = restore(&target).expect_code(DENIED);
+    host.assert_refused(&allow, NOT_FOUND, "restore_targets");
     host.assert_refused(
         "files other/a --name single --allow-in-place",
-        2,
+        INVALID,
         "only to directories",
     );
 
     // A terminal is asked, separately from the confirmation of the plan.
     let asked = answer(&host, "files uploads --name files", "n y").ok().text();
     assert!(asked.contains("original location? [y/N]"), "{asked}");
-    let _ = restore(&target).expect_code(12);
+    let _ = restore(&target).expect_code(DENIED);
     let _ = answer(&host, "files uploads --name files", "y y").ok();
     let _ = restore(&target).ok();
 }
@@ -99,7 +105,7 @@ fn a_file_is_put_back_with_only_its_source_and_path() {
     let _ = host.protect("files uploads").ok();
 
     // This machine could write the file, but the agent has no permission yet.
-    let refused = restore("").expect_code(12);
+    let refused = restore("").expect_code(DENIED);
     assert!(refused.stderr.contains("with --agent db1"), "{refused:?}");
     let _ = host.protect(&advised(&refused, "holdfast-agent protect ")).ok();
     for path in [&file, &sibling] {
@@ -188,12 +194,12 @@ fn a_restore_without_a_destination_needs_exact_paths_and_a_named_host() {
     ] {
         let refused = host
             .ctl(&format!("restore {arguments} --in-place"))
-            .expect_code(2);
+            .expect_code(INVALID);
         assert!(refused.stderr.contains(expected), "{refused:?}");
     }
     let _ = host
         .ctl(&format!("restore db1/files --path {file}"))
-        .expect_code(2);
+        .expect_code(INVALID);
     assert_eq!(fs::read_to_string(&file).unwrap(), "changed");
 }
 
@@ -203,13 +209,13 @@ fn paths_and_exclusions_are_added_by_the_host_and_an_administrator() {
     let (first, second) = (directory(&host, "first"), directory(&host, "second"));
     let _ = host.protect("files first --exclude old --allow-in-place").ok();
     let settings = || host.ctl("get sources db1/files -o json").ok().rows()[0]["document"]["files"].clone();
-    host.assert_refused("files --add", 2, "needs a path");
-    host.assert_refused("files --add missing", 10, "missing");
-    host.assert_refused("files --add first/a", 2, "is inside");
+    host.assert_refused("files --add", INVALID, "needs a path");
+    host.assert_refused("files --add missing", NOT_FOUND, "missing");
+    host.assert_refused("files --add first/a", INVALID, "is inside");
 
     for addition in ["files --add second", "files --add --exclude tmp"] {
         let before = settings();
-        let pending = host.protect(addition).expect_code(4);
+        let pending = host.protect(addition).expect_code(FINDINGS);
         assert_eq!(settings(), before);
         let added = host.ctl(&advised(&pending, "holdfastctl ")).ok();
         assert_eq!(
@@ -227,7 +233,7 @@ fn paths_and_exclusions_are_added_by_the_host_and_an_administrator() {
     );
 
     // The consent to overwrite the first directory does not extend to the second.
-    for (dir, code) in [(&first, 0), (&second, 12)] {
+    for (dir, code) in [(&first, 0), (&second, DENIED)] {
         let line = format!("restore db1/files --agent db1 --in-place --to {dir} --strip-prefix {dir}");
         let _ = host.ctl(&line).expect_code(code);
     }

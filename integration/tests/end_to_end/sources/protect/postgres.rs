@@ -1,7 +1,13 @@
 //! `protect postgres` with different layouts, a standby, kills and `--undo`.
 
 use super::Host;
-use holdfast_integration::{harness::Server, wait};
+use holdfast_integration::{
+    harness::{
+        Server,
+        exit_code::{CONFLICT, INVALID, NOT_FOUND, PARTIAL},
+    },
+    wait,
+};
 use std::{fs, os::unix::fs::MetadataExt as _};
 
 pub(super) const LEFTOVERS: &str = "SELECT (SELECT count(*) FROM pg_roles WHERE rolname LIKE 'holdfast%') \
@@ -90,7 +96,7 @@ fn debian_layout_is_restored_to_a_time_beside_the_original() {
     for _ in 0..3 {
         server.execute("CREATE TEMPORARY TABLE gap (); SELECT pg_switch_wal(); CHECKPOINT");
     }
-    host.assert_refused(&selector(&restored), 11, "restored copy");
+    host.assert_refused(&selector(&restored), CONFLICT, "restored copy");
     assert!(
         host.protect(&format!("{line} --name postgres"))
             .ok()
@@ -106,7 +112,7 @@ fn debian_layout_is_restored_to_a_time_beside_the_original() {
             to.display()
         ))
     };
-    let refusal = restore(&format!("--at {in_gap}")).expect_code(10).stderr;
+    let refusal = restore(&format!("--at {in_gap}")).expect_code(NOT_FOUND).stderr;
     let lsn = refusal
         .split(' ')
         .skip_while(|word| *word != "--lsn")
@@ -172,7 +178,7 @@ fn two_clusters_and_a_standby_share_a_host() {
     // Both servers have this port, so the command only lists them.
     host.assert_refused(
         "postgres --port 5432 --dry-run",
-        2,
+        INVALID,
         &format!("--data-dir {}", second.data().display()),
     );
 
@@ -184,18 +190,18 @@ fn two_clusters_and_a_standby_share_a_host() {
         ),
     ] {
         first.execute(&create);
-        host.assert_refused(&line, 11, "no record of creating it");
+        host.assert_refused(&line, CONFLICT, "no record of creating it");
         let _ = host.protect(&format!("{line} --undo")).ok();
         first.execute(&remove);
     }
     // The setting counts although it has not been reloaded.
     first.execute(&format!("ALTER SYSTEM SET synchronous_standby_names = '{name}'"));
-    host.assert_refused(&line, 11, "synchronous_standby_names");
+    host.assert_refused(&line, CONFLICT, "synchronous_standby_names");
     first.set("synchronous_standby_names", "");
     first.execute("SELECT pg_create_physical_replication_slot('other', true)");
     first.execute("CREATE TABLE t AS SELECT generate_series(1, 50000)");
-    host.assert_refused(&line, 11, "also limits these slots: other");
-    host.assert_refused(&format!("{line} --slot-limit 4MiB"), 11, "could invalidate");
+    host.assert_refused(&line, CONFLICT, "also limits these slots: other");
+    host.assert_refused(&format!("{line} --slot-limit 4MiB"), CONFLICT, "could invalidate");
     let _ = host.protect(&format!("{line} --slot-limit 200MiB")).ok();
     second.set("max_slot_wal_keep_size", "1000TB");
     assert!(
@@ -206,7 +212,7 @@ fn two_clusters_and_a_standby_share_a_host() {
     );
     assert_ne!(second.query("SHOW max_slot_wal_keep_size"), "1000TB");
     first.set("synchronous_standby_names", name);
-    host.assert_refused(&format!("{line} --undo"), 11, "could wait indefinitely");
+    host.assert_refused(&format!("{line} --undo"), CONFLICT, "could wait indefinitely");
     first.set("synchronous_standby_names", "");
     first.set("max_slot_wal_keep_size", "300MB");
     let _ = host.protect(&format!("{line} --undo")).ok();
@@ -223,7 +229,7 @@ fn two_clusters_and_a_standby_share_a_host() {
     // The standby gets a role and a slot limit.
     for (option, changes) in [("", 2), ("--undo", 0)] {
         let line = format!("{} --name standby {option}", selector(&standby));
-        let stopped = host.protect(&line).expect_code(3).stderr;
+        let stopped = host.protect(&line).expect_code(PARTIAL).stderr;
         first.execute(&stopped[stopped.find("BEGIN;").unwrap()..]);
         wait::until("the standby to replay the change", || {
             (standby.number(LEFTOVERS) == changes).then_some(())

@@ -5,7 +5,11 @@
 use super::{Host, postgres::selector};
 use crate::sources::redis::assert_reports;
 use holdfast_integration::{
-    harness::{Options, Server, stdout_of},
+    harness::{
+        Options, Server,
+        exit_code::{CONFLICT, DENIED, INVALID, NOT_FOUND},
+        stdout_of,
+    },
     wait,
 };
 use std::{fs, process::Command};
@@ -42,7 +46,7 @@ fn changes_on_a_rebuilt_host_start_no_backup_until_it_is_protected_again() {
     assert_eq!(fs::read_to_string(host.path("app/data")).unwrap(), "original");
     assert_reports(host.ctl("status"), 0, "Backups on change are paused");
 
-    let refused = host.protect("files --name files").expect_code(2);
+    let refused = host.protect("files --name files").expect_code(INVALID);
     let advised = refused.stderr.rsplit_once("holdfast-agent").unwrap().1.trim();
     let mut shell = host.cluster.command("/bin/sh".as_ref());
     stdout_of(
@@ -63,10 +67,10 @@ fn a_host_without_backups_can_move_to_the_vault_of_the_lost_one() {
         "restore db1/files --agent new --to {}",
         host.path("back/copy").display()
     );
-    assert_reports(host.ctl(&restore), 12, "--vault db1");
+    assert_reports(host.ctl(&restore), DENIED, "--vault db1");
     assert_reports(
         host.ctl("token create new --vault db1"),
-        11,
+        CONFLICT,
         "holdfastctl delete agent new",
     );
     let _ = host.ctl("delete agent new").ok();
@@ -76,11 +80,15 @@ fn a_host_without_backups_can_move_to_the_vault_of_the_lost_one() {
     let _ = host.ctl("delete agent db1").ok();
     assert_reports(
         host.ctl("token create db1 --vault new"),
-        11,
+        CONFLICT,
         "has backups in vault db1",
     );
     host.rejoin("third --vault db1");
-    assert_reports(host.ctl("token create fourth --vault third"), 10, "--vault db1");
+    assert_reports(
+        host.ctl("token create fourth --vault third"),
+        NOT_FOUND,
+        "--vault db1",
+    );
 }
 
 #[test]

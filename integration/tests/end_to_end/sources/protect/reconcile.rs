@@ -7,7 +7,9 @@ use super::{
 };
 use holdfast_integration::{
     harness::{
-        Output, Server, free_port,
+        Output, Server,
+        exit_code::FINDINGS,
+        free_port,
         redis::{Client, RestoredServer},
     },
     wait,
@@ -70,7 +72,7 @@ fn postgres_is_followed_through_changes_and_undone_after_retirement() {
     // A database that the role may not enter is reported, and its rows are counted after the next run.
     query(&server, "CREATE DATABASE postgres");
     server.execute("REVOKE CONNECT ON DATABASE postgres FROM PUBLIC");
-    let found = host.ctl("check db1/postgres").expect_code(4).text();
+    let found = host.ctl("check db1/postgres").expect_code(FINDINGS).text();
     assert!(
         found.contains("GRANT CONNECT ON DATABASE \"postgres\""),
         "{found}"

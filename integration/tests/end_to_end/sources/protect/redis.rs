@@ -3,7 +3,9 @@
 use super::Host;
 use holdfast_integration::{
     harness::{
-        Process, free_port,
+        Process,
+        exit_code::{CONFLICT, DENIED},
+        free_port,
         redis::{Client, RestoredServer, Server},
         stdout_of,
     },
@@ -51,7 +53,7 @@ fn server_with_a_password_survives_a_kill_at_each_step() {
         assert!(host.source_files().is_empty());
     };
     client.run("SET key first; ACL SETUSER holdfast_db1_redis");
-    host.assert_refused(&line, 11, "no record of creating it");
+    host.assert_refused(&line, CONFLICT, "no record of creating it");
     client.run("ACL DELUSER holdfast_db1_redis");
     fs::write(
         host.path("other.conf"),
@@ -114,7 +116,7 @@ fn servers_with_a_socket_or_without_a_configuration_file() {
         url: format!("unix://{}?pass=hunter2", socket.display()),
     };
     let server = start(&host, &client);
-    host.assert_refused("redis --socket server.sock", 12, "--password-file");
+    host.assert_refused("redis --socket server.sock", DENIED, "--password-file");
     fs::write(host.path("password"), "hunter2\n").unwrap();
     let line = "redis --socket server.sock --password-file password";
     assert!(

@@ -3,6 +3,7 @@
 use super::Host;
 use holdfast_integration::harness::{
     Options,
+    exit_code::{CONFLICT, DENIED, FINDINGS, INVALID},
     managed::{BACKUP, DATABASE, Flavor, Managed, PASSWORD},
 };
 use std::{fs, os::unix::fs::MetadataExt as _};
@@ -59,17 +60,17 @@ fn a_managed_server_gets_a_stream_for_each_database() {
 
     let output = host
         .protect(&line.replace('@', &format!(":{PASSWORD}@")))
-        .expect_code(2);
+        .expect_code(INVALID);
     assert!(!(output.text() + &output.stderr).contains(PASSWORD));
     host.assert_refused(
         line.split(" --password-file").next().unwrap(),
-        12,
+        DENIED,
         "--password-file",
     );
-    host.assert_refused(&format!("{line} --method physical"), 11, "pg_hba.conf");
+    host.assert_refused(&format!("{line} --method physical"), CONFLICT, "pg_hba.conf");
     db.execute("CREATE DATABASE private");
     db.execute("REVOKE ALL ON DATABASE private FROM PUBLIC");
-    host.assert_refused(&line, 11, "--exclude-database");
+    host.assert_refused(&line, CONFLICT, "--exclude-database");
     let line = format!("{line} --exclude-database private");
 
     let preview = host.run(&format!("{line} --dry-run"), 0).ok().text();
@@ -123,14 +124,18 @@ fn a_managed_server_gets_a_stream_for_each_database() {
     assert_eq!(host.cluster.snapshots("db1/postgres-shop").len(), 1);
 
     // The first source excludes the streamed database, so its stream cannot simply be removed.
-    host.assert_refused(&format!("{line} --method dump"), 11, "no source backs up shop");
+    host.assert_refused(
+        &format!("{line} --method dump"),
+        CONFLICT,
+        "no source backs up shop",
+    );
     assert_eq!(db.sql(OBJECTS), objects);
 
     // An excluded database is released even if another source is not protected.
     let _ = host.ctl("policy set none --source db1/postgres").ok();
     let excluded = host
         .protect(&format!("{line} --exclude-database {DATABASE}"))
-        .expect_code(4)
+        .expect_code(FINDINGS)
         .text();
     assert_contains(&excluded, &["Withdraw db1/postgres-shop"]);
     db.execute(&format!("DROP DATABASE {DATABASE}"));
@@ -154,7 +159,7 @@ fn a_repeated_run_dumps_new_databases_and_reports_a_failing_dump() {
     }
 
     db.sql("SELECT lo_from_bytea(0, 'x')");
-    let failing = host.protect(&line).expect_code(4);
+    let failing = host.protect(&line).expect_code(FINDINGS);
     assert_contains(&failing.stderr, &["next backup would fail", "large object"]);
     assert!(!failing.text().contains("is protected"));
 }
@@ -168,7 +173,7 @@ fn each_run_uses_the_best_method_that_the_server_permits() {
     }
     db.sql("CREATE TABLE t (id int PRIMARY KEY)");
     let line = command(&db);
-    host.assert_refused(&format!("{line} --method logical"), 11, "wal_level");
+    host.assert_refused(&format!("{line} --method logical"), CONFLICT, "wal_level");
     let dumps = host.protect(&line).ok().text();
     assert_contains(
         &dumps,
@@ -199,7 +204,11 @@ fn each_run_uses_the_best_method_that_the_server_permits() {
         text[..=text.find(';').unwrap()].to_owned()
     };
     db.execute(&advised("GRANT pg_read_all_settings"));
-    host.assert_refused(&format!("{line} --method physical"), 11, "max_slot_wal_keep_size");
+    host.assert_refused(
+        &format!("{line} --method physical"),
+        CONFLICT,
+        "max_slot_wal_keep_size",
+    );
     db.execute(&advised("ALTER SYSTEM SET max_slot_wal_keep_size"));
     db.set("max_slot_wal_keep_size", "10GB");
     let physical = host.protect(&line).ok().text();
@@ -213,7 +222,7 @@ fn each_run_uses_the_best_method_that_the_server_permits() {
 
     // A set-up does not fall back to a weaker method.
     db.set("max_slot_wal_keep_size", "-1");
-    host.assert_refused(&line, 11, "max_slot_wal_keep_size");
+    host.assert_refused(&line, CONFLICT, "max_slot_wal_keep_size");
     let _ = host
         .protect(&format!("postgres --undo --url {}", db.url(BACKUP, "postgres")))
         .ok();

@@ -15,6 +15,7 @@ use crate::{
 use holdfast_integration::{
     harness::{
         Cluster, Output,
+        exit_code::{FINDINGS, INVALID, NOT_FOUND},
         redis::{AGENT, Server},
     },
     seed::{self, Rng},
@@ -220,10 +221,10 @@ fn flushall_under_load_is_undone_by_every_kind_of_restore() {
     let dir = new_dir(&cluster);
     let _ = cluster.restore(&format!("{SOURCE}@{base}"), &dir).ok();
     assert!(!Server::start(&dir, "").query::<bool>("EXISTS marker"));
-    assert_reports(dry_run(&cluster, "--xid 7"), 2, "does not apply");
+    assert_reports(dry_run(&cluster, "--xid 7"), INVALID, "does not apply");
     assert_reports(
         dry_run(&cluster, &format!("--at {at} --exclusive")),
-        2,
+        INVALID,
         "--exclusive",
     );
 
@@ -317,7 +318,7 @@ fn an_outage_of_the_agent_is_bridged_by_the_backlog_or_refused_as_a_gap() {
     server.run("SET key later");
     cluster.start_agent(AGENT, None);
     wait_stored(&cluster);
-    let refusal = dry_run(&cluster, &format!("--at {during_outage}")).expect_code(10);
+    let refusal = dry_run(&cluster, &format!("--at {during_outage}")).expect_code(NOT_FOUND);
     assert!(refusal.stderr.contains("uncertain"), "{refusal:?}");
     let values = nearest_times(&refusal).into_iter();
     let values: Vec<_> = values
@@ -345,7 +346,7 @@ fn an_outage_of_the_agent_is_bridged_by_the_backlog_or_refused_as_a_gap() {
     cluster.wait_connected(AGENT);
     let _ = cluster.backup(SOURCE).ok();
     wait_stored(&cluster);
-    let refusal = dry_run(&cluster, &format!("--at {during_outage}")).expect_code(10);
+    let refusal = dry_run(&cluster, &format!("--at {during_outage}")).expect_code(NOT_FOUND);
     assert!(refusal.stderr.contains("gap"), "{refusal:?}");
     let values = nearest_times(&refusal).into_iter();
     let values: Vec<_> = values
@@ -371,7 +372,7 @@ fn an_outage_of_the_agent_is_bridged_by_the_backlog_or_refused_as_a_gap() {
     });
     let _ = cluster.backup(SOURCE).ok();
     wait_stored(&cluster);
-    let values = nearest_times(&dry_run(&cluster, &format!("--at {during_outage}")).expect_code(10));
+    let values = nearest_times(&dry_run(&cluster, &format!("--at {during_outage}")).expect_code(NOT_FOUND));
     let values: Vec<_> = values
         .into_iter()
         .map(|at| restored_value(&cluster, &format!("--at {}", format_time(at))))
@@ -404,7 +405,7 @@ fn a_disconnected_replica_confirms_nothing_and_a_scan_is_never_a_base() {
     wait::pause_for(Duration::from_millis(300));
     let during = format!("--at {}", format_time(now()));
     wait::pause_for(OUTAGE);
-    assert_reports(dry_run(&cluster, &during), 10, "after the end");
+    assert_reports(dry_run(&cluster, &during), NOT_FOUND, "after the end");
     for setting in ["masteruser", "masterauth"] {
         let mut reset = redis::cmd("CONFIG");
         reset
@@ -420,13 +421,13 @@ fn a_disconnected_replica_confirms_nothing_and_a_scan_is_never_a_base() {
     cluster.apply_redis(SOURCE, "continuous: true");
     primary.run("SELECT 5; APPEND key -and-more; WAIT 1 0");
     wait_stored(&cluster);
-    assert_reports(dry_run(&cluster, &during), 10, "uncertain");
+    assert_reports(dry_run(&cluster, &during), NOT_FOUND, "uncertain");
     assert_eq!(restore(&cluster, "").1.digest(), primary.digest());
     let line = format!(
         "restore {SOURCE}@{scanned} --latest --to {}",
         new_dir(&cluster).display()
     );
-    assert_reports(ctl(&cluster, &line), 10, "without `continuous: true`");
+    assert_reports(ctl(&cluster, &line), NOT_FOUND, "without `continuous: true`");
 }
 
 #[test]
@@ -467,7 +468,7 @@ fn the_agent_is_never_promoted_and_risky_settings_are_reported() {
     server.run("FAILOVER ABORT");
     for (setting, value) in [("repl-backlog-size", "1mb"), ("min-replicas-to-write", "1")] {
         server.run(&format!("CONFIG SET {setting} {value}"));
-        assert_reports(cluster.ctl(["check", SOURCE]), 4, setting);
+        assert_reports(cluster.ctl(["check", SOURCE]), FINDINGS, setting);
         wait_status(&cluster, setting);
     }
     let document = cluster.dir().join("scan.yaml");
@@ -478,7 +479,7 @@ fn the_agent_is_never_promoted_and_risky_settings_are_reported() {
     .unwrap();
     assert_reports(
         ctl(&cluster, &format!("apply -f {}", document.display())),
-        2,
+        INVALID,
         "method: replication",
     );
 }

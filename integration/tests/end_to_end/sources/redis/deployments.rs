@@ -2,7 +2,12 @@
 
 use crate::sources::redis::{SOURCE, assert_reports, ctl, setup};
 use holdfast_integration::{
-    harness::{Cluster, free_port, redis::Server},
+    harness::{
+        Cluster,
+        exit_code::{CONFLICT, DENIED, FAILURE, FINDINGS},
+        free_port,
+        redis::Server,
+    },
     wait,
 };
 use std::fs;
@@ -68,7 +73,7 @@ fn a_cluster_is_read_from_its_replicas_and_restored_as_a_new_cluster() {
     assert_data(primaries);
 
     primaries[0].run(&format!("CLUSTER SETSLOT 1 MIGRATING {}", id(&primaries[1])));
-    assert_reports(cluster.backup(SOURCE), 11, "resharding");
+    assert_reports(cluster.backup(SOURCE), CONFLICT, "resharding");
 }
 
 #[test]
@@ -114,8 +119,8 @@ fn a_backup_is_refused_during_an_atomic_slot_migration() {
         "1",
     );
     nodes[0].run("CONFIG SET rdb-key-save-delay 0");
-    assert_reports(cluster.backup(SOURCE), 11, "resharding");
-    assert_reports(cluster.backup("cache1/minimal"), 11, "resharding");
+    assert_reports(cluster.backup(SOURCE), CONFLICT, "resharding");
+    assert_reports(cluster.backup("cache1/minimal"), CONFLICT, "resharding");
     wait::until("the migration to end", || {
         (cluster.backup(SOURCE).code == 0).then_some(())
     });
@@ -158,10 +163,10 @@ fn sentinel_selects_a_replica_and_falls_back_to_the_primary() {
     // Wrong credentials disconnect the replica, so its data becomes stale.
     replica.run("CONFIG SET masteruser backup masterauth wrong; CLIENT KILL TYPE master");
     cluster.apply_redis("cache1/direct", "method: scan");
-    assert_reports(cluster.backup("cache1/direct"), 1, "stale");
+    assert_reports(cluster.backup("cache1/direct"), FAILURE, "stale");
     assert_backup("from-primary", "2");
     cluster.apply_redis(SOURCE, "read_from: replica");
-    assert_reports(cluster.backup(SOURCE), 1, "no up-to-date replica");
+    assert_reports(cluster.backup(SOURCE), FAILURE, "no up-to-date replica");
 }
 
 #[test]
@@ -194,9 +199,9 @@ fn tls_sockets_and_minimal_acl_users_work_without_leaking_the_password() {
     );
     cluster.add_redis_agent(&sections.replace("DIR", dir.to_str().unwrap()));
     cluster.apply_redis(SOURCE, "instance: untrusted");
-    assert_reports(cluster.backup(SOURCE), 1, "certificate");
+    assert_reports(cluster.backup(SOURCE), FAILURE, "certificate");
     cluster.apply_redis(SOURCE, "");
-    assert_reports(cluster.ctl(["check", SOURCE]), 4, "+psync");
+    assert_reports(cluster.ctl(["check", SOURCE]), FINDINGS, "+psync");
     server.run("ACL SETUSER backup +psync");
     for instance in ["main", "socket"] {
         cluster.apply_redis(SOURCE, &format!("instance: {instance}"));
@@ -205,7 +210,7 @@ fn tls_sockets_and_minimal_acl_users_work_without_leaking_the_password() {
         Server::start(&dir.join(instance), "").assert_data(&server.digest(), "a");
     }
     server.run("ACL SETUSER backup resetpass >changed");
-    assert_reports(cluster.backup(SOURCE), 12, "password file");
+    assert_reports(cluster.backup(SOURCE), DENIED, "password file");
     let visible =
         cluster.agent_process("cache1").lines().concat() + &ctl(&cluster, "get jobs -o json").ok().text();
     assert!(!visible.contains(PASSWORD));
@@ -214,7 +219,7 @@ fn tls_sockets_and_minimal_acl_users_work_without_leaking_the_password() {
 #[test]
 fn a_server_without_psync_and_config_is_scanned() {
     let (cluster, server) = setup("--rename-command PSYNC hidden1 --rename-command CONFIG hidden2");
-    assert_reports(cluster.backup(SOURCE), 1, "method: scan");
+    assert_reports(cluster.backup(SOURCE), FAILURE, "method: scan");
     cluster.apply_redis(SOURCE, "method: scan");
     let _ = cluster.backup(SOURCE).ok();
     let dir = cluster.dir().join("restored");
@@ -240,7 +245,7 @@ fn a_mapped_directory_must_be_that_of_the_connected_server() {
     cluster.add_redis_agent(&(section("main", &server.dir) + &section("wrong", &other.dir)));
     for (count, method) in ["bgsave", "aof"].into_iter().enumerate() {
         cluster.apply_redis(SOURCE, &format!("method: {method}, instance: wrong"));
-        assert_reports(cluster.backup(SOURCE), 11, "`data_directory`");
+        assert_reports(cluster.backup(SOURCE), CONFLICT, "`data_directory`");
         cluster.apply_redis(SOURCE, &format!("method: {method}"));
         let _ = cluster.backup(SOURCE).ok();
         assert_eq!(cluster.snapshots(SOURCE).len(), count + 1);

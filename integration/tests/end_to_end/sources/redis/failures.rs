@@ -2,7 +2,11 @@
 
 use crate::sources::redis::{SOURCE, assert_reports, ctl, setup};
 use holdfast_integration::{
-    harness::{Cluster, entries, redis::Server},
+    harness::{
+        Cluster, entries,
+        exit_code::{CONFLICT, DENIED, FAILURE, FINDINGS, INVALID},
+        redis::Server,
+    },
     wait,
 };
 use std::{
@@ -85,7 +89,7 @@ fn damaged_or_cancelled_transfers_leave_no_snapshot() {
         (&len, &[&rdb[..rdb.len() - 8], &[0; 8]].concat(), "rdbchecksum"),
     ] {
         set_transfer(header, body, false);
-        assert_reports(cluster.backup(SOURCE), 1, reason);
+        assert_reports(cluster.backup(SOURCE), FAILURE, reason);
     }
     set_transfer(&len, short, true);
     let job = cluster.start_backup(SOURCE);
@@ -109,7 +113,7 @@ fn damaged_or_cancelled_transfers_leave_no_snapshot() {
             &cluster,
             &format!("restore {SOURCE} --keys * --into {}", server.url),
         ),
-        1,
+        FAILURE,
         "cannot load data from Redis 99",
     );
     assert_eq!(server.query::<u64>("DBSIZE"), 0);
@@ -127,7 +131,7 @@ fn damaged_or_cancelled_transfers_leave_no_snapshot() {
         &cluster,
         &format!("verify {SOURCE} --test-restore --wait -o json"),
     )
-    .expect_code(1);
+    .expect_code(FAILURE);
     assert_eq!(tested.json()["test"]["verdict"], "failed", "{tested:?}");
 }
 
@@ -143,17 +147,17 @@ fn stale_corrupt_or_forbidden_files_leave_no_snapshot() {
         .unwrap();
     let bytes = fs::read(&increment).unwrap();
     fs::write(&increment, &bytes[..bytes.len() / 2]).unwrap();
-    assert_reports(cluster.backup(SOURCE), 11, "size");
+    assert_reports(cluster.backup(SOURCE), CONFLICT, "size");
     // Simulate a server in a container, whose files are at another path.
     let (aof, moved) = (server.dir.join("appendonlydir"), server.dir.join("moved"));
     fs::rename(&aof, &moved).unwrap();
-    assert_reports(cluster.ctl(["check", SOURCE]), 4, "container");
+    assert_reports(cluster.ctl(["check", SOURCE]), FINDINGS, "container");
     assert!(cluster.backup(SOURCE).stderr.contains("container"));
     fs::rename(&moved, &aof).unwrap();
     fs::write(&increment, [b"?", &bytes[1..]].concat()).unwrap();
-    assert_reports(cluster.backup(SOURCE), 1, "corrupt");
+    assert_reports(cluster.backup(SOURCE), FAILURE, "corrupt");
     server.run("CONFIG SET appendonly no");
-    assert_reports(cluster.backup(SOURCE), 2, "appendonly yes");
+    assert_reports(cluster.backup(SOURCE), INVALID, "appendonly yes");
 
     // If the child process of `BGSAVE` dies, the previous RDB file stays in place and must not be backed up.
     cluster.apply_redis(SOURCE, "method: bgsave");
@@ -161,7 +165,7 @@ fn stale_corrupt_or_forbidden_files_leave_no_snapshot() {
     server.run("BGSAVE");
     server.wait_for("rdb_bgsave_in_progress", "0");
     fs::remove_file(server.dir.join("dump.rdb")).unwrap();
-    assert_reports(cluster.ctl(["check", SOURCE]), 4, "container");
+    assert_reports(cluster.ctl(["check", SOURCE]), FINDINGS, "container");
     server.run("SAVE; CONFIG SET rdb-key-save-delay 100000");
     let backup = cluster.ctl_in_background(&["backup", "run", SOURCE, "--wait"]);
     let child = wait::until("BGSAVE to start", || {
@@ -174,12 +178,12 @@ fn stale_corrupt_or_forbidden_files_leave_no_snapshot() {
         rustix::process::Signal::KILL,
     )
     .unwrap();
-    assert_reports(backup.join().unwrap(), 1, "BGSAVE failed");
+    assert_reports(backup.join().unwrap(), FAILURE, "BGSAVE failed");
 
     server.run(&format!("CONFIG SET dir {}", cluster.dir().display()));
-    assert_reports(cluster.backup(SOURCE), 12, "`allow`");
+    assert_reports(cluster.backup(SOURCE), DENIED, "`allow`");
     cluster.apply_redis(SOURCE, "instance: absent");
-    assert_reports(cluster.backup(SOURCE), 12, "[redis.absent]");
+    assert_reports(cluster.backup(SOURCE), DENIED, "[redis.absent]");
     assert!(cluster.snapshots(SOURCE).is_empty());
 }
 
@@ -212,7 +216,7 @@ fn an_aof_with_a_renamed_command_leaves_no_snapshot() {
     server.wait_for("aof_buffer_length", "0");
     let failed = cluster.backup(SOURCE);
     assert!(!format!("{failed:?}").to_lowercase().contains("myflush"));
-    assert_reports(failed, 1, "BGREWRITEAOF");
+    assert_reports(failed, FAILURE, "BGREWRITEAOF");
     assert!(cluster.snapshots(SOURCE).is_empty());
     server.run("BGREWRITEAOF");
     let _ = cluster.backup(SOURCE).ok();

@@ -1,7 +1,10 @@
 //! Tests that a restored Redis server stays inside its directory, and what a restore reports about it.
 
 use super::{SOURCE, assert_reports, ctl, setup};
-use holdfast_integration::harness::redis::{KEYS, RestoredServer, Server};
+use holdfast_integration::harness::{
+    exit_code::{CONFLICT, FAILURE},
+    redis::{KEYS, RestoredServer, Server},
+};
 use holdfast_integration::wait;
 use holdfast_redis::isolation::{Handling, OUTSIDE_SETTINGS};
 use std::{collections::BTreeMap, fs, net::TcpListener};
@@ -23,10 +26,14 @@ fn restored_servers_are_isolated_tried_first_and_count_only_live_keys() {
     for (options, code, text) in [
         (
             format!("--port {}", taken.local_addr().unwrap().port()),
-            11,
+            CONFLICT,
             "another server uses port",
         ),
-        ("--maxmemory-policy none-such".to_owned(), 1, "failed to start"),
+        (
+            "--maxmemory-policy none-such".to_owned(),
+            FAILURE,
+            "failed to start",
+        ),
         (
             format!("--pidfile {}", pid_file.display()),
             0,

@@ -5,7 +5,7 @@ use super::{
     mock::{Mock, Quirk},
     start_with_discovery,
 };
-use holdfast_integration::harness::{Cluster, Output};
+use holdfast_integration::harness::{Cluster, Output, exit_code::FINDINGS};
 use std::fs;
 
 /// Runs `holdfast-agent protect` on `web1`.
@@ -39,8 +39,8 @@ fn writable_mounts_are_reported_until_a_source_covers_them() {
     let first = protect(&cluster, volumes).ok();
     let last_lines = first.text().split_once("is protected").unwrap().1.to_owned();
     assert!(last_lines.contains(&uncovered), "{first:?}");
-    let check = ctl(&cluster, "check web1/volumes").expect_code(4);
-    assert_reports(cluster.backup("web1/volumes"), 4, &uncovered);
+    let check = ctl(&cluster, "check web1/volumes").expect_code(FINDINGS);
+    assert_reports(cluster.backup("web1/volumes"), FINDINGS, &uncovered);
     for report in [first, check] {
         let text = report.text() + &report.stderr;
         for expected in [
@@ -75,7 +75,7 @@ fn writable_mounts_are_reported_until_a_source_covers_them() {
 
     // A withdrawn source covers nothing.
     let _ = protect(&cluster, &format!("files {photos} --undo")).ok();
-    assert_reports(cluster.backup("web1/volumes"), 4, &uncovered);
+    assert_reports(cluster.backup("web1/volumes"), FINDINGS, &uncovered);
 }
 
 #[test]
@@ -99,7 +99,7 @@ fn abandoned_volumes_are_reported_and_replaced_together() {
     for _ in 0..2 {
         assert_reports(
             cluster.backup("web1/shop"),
-            4,
+            FINDINGS,
             "volume data has lost its last container",
         );
     }

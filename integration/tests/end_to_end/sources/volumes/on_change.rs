@@ -2,7 +2,7 @@
 
 use super::{assert_failure, assert_reports, coverage::protect, ctl, mock::Mock};
 use holdfast_integration::{
-    harness::{Cluster, Options},
+    harness::{Cluster, Options, exit_code::FINDINGS},
     wait,
 };
 use std::fs;
@@ -101,5 +101,5 @@ fn uploads_are_backed_up_on_change_without_disturbing_containers() {
 
     // The section with `quiesce` has not consented to a pause after each change.
     assert!(engine.take_calls().is_empty() && cluster.snapshots("web1/paused").is_empty());
-    assert_reports(cluster.backup("web1/paused"), 4, "pause_on_change = true");
+    assert_reports(cluster.backup("web1/paused"), FINDINGS, "pause_on_change = true");
 }

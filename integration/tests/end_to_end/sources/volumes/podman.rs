@@ -4,7 +4,7 @@ use super::{
     SLOW, add_agent, assert_failure, assert_reports, ctl, document, start_with_discovery, write_random,
 };
 use holdfast_integration::{
-    harness::{Cluster, Output, Process},
+    harness::{Cluster, Output, Process, exit_code::FINDINGS},
     seed::Rng,
     wait,
 };
@@ -179,7 +179,7 @@ fn a_project_is_restored_after_losing_its_volumes() {
     podman.run("volume rm shop_empty");
     assert_reports(
         cluster.backup("web1/shop"),
-        4,
+        FINDINGS,
         "shop_empty is missing or no longer selected",
     );
 }

@@ -5,6 +5,7 @@ use holdfast_core::{ClusterId, StoreId, VaultId};
 use holdfast_integration::{
     harness::{
         ObjectServer,
+        exit_code::FINDINGS,
         http_mock::{Request, response, serve},
     },
     seed::Rng,
@@ -384,7 +385,7 @@ fn an_expiry_rule_outlasts_a_restart_and_an_outage_until_it_is_removed() {
     });
     let report = cluster
         .ctl(["status", "--check", "-o", "json"])
-        .expect_code(4)
+        .expect_code(FINDINGS)
         .text();
     assert!(
         report.contains("thirty-days") && report.contains("no working store"),

@@ -2,7 +2,7 @@
 //! stores unnoticed.
 
 use super::*;
-use holdfast_integration::harness::{Members, Process};
+use holdfast_integration::harness::{Members, Process, exit_code::FINDINGS};
 
 const ALERT: &str = "another controller with this cluster's identity";
 
@@ -99,7 +99,7 @@ fn clone_is_detected_across_failovers_and_deleted_packs_are_recopied() {
     assert!(
         cluster
             .ctl(["status", "--check"])
-            .expect_code(4)
+            .expect_code(FINDINGS)
             .text()
             .contains(ALERT)
     );

@@ -3,7 +3,7 @@
 mod copies;
 
 use super::*;
-use holdfast_integration::harness::{Archiving, archiving};
+use holdfast_integration::harness::{Archiving, archiving, exit_code::FINDINGS};
 use holdfast_store::MARKER;
 
 fn listed(cluster: &Cluster, export: &str) -> Vec<String> {
@@ -50,7 +50,7 @@ fn an_export_holds_only_the_chosen_snapshots_and_resumes() {
 
     // An incomplete copy is detected, and repeating the command adds only what is missing.
     fs::remove_file(dir.join(&before[0])).unwrap();
-    let _ = recover(cluster, &["usb"], &["--list"]).expect_code(4);
+    let _ = recover(cluster, &["usb"], &["--list"]).expect_code(FINDINGS);
     assert_eq!(export(cluster, &args).ok().json()["bytes"], bytes);
     damaged_export_is_detected(cluster, &first);
     damaged_store_fails_the_export(cluster, &omitted);
@@ -162,7 +162,7 @@ fn damaged_store_fails_the_export(cluster: &Cluster, omitted: &str) {
         flip_byte(&cluster.store_dir().join(name), 50);
     }
     assert_ne!(export(cluster, &[omitted, "--to", "failed"]).code, 0);
-    let failed = recover(cluster, &["failed"], &["--list"]).expect_code(4);
+    let failed = recover(cluster, &["failed"], &["--list"]).expect_code(FINDINGS);
     assert!(
         !failed.text().contains(omitted) && failed.stderr.contains("unfinished"),
         "{failed:?}"
@@ -222,7 +222,7 @@ fn an_export_has_the_wal_up_to_the_next_snapshot() {
     insert(6);
     archiving.server.set("archive_command", &command);
     insert(7);
-    let gap = export(cluster, &[&first, "--to", "gap", "--wal-until", "latest"]).expect_code(4);
+    let gap = export(cluster, &[&first, "--to", "gap", "--wal-until", "latest"]).expect_code(FINDINGS);
     assert!(gap.stderr.contains("is not archived"), "{}", gap.stderr);
     archiving.cluster.kill_controller();
     assert_eq!(listed(&archiving.cluster, "next"), [first.as_str()]);

@@ -3,6 +3,7 @@
 use super::{buckets::bucket_document, *};
 use holdfast_integration::harness::{
     Archiving, ObjectServer, Server, archiving,
+    exit_code::FINDINGS,
     http_mock::{Request, object_response, response, serve},
 };
 use std::{
@@ -171,7 +172,7 @@ fn archived_pack_is_named(cluster: &Cluster, from: &[&str], second: &str, pack: 
         output.contains(&format!("refused to serve {pack}")) && !output.contains("not stored"),
         "{output}"
     );
-    let listed = recover(cluster, from, &["--list", "-o", "json"]).expect_code(4);
+    let listed = recover(cluster, from, &["--list", "-o", "json"]).expect_code(FINDINGS);
     let incomplete: Vec<_> = listed
         .rows()
         .iter()
@@ -198,7 +199,7 @@ fn rebuild_copies_the_readable_objects(cluster: &Cluster, from: &[&str], primary
             "--controller-dir",
         ])
         .arg(cluster.dir().join("new"));
-    assert!(Output::of(rebuild).expect_code(4).stderr.contains(pack));
+    assert!(Output::of(rebuild).expect_code(FINDINGS).stderr.contains(pack));
     let mut readable = objects(primary);
     readable.retain(|name| *name != Path::new(pack));
     assert_eq!(objects(&cluster.dir().join("new/store")), readable);
@@ -211,19 +212,19 @@ fn verification_repairs_the_pack(cluster: &mut Cluster, gateway: &Mutex<Gateway>
     assert!(
         cluster
             .ctl(["status", "--check"])
-            .expect_code(4)
+            .expect_code(FINDINGS)
             .text()
             .contains("archive tier")
     );
     assert!(
         cluster
             .ctl(["verify"])
-            .expect_code(4)
+            .expect_code(FINDINGS)
             .stderr
             .contains("archive tier")
     );
     gateway.lock().unwrap().stays_unreadable = true;
-    let unrepaired = cluster.ctl(["verify", "--read-data"]).expect_code(4);
+    let unrepaired = cluster.ctl(["verify", "--read-data"]).expect_code(FINDINGS);
     assert!(unrepaired.stderr.contains("still unreadable"), "{unrepaired:?}");
     gateway.lock().unwrap().stays_unreadable = false;
     let _ = cluster.ctl(["verify", "--read-data"]).ok();

@@ -4,6 +4,7 @@ use super::{accounts::signed_curl, *};
 use holdfast_core::{PackId, StoreId};
 use holdfast_integration::harness::{
     Binaries, ObjectServer, SshServer,
+    exit_code::{CONFLICT, FINDINGS, INTERRUPTED},
     http_mock::{Request, response, serve},
 };
 use holdfast_store::{BucketStore, DirStore, ObjectName, Store as _};
@@ -92,7 +93,7 @@ fn directories_and_ssh_servers_are_tested_beside_a_live_store() {
         };
         assert_complete(&store_test(&location("outer/store"), credentials, 0));
         for nested in ["outer", "outer/store/keys"] {
-            let report = store_test(&location(nested), credentials, 4);
+            let report = store_test(&location(nested), credentials, FINDINGS);
             assert_eq!(column(&report, "findings", "kind"), ["nested"]);
         }
         assert_eq!(names(&path), before);
@@ -118,7 +119,7 @@ fn minio_keeps_no_version_of_a_test_and_locks_none_for_long() {
     let pack = ObjectName::pack(&PackId([0; 32]));
     runtime.block_on(store.put(&pack, "data".into())).unwrap();
     let (location, before) = (server.location("live"), versions(&server));
-    let report = store_test(&location, Some(&credentials), 4);
+    let report = store_test(&location, Some(&credentials), FINDINGS);
     assert_complete(&report);
     assert_eq!(column(&report, "findings", "kind"), ["old-versions"]);
     assert_eq!(versions(&server), before);
@@ -146,7 +147,7 @@ fn minio_keeps_no_version_of_a_test_and_locks_none_for_long() {
     rustix::process::kill_process(pid, rustix::process::Signal::INT).unwrap();
     std::io::Read::read_exact(child.stderr.as_mut().unwrap(), &mut [0]).unwrap();
     drop(resume);
-    assert_eq!(child.wait().unwrap().code(), Some(130));
+    assert_eq!(child.wait().unwrap().code(), Some(INTERRUPTED));
     assert_eq!(versions(&server), before);
 
     // With a default retention, an upload that has no lock of its own would be kept for years.
@@ -161,7 +162,7 @@ fn minio_keeps_no_version_of_a_test_and_locks_none_for_long() {
             .contains("?object-lock")
             .then(|| response(200, lock))
     });
-    let report = store_test(&location, Some(&retaining), 4);
+    let report = store_test(&location, Some(&retaining), FINDINGS);
     assert_complete(&report);
     assert_eq!(report["default_retention"], "COMPLIANCE, 2555 days");
     assert!(
@@ -180,7 +181,7 @@ fn limits_and_refusals_of_a_bucket_are_reported() {
     let limited = proxy(&server, |request| {
         (request.body.len() > 20 << 20).then(|| response(413, ""))
     });
-    let report = store_test(&location, Some(&limited), 4);
+    let report = store_test(&location, Some(&limited), FINDINGS);
     assert!(
         column(&report, "checks", "failure")[0].contains("413"),
         "{report}"
@@ -191,7 +192,7 @@ fn limits_and_refusals_of_a_bucket_are_reported() {
         (request.method() == "DELETE" || request.target().contains("?lifecycle"))
             .then(|| response(403, DENIED))
     });
-    let report = store_test(&location, Some(&restricted), 4);
+    let report = store_test(&location, Some(&restricted), FINDINGS);
     assert_eq!(column(&report, "findings", "kind"), ["undeletable"]);
     assert!(
         report["untested"].to_string().contains("lifecycle rules"),
@@ -246,7 +247,7 @@ fn init_refuses_an_expiring_or_nested_bucket() {
         ("a/b/c", "is inside"),
         ("a", "contains the store"),
     ] {
-        let refused = init(prefix).expect_code(11);
+        let refused = init(prefix).expect_code(CONFLICT);
         assert!(refused.stderr.contains(reason), "{refused:?}");
         assert!(names(dir.path()).is_empty());
     }
@@ -287,7 +288,7 @@ fn init_for_the_service_copies_the_ca_and_tests_as_its_user() {
         Output::of(command)
     };
     set_mode(&config, 0o700);
-    let refused = init().expect_code(11);
+    let refused = init().expect_code(CONFLICT);
     assert!(refused.stderr.contains("as user holdfast"), "{refused:?}");
     assert!(names(&config).is_empty() && !dir.path().join("kit.txt").exists());
 

@@ -6,7 +6,7 @@ mod service;
 use super::{buckets::check_replication_with_faults, *};
 use holdfast_core::{PackId, StoreId};
 use holdfast_integration::{
-    harness::{Binaries, ObjectServer, SshServer},
+    harness::{Binaries, ObjectServer, SshServer, exit_code::FINDINGS},
     seed::Rng,
 };
 use holdfast_store::{BucketStore, ObjectName, Store as _, StoreError, admission::Finding};
@@ -24,7 +24,7 @@ fn assert_store_test(location: &str, credentials: &Path, findings: &[&str]) {
         .args(["store", "test", location, "-o", "json", "--credentials"])
         .arg(credentials);
     let report = Output::of(command)
-        .expect_code(if findings.is_empty() { 0 } else { 4 })
+        .expect_code(if findings.is_empty() { 0 } else { FINDINGS })
         .json();
     let rows = |name: &str| report[name].as_array().unwrap().iter();
     assert!(

@@ -6,6 +6,7 @@ use super::{buckets::bucket_document, *};
 use holdfast_integration::harness::{
     Members, ObjectServer, Server,
     archiving::{self, Archiving},
+    exit_code::FINDINGS,
 };
 
 #[test]
@@ -208,7 +209,7 @@ fn rebuilt_controller_reports_corruption_in_the_source_store() {
     assert_eq!(cluster.snapshots(SOURCE), [id]);
     let report = cluster.ctl(["status", "-o", "json"]).ok().json();
     assert_eq!(report["protection"][0]["state"], "at-risk", "{report}");
-    let verified = cluster.ctl(["verify"]).expect_code(4);
+    let verified = cluster.ctl(["verify"]).expect_code(FINDINGS);
     assert!(!verified.text().contains("suspect-packs"), "{verified:?}");
 }
 
@@ -291,7 +292,7 @@ fn an_interrupted_import_is_finished_by_repeating_it() {
     fs::copy(copy.join(lost_root), primary.join(lost_root)).unwrap();
     let stopped = new.ctl(["gc"]);
     assert!(stopped.stderr.contains("repeat it to finish"), "{stopped:?}");
-    let finished = new.ctl(import).expect_code(4);
+    let finished = new.ctl(import).expect_code(FINDINGS);
     assert!(finished.stderr.contains("not imported: 1"), "{finished:?}");
     assert_eq!(new.snapshots(SOURCE), [newest, second.clone(), first]);
     let _ = new.ctl(["gc"]).ok();
@@ -338,7 +339,7 @@ fn a_store_stays_with_the_old_cluster_until_it_is_claimed() {
     let before = objects(&copy);
     deletion::replace_snapshot(&mut old, &first, 20);
     wait_for_state(&old.cluster, "copy", "foreign");
-    let _ = old.cluster.ctl(["status", "--check"]).expect_code(4);
+    let _ = old.cluster.ctl(["status", "--check"]).expect_code(FINDINGS);
     assert_eq!(objects(&copy), before);
     assert_recovers(&old, &["copy"], &first);
     assert_recovers(&old, &["copy"], &second);

@@ -1,7 +1,11 @@
 //! Tests `store add`, `notify add` and `policy set`, and that stored secrets work on every controller without leaking.
 
 use super::*;
-use holdfast_integration::harness::{Members, ObjectServer, Receiver, entries, http_mock};
+use holdfast_integration::harness::{
+    Members, ObjectServer, Receiver, entries,
+    exit_code::{APPROVAL_NEEDED, FINDINGS, NO_QUORUM},
+    http_mock,
+};
 use holdfast_net::client::{ConnectOptions, connect};
 use holdfast_proto::v1::{self, control_service_client::ControlServiceClient};
 use serde_json::json;
@@ -84,7 +88,7 @@ fn policy(cluster: &Cluster, name: &str) -> Value {
 
 /// Requires that the command needs approval, and lets bob review and approve it.
 fn approve(cluster: &Cluster, line: &str, effect: &str) {
-    let stderr = ctl(cluster, line).expect_code(14).stderr;
+    let stderr = ctl(cluster, line).expect_code(APPROVAL_NEEDED).stderr;
     let id = stderr
         .split_once("holdfastctl approve ")
         .unwrap()
@@ -211,7 +215,7 @@ fn lost_key_is_repaired(scenario: &mut Scenario, bucket: &ObjectServer, location
     assert_no_secret("the log", &cluster.controller().lines().concat());
     restart(&mut scenario.cluster);
     let cluster = &scenario.cluster;
-    expect(cluster, "status --check", 4, "notify add ops --replace");
+    expect(cluster, "status --check", FINDINGS, "notify add ops --replace");
     wait::until("the remedy", || {
         status(cluster).contains("store credentials cloud").then_some(())
     });
@@ -252,10 +256,10 @@ fn takeover_lists_the_lost_secrets(scenario: &mut Scenario) {
 
 /// A lost channel is a problem until it is entered again or removed. Neither needs approval.
 fn lost_channels_are_entered_or_removed(cluster: &Cluster) {
-    expect(cluster, "status --check", 4, "notify add ops");
+    expect(cluster, "status --check", FINDINGS, "notify add ops");
     let _ = ctl(cluster, "policy set ours --keep-daily 40").ok();
     expect(cluster, ADD_CHANNEL, 0, "created");
-    expect(cluster, "status --check", 4, "notify remove spare");
+    expect(cluster, "status --check", FINDINGS, "notify remove spare");
     let _ = ctl(cluster, "notify remove spare").ok();
     assert!(!status(cluster).contains("receives no alerts"));
 }
@@ -266,7 +270,7 @@ fn lost_credentials_need_no_approval(cluster: &Cluster, bucket: &ObjectServer) {
         cluster,
         &(add_store_line(bucket, "key") + " --capacity 1GiB --no-copy"),
     )
-    .expect_code(14);
+    .expect_code(APPROVAL_NEEDED);
     let _ = ctl(cluster, &credentials_line(bucket.port, "key")).ok();
     let _ = ctl(cluster, "store claim cloud").ok();
     wait_for_state(cluster, "cloud", "ok");
@@ -418,7 +422,7 @@ fn channels_are_tested_and_guarded() {
     expect(
         cluster,
         &format!("{other} --replace --secret-file in/token"),
-        14,
+        APPROVAL_NEEDED,
         "details differ",
     );
     expect(cluster, &format!("{other} --replace"), 0, "warning: channel ops");
@@ -506,7 +510,7 @@ fn secrets_work_on_later_members_after_renewal_and_failovers() {
     members.process(&witness).kill();
     let cluster = &scenario.cluster;
     wait::until("the loss of the quorum", || {
-        (ctl(cluster, "status").code == 13).then_some(())
+        (ctl(cluster, "status").code == NO_QUORUM).then_some(())
     });
     cluster.set_clock_ahead(120);
     wait::until("an alert", || {

@@ -4,7 +4,7 @@
 
 use super::*;
 use holdfast_core::{ClusterId, PackId, StoreId};
-use holdfast_integration::harness::{SshServer, TcpProxy};
+use holdfast_integration::harness::{SshServer, TcpProxy, exit_code::INVALID};
 use holdfast_store::{Area, DirStore, ObjectName, Owner, SftpStore, Store as _, StoreError, contract};
 use std::time::Duration;
 
@@ -182,7 +182,13 @@ fn an_ssh_server_holds_a_copy_that_restores_alone() {
     };
     let add = ["store", "add", "nas", &location, "--site", "standby"];
     let cluster = &scenario.cluster;
-    assert!(cluster.ctl(add).expect_code(2).stderr.contains("--host-key"));
+    assert!(
+        cluster
+            .ctl(add)
+            .expect_code(INVALID)
+            .stderr
+            .contains("--host-key")
+    );
     assert!(
         with_keys(cluster, &add, "other")
             .stderr

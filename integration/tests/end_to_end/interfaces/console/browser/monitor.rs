@@ -1,7 +1,10 @@
 //! An operator monitors a small fleet with a month of history.
 
 use holdfast_integration::{
-    harness::{Cluster, Options, browser::Browser, console::Console, http_mock, source_document},
+    harness::{
+        Cluster, Options, browser::Browser, console::Console, exit_code::APPROVAL_NEEDED, http_mock,
+        source_document,
+    },
     seed::Rng,
     wait,
 };
@@ -117,8 +120,7 @@ fn a_second_person_approves(cluster: &Cluster, browser: &Browser) {
     let _ = cluster.ctl(["approve", "--enable"]).ok();
     let snapshot = cluster.snapshots(MANUAL).remove(0);
     let delete = || cluster.ctl(["snapshot", "delete", &snapshot]);
-    // Exit code 14 means that a second person must approve.
-    let _ = delete().expect_code(14);
+    let _ = delete().expect_code(APPROVAL_NEEDED);
     browser.press("Overview");
     browser.wait_for_text("for two-person approval");
     browser.capture("overview-approvals");

@@ -1,6 +1,7 @@
 //! A restore names what it knows about a claim that it cannot bring back as it was.
 
 use super::Site;
+use holdfast_integration::harness::exit_code::CONFLICT;
 use serde_json::json;
 use std::fs;
 
@@ -45,7 +46,7 @@ fn retained_volumes_and_dropped_data_sources_are_named() {
     );
     // Without a provisioner, the claim would get no new volume.
     let _ = site.plane.kubectl("delete storageclass local-path").ok();
-    site.assert(restore, 11, &[&volume, advice]);
+    site.assert(restore, CONFLICT, &[&volume, advice]);
     site.assert(
         &format!("{restore} {advice}"),
         0,

@@ -7,13 +7,13 @@ use super::{
     nearest_times, restore, wait_stored,
 };
 use holdfast_integration::{
-    harness::{Cluster, redis::AGENT},
+    harness::{Cluster, exit_code::NOT_FOUND, redis::AGENT},
     seed::{self, Rng},
     wait,
 };
 use std::fs;
 
-const NOT_RECOVERABLE: i32 = 10;
+const NOT_RECOVERABLE: i32 = NOT_FOUND;
 
 /// What happens to the primary.
 #[derive(Debug, Clone, Copy)]

@@ -6,16 +6,15 @@ use super::{
 };
 use crate::sources::redis::{SOURCE, assert_reports};
 use holdfast_integration::{
-    harness::{Cluster, redis::AGENT},
+    harness::{
+        Cluster,
+        exit_code::{CONFLICT, DENIED, FINDINGS, INVALID, NOT_FOUND},
+        redis::AGENT,
+    },
     wait,
 };
 use std::fs;
 
-const INVALID: i32 = 2;
-const FINDINGS: i32 = 4;
-const NOT_FOUND: i32 = 10;
-const CONFLICT: i32 = 11;
-const DENIED: i32 = 12;
 const USER: &str = "holdfast_cache1_main";
 
 #[test]

@@ -7,7 +7,7 @@ use super::{
 };
 use crate::sources::redis::{SOURCE, assert_reports, ctl};
 use holdfast_integration::{
-    harness::{Cluster, console::Console, redis::Server},
+    harness::{Cluster, console::Console, exit_code::FINDINGS, redis::Server},
     wait,
 };
 use std::{fs, os::unix::fs::PermissionsExt as _, process::Command};
@@ -48,7 +48,7 @@ fn a_module_is_reported_until_the_server_program_loads_it() {
     ));
     cluster.apply_redis(SOURCE, "continuous: true");
     wait_status(&cluster, "does not load (sample)");
-    assert_reports(cluster.ctl(["check", SOURCE]), 4, "does not load (sample)");
+    assert_reports(cluster.ctl(["check", SOURCE]), FINDINGS, "does not load (sample)");
     write_program(&load);
     assert_reports(cluster.ctl(["check", SOURCE]), 0, "no problems found");
     let _ = cluster.backup(SOURCE).ok();
@@ -58,7 +58,11 @@ fn a_module_is_reported_until_the_server_program_loads_it() {
         .arg(&["SET", "client-output-buffer-limit", "replica 0 0 0"])
         .exec(&mut server.connect())
         .unwrap();
-    assert_reports(cluster.ctl(["check", SOURCE]), 4, "client-output-buffer-limit");
+    assert_reports(
+        cluster.ctl(["check", SOURCE]),
+        FINDINGS,
+        "client-output-buffer-limit",
+    );
 }
 
 #[test]

@@ -6,7 +6,7 @@ use super::{
 };
 use crate::stores::takeover::files;
 use holdfast_core::StoreId;
-use holdfast_integration::harness::{ObjectServer, SshServer};
+use holdfast_integration::harness::{ObjectServer, SshServer, exit_code::FINDINGS};
 use holdfast_store::{BucketStore, MARKER};
 
 const OWNER: &str = "holdfast-store.owner";
@@ -80,17 +80,17 @@ fn an_incomplete_copy_is_reported_and_a_complete_one_can_be_taken_over() {
 
     // The copy may be interrupted after its first file, or before or within any other.
     copy(&usb, &part, |name| name == MARKER);
-    assert!(list().expect_code(4).stderr.contains("unfinished"));
+    assert!(list().expect_code(FINDINGS).stderr.contains("unfinished"));
     copy(&usb, &part, |name| name != OWNER);
     for name in names(&part).iter().filter(|name| *name != MARKER) {
         let bytes = fs::read(part.join(name)).unwrap();
         fs::remove_file(part.join(name)).unwrap();
-        assert_eq!(list().code, 4, "without {name}");
+        assert_eq!(list().code, FINDINGS, "without {name}");
         if name.starts_with("catalog") || name.starts_with("keys") {
             assert_recovers(&scenario, &["part"], &second);
         }
         fs::write(part.join(name), &bytes[..bytes.len() / 2]).unwrap();
-        assert_eq!(list().code, 4, "with half of {name}");
+        assert_eq!(list().code, FINDINGS, "with half of {name}");
         fs::write(part.join(name), bytes).unwrap();
     }
     let _ = list().ok();
@@ -100,9 +100,9 @@ fn an_incomplete_copy_is_reported_and_a_complete_one_can_be_taken_over() {
     fs::remove_dir_all(&part).unwrap();
     copy(&usb, &part, |name| name == MARKER);
     fs::write(part.join(MARKER), marker.strip_suffix("export = true\n").unwrap()).unwrap();
-    let _ = list().expect_code(4);
+    let _ = list().expect_code(FINDINGS);
     copy(&usb, &part, |name| name == OWNER);
-    assert!(list().expect_code(4).stderr.contains("unfinished"));
+    assert!(list().expect_code(FINDINGS).stderr.contains("unfinished"));
     copy(&usb, &part, |name| name != MARKER);
     let _ = list().ok();
 
@@ -117,7 +117,7 @@ fn an_incomplete_copy_is_reported_and_a_complete_one_can_be_taken_over() {
     fs::remove_dir_all(&store).unwrap();
     copy(&usb, &store, |name| Path::new(name) != pack);
     let old_kit = reinit_cluster(cluster);
-    let refused = with_kit(cluster, &old_kit, &["takeover"]).expect_code(4);
+    let refused = with_kit(cluster, &old_kit, &["takeover"]).expect_code(FINDINGS);
     assert!(refused.stderr.contains("nothing was imported"), "{refused:?}");
     copy(&usb, &store, |name| Path::new(name) == pack);
     let _ = with_kit(cluster, &old_kit, &["takeover"]).ok();
@@ -180,13 +180,13 @@ fn copies_in_buckets_and_on_ssh_servers_replay_the_streamed_wal() {
     // An older state does not pass for the latest if the tail is truncated or missing, with or without the inventory.
     let [bucket, _, sftp] = copies;
     let assert_refused = || {
-        let _ = recover(&archiving.cluster, &sftp, &["--list"]).expect_code(4);
+        let _ = recover(&archiving.cluster, &sftp, &["--list"]).expect_code(FINDINGS);
         let refused = recover(
             &archiving.cluster,
             &sftp,
             &[&snapshot, "--latest", "--to", "refused"],
         );
-        assert!(refused.expect_code(4).stderr.contains("--accept-loss"));
+        assert!(refused.expect_code(FINDINGS).stderr.contains("--accept-loss"));
     };
     let tail = files(&ssh.path("p/tails")).pop().unwrap();
     let bytes = fs::read(&tail).unwrap();
