@@ -10,6 +10,7 @@ use holdfast_engine::{
     driver::{AgentUndoer, UndoLogin},
     error::{AgentError, Result},
 };
+use holdfast_postgres::quote;
 use holdfast_restore_core::undo::driver::{Prepared, Request};
 use std::{
     path::{Path, PathBuf},
@@ -80,10 +81,7 @@ fn server(config: &Config, allowed: &UndoLogin) -> Result<Server> {
             settings.tls_cert_file,
             settings.tls_key_file,
         ) = (None, None, None);
-        settings.connection = format!(
-            "host='{}' port={port}",
-            dir.replace('\\', r"\\").replace('\'', r"\'")
-        );
+        settings.connection = format!("host={} port={port}", quote::connection_value(dir));
     }
     let mut server = Server::new(&settings)?;
     let account = section.user.as_ref().filter(|name| name.parse::<u32>().is_err());
