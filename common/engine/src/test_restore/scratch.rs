@@ -245,7 +245,11 @@ pub fn clear(root: &Path, grace: Duration) -> Result<()> {
             continue;
         };
         let modified = fs::symlink_metadata(&path).and_then(|metadata| metadata.modified());
-        if modified.is_ok_and(|modified| modified.elapsed().is_ok_and(|age| age < grace)) {
+        if modified.is_ok_and(|modified| {
+            holdfast_core::now()
+                .duration_since(modified)
+                .is_ok_and(|age| age < grace)
+        }) {
             continue;
         }
         let parent = parent.try_clone().map_err(AgentError::io("open", root))?;
