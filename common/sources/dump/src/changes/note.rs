@@ -6,6 +6,7 @@
 use super::Cut;
 use holdfast_postgres::quote::{identifier_bytes, identifier_if_needed};
 use serde::{Deserialize, Serialize};
+use std::cmp::Ordering;
 
 /// A note. It is stored as JSON.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,13 +51,33 @@ pub enum Note {
     },
 }
 
-/// The name of a table.
-#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+/// The name of a table. Names are compared without their quoting, because only the server knows its keywords.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct TableName {
     /// The schema, a zero byte and the name, in the database's encoding and in hexadecimal.
     pub(super) key: String,
     pub(super) quoted: String,
 }
+
+impl Ord for TableName {
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.key.cmp(&other.key)
+    }
+}
+
+impl PartialOrd for TableName {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for TableName {
+    fn eq(&self, other: &Self) -> bool {
+        self.key == other.key
+    }
+}
+
+impl Eq for TableName {}
 
 impl TableName {
     /// The qualified name in SQL syntax.
@@ -176,5 +197,22 @@ impl Part {
         [Self::Archive, Self::Globals, Self::Manifest]
             .get(usize::from(byte))
             .copied()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_that_the_server_has_quoted_equals_the_one_in_the_stream() {
+        let in_stream = TableName::from_key(b"public\0order");
+        let from_server = TableName {
+            quoted: "public.\"order\"".into(),
+            ..in_stream.clone()
+        };
+        assert_ne!(in_stream.quoted(), from_server.quoted());
+        assert!(in_stream == from_server && in_stream.cmp(&from_server).is_eq());
+        assert_ne!(in_stream, TableName::from_key(b"public\0orders"));
     }
 }
