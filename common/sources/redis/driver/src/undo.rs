@@ -153,8 +153,14 @@ impl Prepared for FlushUndo {
             notes.extend(remedies(source, server, &undone.recreated));
         }
         let lines = String::from_iter(undone.recreated.iter().map(|key| format!("{}\n", key.to_json())));
+        // The file of an agent's job is replaced, but a file that the user has named is not.
+        let save = if server.is_some() {
+            durable::create
+        } else {
+            durable::write
+        };
         if let Some(path) = conflicts.filter(|_| !lines.is_empty())
-            && let Err(error) = durable::create(path, lines.as_bytes(), durable::PRIVATE_FILE)
+            && let Err(error) = save(path, lines.as_bytes(), durable::PRIVATE_FILE)
         {
             if server.is_some() {
                 return Err(lift(error));

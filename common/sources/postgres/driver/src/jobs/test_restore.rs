@@ -117,7 +117,12 @@ impl Trial<'_> {
         }
         for ancestor in self.scratch.path().ancestors() {
             let metadata = fs::metadata(ancestor).map_err(AgentError::io("inspect", ancestor))?;
-            if !may_enter((metadata.mode(), metadata.uid(), metadata.gid()), uid, gid) {
+            if !may_enter(
+                RunAs { uid, gid },
+                metadata.mode(),
+                metadata.uid(),
+                metadata.gid(),
+            ) {
                 return Err(AgentError::NotAllowed(format!(
                     "the server runs as user {uid}, who cannot access {} (mode {:o}): set `scratch` in \
                      agent.toml to another directory, such as /var/lib/holdfast-scratch, or grant access: chmod \
@@ -443,10 +448,10 @@ fn space_needed(files: u64, wal: u64, segment: u64) -> u64 {
 }
 
 /// Whether a user with a single group may traverse a directory with this mode, owner and group.
-fn may_enter((mode, owner, group): (u32, u32, u32), uid: u32, gid: u32) -> bool {
-    let bit = if owner == uid {
+fn may_enter(user: RunAs, mode: u32, owner: u32, group: u32) -> bool {
+    let bit = if owner == user.uid {
         0o100
-    } else if group == gid {
+    } else if group == user.gid {
         0o010
     } else {
         0o001
@@ -470,16 +475,13 @@ mod tests {
 
     #[test]
     fn traversal_uses_the_owner_group_or_other_bit() {
+        let user = RunAs { uid: 101, gid: 102 };
         for (mode, is_allowed) in [(0o700, false), (0o711, true), (0o755, true), (0o710, false)] {
-            assert_eq!(
-                may_enter((0o040_000 | mode, 0, 0), 101, 102),
-                is_allowed,
-                "{mode:o}"
-            );
+            assert_eq!(may_enter(user, 0o040_000 | mode, 0, 0), is_allowed, "{mode:o}");
         }
-        assert!(may_enter((0o710, 0, 102), 101, 102));
-        assert!(may_enter((0o100, 101, 0), 101, 102));
+        assert!(may_enter(user, 0o710, 0, 102));
+        assert!(may_enter(user, 0o100, 101, 0));
         // For the owner only the owner's bit counts, even if others have more rights.
-        assert!(!may_enter((0o011, 101, 0), 101, 102));
+        assert!(!may_enter(user, 0o011, 101, 0));
     }
 }
