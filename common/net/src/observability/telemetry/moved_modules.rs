@@ -57,7 +57,9 @@ holdfast_restore::undo::postgres holdfast_driver_dump::undo";
 /// On each line, a path in version 0.3.0 and the current one.
 const MOVED_IN_0_4: &str = "\
 holdfast_agent::actions holdfast_driver_postgres::jobs::standby
+holdfast_agent::resources holdfast_engine::resources
 holdfast_agent::restore::job holdfast_engine::restore_job
+holdfast_agent::restore::test_restore holdfast_driver_postgres::jobs::test_restore
 holdfast_agent::restore::test_restore holdfast_engine::test_restore";
 
 /// Repeats each directive that covers a moved module with the current path of that module.
