@@ -1,4 +1,4 @@
-//! Promotes a standby, unless its old primary may still accept writes or it has other [`Obstacles`].
+//! Promotes a standby, unless its old primary may still accept writes or it has other obstacles.
 
 use super::{obstacles::Obstacles, replica::Replica};
 use crate::restore::{self as postgres, DataDir, Network};
