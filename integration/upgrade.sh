@@ -83,7 +83,7 @@ version=$(dpkg-deb --field "$new"/holdfastctl_*.deb Version | cut -d- -f1)
 echo "+ install the old version"
 start_host ctl1 ""
 as_root ctl1 sh -ec 'ip link add lan type bridge; ip address add 192.0.2.1/24 dev lan; ip link set lan up
-    dpkg -i files/old/holdfastctl_*.deb files/old/holdfast-controller_*.deb >/dev/null
+    dpkg -i files/old/*.deb >/dev/null
     holdfastctl setup --recovery-kit /root/kit.txt --address 192.0.2.1'
 first=$(members | jq -r '.items[0].name')
 for number in 2 3; do
@@ -116,7 +116,7 @@ upgrade ctl3 holdfast-controller holdfast-controller
 ctl cluster transfer-leader ctl2
 await "the new leader" is_leader ctl2
 await_stream
-upgrade ctl1 holdfast-controller holdfast-controller holdfastctl
+upgrade ctl1 holdfast-controller holdfast-controller holdfastctl holdfast-agent
 ctl cluster upgrade
 upgrade db1 holdfast-agent holdfast-agent
 
