@@ -34,9 +34,13 @@ struct Bank {
 
 impl Bank {
     fn start(cluster: &Cluster, database: PathBuf, journal_mode: &str, connections: &str) -> Self {
+        Self::start_with(cluster, database, &[journal_mode, connections, "off"])
+    }
+
+    fn start_with(cluster: &Cluster, database: PathBuf, arguments: &[&str]) -> Self {
         let mut command = cluster.command(Path::new("python3"));
         command.args(["-c", include_str!("live_data/bank.py")]);
-        command.arg(&database).args([journal_mode, connections]);
+        command.arg(&database).args(arguments);
         let process = Process::start("bank", command, None);
         let ready = process.wait_for_line(0, wait::TIMEOUT, |line| line.contains("ready"));
         assert!(ready.is_some(), "{}", process.tail(20));

@@ -1,6 +1,6 @@
 """Transfers money between the accounts of a SQLite database until it is killed or a write fails.
 
-Usage: bank.py DATABASE JOURNAL_MODE keep|reopen|exclusive
+Usage: bank.py DATABASE JOURNAL_MODE keep|reopen|exclusive SYNCHRONOUS
 """
 
 import random
@@ -8,7 +8,7 @@ import sqlite3
 import sys
 import time
 
-path, journal_mode, connections = sys.argv[1:]
+path, journal_mode, connections, synchronous = sys.argv[1:]
 ACCOUNTS = 10_000
 
 
@@ -16,7 +16,7 @@ def connect():
     db = sqlite3.connect(path, isolation_level=None)
     if connections == "exclusive":
         db.execute("PRAGMA locking_mode = EXCLUSIVE")
-    db.execute("PRAGMA synchronous = OFF")
+    db.execute(f"PRAGMA synchronous = {synchronous}")
     # Frequent checkpoints and restarts of the log invalidate copies that take no lock.
     db.execute("PRAGMA wal_autocheckpoint = 8")
     return db

@@ -64,7 +64,8 @@ fn sources_are_read_from_a_snapshot_and_keep_their_paths() {
     let banks = [
         (
             SOURCE,
-            Bank::start(&cluster, app.join("bank.db"), "wal", "exclusive"),
+            // A Btrfs snapshot preserves the order of writes only where the application syncs between them.
+            Bank::start_with(&cluster, app.join("bank.db"), &["wal", "exclusive", "normal"]),
         ),
         (
             "web1/live",
