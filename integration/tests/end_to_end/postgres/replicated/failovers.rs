@@ -10,7 +10,9 @@ use holdfast_integration::{
     seed::{self, Rng},
     wait,
 };
+use jiff::Timestamp;
 use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
 use std::{fs, time::Instant};
 
 const SOURCE: &str = "db1/postgres";
@@ -141,6 +143,23 @@ fn replace_host(patroni: &mut Patroni, hosts: &mut Hosts, index: usize) {
     }
 }
 
+/// Returns the commits whose times are in the gaps that the journal reports.
+fn commits_in_gaps(hosts: &Hosts, ledger: &Ledger) -> Vec<u64> {
+    let journal = hosts
+        .ctl(&format!("describe journal {SOURCE} -o json"))
+        .ok()
+        .json();
+    let time = |value: &Value| value.as_str().unwrap().parse::<Timestamp>().unwrap();
+    let gaps: Vec<_> = (journal["periods"].as_array().unwrap().iter())
+        .filter(|period| period["state"] == "gap")
+        .map(|period| time(&period["from"])..=time(&period["to"]))
+        .collect();
+    (ledger.marks().iter())
+        .filter(|mark| gaps.iter().any(|gap| gap.contains(&mark.at)))
+        .map(|mark| mark.id)
+        .collect()
+}
+
 #[test]
 #[ignore = "takes 20 minutes"]
 fn every_failover_completes_and_every_recoverable_time_is_exact() {
@@ -168,7 +187,7 @@ fn every_failover_completes_and_every_recoverable_time_is_exact() {
             old,
             (old + 1 + rng.index(2)) % NAMES.len(),
         );
-        let end = ledger.next();
+        let mut end = ledger.next();
         match event {
             Event::HostLoss => drop(hosts.agents.remove(NAMES[old])),
             Event::Crash | Event::Rewind => patroni.nodes[old].start(),
@@ -183,6 +202,14 @@ fn every_failover_completes_and_every_recoverable_time_is_exact() {
         }
         await_ready(&patroni, &hosts);
         assert!(event != Event::Rewind || patroni.nodes[old].log().contains("pg_rewind exit code=0"));
+        if event == Event::Reinitialisation
+            && matches!(outage, Some(Outage::AgentsDown | Outage::AgentsFrozen))
+        {
+            // The new primary never had the WAL from before it was created, so an outage of the agents leaves a gap.
+            end = ledger.next();
+            hosts.await_protected(SOURCE, NAMES[patroni.leader()]);
+            unstored.extend(commits_in_gaps(&hosts, &ledger));
+        }
 
         // A commit that reached neither a standby nor Holdfast before a crash has left no trace.
         let rows = psql(
