@@ -91,6 +91,13 @@ fn rebuild(hosts: &Hosts, patroni: &mut Patroni, first: usize, time: &str) {
         let _ = run(hosts, &mut patroni.nodes[node], block, time).map(Output::ok);
     }
     assert_eq!(patroni.leader(), first);
+    wait::until("the leader to publish its configuration", || {
+        patroni
+            .ctl("show-config")
+            .text()
+            .contains("holdfast")
+            .then_some(())
+    });
     for block in ["mv ", "backup run"] {
         let _ = run(hosts, &mut patroni.nodes[1 - first], block, time).map(Output::ok);
         patroni.await_healthy();
