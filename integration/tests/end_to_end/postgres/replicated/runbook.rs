@@ -172,3 +172,36 @@ fn patroni_is_protected_switched_over_without_holdfast_and_rebuilt_twice() {
     }
     assert!(!patroni.ctl("show-config").ok().text().contains("holdfast"));
 }
+
+#[test]
+fn a_promoted_node_that_missed_the_slot_limit_is_reported() {
+    const LIMIT: &str = "SHOW max_slot_wal_keep_size";
+    let mut patroni = Patroni::start(2);
+    let hosts = Hosts::start(&["db1", "db2"]);
+    for (node, block) in [(0, "protect"), (1, "protect"), (0, "add-member")] {
+        let _ = run(&hosts, &mut patroni.nodes[node], block, "");
+    }
+    hosts.await_node("db2", "ready", true);
+    let standby = &patroni.nodes[1];
+    let await_limit = |limit| wait::until(limit, || standby.query(LIMIT).filter(|shown| shown == limit));
+    await_limit("1GB");
+
+    // Patroni leaves this state if its configuration changes while the node is starting.
+    let file = standby.data().join("postgresql.conf");
+    let settings = fs::read_to_string(&file).unwrap();
+    fs::write(file, settings.replace("max_slot_wal_keep_size", "#")).unwrap();
+    standby.query("SELECT pg_reload_conf()").unwrap();
+    await_limit("-1");
+    patroni.switch_over(1);
+
+    let status = hosts.await_status("a warning", |status| status.to_string().contains("`patronictl "));
+    let status = status.to_string();
+    let (_, advice) = status.split_once("`patronictl ").unwrap();
+    let (arguments, _) = advice.split_once('`').unwrap();
+    // The option answers the question that patronictl asks.
+    let _ = patroni.ctl(&format!("{arguments} --force")).ok();
+    await_limit("1GB");
+    hosts.await_status("no warning", |status| {
+        !status.to_string().contains("max_slot_wal_keep_size")
+    });
+}

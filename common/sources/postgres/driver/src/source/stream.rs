@@ -44,7 +44,7 @@ use holdfast_postgres::{Lsn, ServerIdentity, StandbyNames};
 use holdfast_proto::v1::PostgresSpec;
 use parking_lot::Mutex;
 use slot::{ServerView, SlotState};
-use slot_guard::{is_excessive, patroni_finding, track_limit};
+use slot_guard::{is_excessive, patroni_finding, track_limit, unapplied_limit_finding};
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
@@ -313,6 +313,7 @@ impl FollowerRun<'_> {
     /// Derives the current warnings and problems from the server's state, and reports them.
     fn report_server_state(&self, view: &ServerView) {
         let mut found = streaming_findings(view, &self.slot_name, self.follower.is_synchronous);
+        found.warnings.extend(unapplied_limit_finding(view));
         track_limit(&self.context.dir, view, &mut found.warnings);
         found.warnings.extend(patroni_finding(view, &self.slot_name));
         self.record_findings(found, view.retained_bytes);

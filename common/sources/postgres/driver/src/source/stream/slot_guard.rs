@@ -6,6 +6,7 @@ use super::{
     slot::ServerView,
 };
 use crate::source::Finding;
+use holdfast_core::shell;
 use holdfast_engine::detect::small_text;
 use holdfast_net::durable;
 use serde_json::Value;
@@ -37,10 +38,47 @@ pub(super) fn track_limit(dir: &Path, view: &ServerView, warnings: &mut Vec<Find
     }
 }
 
+/// The name and the dynamic configuration of the Patroni cluster that manages a server.
+struct PatroniCluster {
+    name: String,
+    config: Value,
+}
+
+impl PatroniCluster {
+    fn of(view: &ServerView) -> Option<Self> {
+        let dir = view.data_directory.as_ref()?;
+        let config = serde_json::from_str(&small_text(dir.join("patroni.dynamic.json"))).ok()?;
+        // A copy of the data directory has Patroni's file, but is not started with its arguments.
+        let arguments = small_text(dir.join("postmaster.opts"));
+        let (_, rest) = arguments.split_once("--cluster_name=")?;
+        let name = rest.split('"').next()?.to_owned();
+        Some(Self { name, config })
+    }
+}
+
+/// A finding if the server lacks the limit in Patroni's configuration. Patroni skips changes while a node is starting.
+pub(super) fn unapplied_limit_finding(view: &ServerView) -> Option<Finding> {
+    if view.slot_limit.is_some() {
+        return None;
+    }
+    let cluster = PatroniCluster::of(view)?;
+    let limit = &cluster.config["postgresql"]["parameters"][SETTING];
+    (!limit.is_null() && limit != -1 && limit != "-1").then(|| {
+        finding(
+            SETTING,
+            "Patroni's configuration sets it, but this server has no limit: if the agent stops, the slot retains WAL \
+             until the disk is full and the server stops",
+            format!(
+                "run `patronictl reload {}`, and remove the setting from patroni.yml and postgresql.auto.conf if it is there",
+                shell::word(&cluster.name)
+            ),
+        )
+    })
+}
+
 /// A finding if Patroni manages the server, and drops the slot whenever it is not in use.
 pub(super) fn patroni_finding(view: &ServerView, slot: &str) -> Option<Finding> {
-    let dir = view.data_directory.as_ref()?;
-    let config: Value = serde_json::from_str(&small_text(dir.join("patroni.dynamic.json"))).ok()?;
+    let config = PatroniCluster::of(view)?.config;
     let matches = |entry: &Value| {
         let wanted = [
             ("name", slot),
@@ -59,8 +97,7 @@ pub(super) fn patroni_finding(view: &ServerView, slot: &str) -> Option<Finding> 
         .any(matches)
         || config["slots"].get(slot).is_some()
         || config["postgresql"]["use_slots"] == false;
-    // A copy of the data directory has Patroni's file, but is not started with its arguments.
-    (!is_kept && small_text(dir.join("postmaster.opts")).contains("--cluster_name=")).then(|| {
+    (!is_kept).then(|| {
         finding(
             "ignore_slots",
             "Patroni drops the agent's slot during any interruption, which can leave a gap in the stream",
