@@ -2,7 +2,7 @@
 
 use super::{
     hosts::{Hosts, SLOTS, UNFINISHED},
-    ledger::{DIGEST, Ledger},
+    ledger::{DIGEST, Ledger, Mark},
     patroni::{NAMES, Patroni, psql},
 };
 use holdfast_integration::{
@@ -144,7 +144,7 @@ fn replace_host(patroni: &mut Patroni, hosts: &mut Hosts, index: usize) {
 }
 
 /// Returns the commits whose times are in the gaps that the journal reports.
-fn commits_in_gaps(hosts: &Hosts, ledger: &Ledger) -> Vec<u64> {
+fn commits_in_gaps(hosts: &Hosts, ledger: &Ledger) -> Vec<Mark> {
     let journal = hosts
         .ctl(&format!("describe journal {SOURCE} -o json"))
         .ok()
@@ -154,10 +154,20 @@ fn commits_in_gaps(hosts: &Hosts, ledger: &Ledger) -> Vec<u64> {
         .filter(|period| period["state"] == "gap")
         .map(|period| time(&period["from"])..=time(&period["to"]))
         .collect();
-    (ledger.marks().iter())
-        .filter(|mark| gaps.iter().any(|gap| gap.contains(&mark.at)))
-        .map(|mark| mark.id)
-        .collect()
+    let mut marks = ledger.marks();
+    marks.retain(|mark| gaps.iter().any(|gap| gap.contains(&mark.at)));
+    marks
+}
+
+/// Checks that a gap does not include the commit `stored`, and that a restore to a time in it is refused or exact.
+fn check_gap(hosts: &Hosts, commits: &[Mark], stored: &Mark) {
+    assert!(commits.iter().all(|mark| mark.id > stored.id), "{commits:?}");
+    for mark in commits.iter().step_by(commits.len() / 3 + 1) {
+        match hosts.try_query_copy(&format!("{SOURCE} --at {}", mark.at), DIGEST) {
+            Ok(digest) => assert_eq!(digest, mark.digest, "{mark:?}"),
+            Err(output) => assert!(output.stderr.contains("WAL"), "{}", output.stderr),
+        }
+    }
 }
 
 #[test]
@@ -172,7 +182,9 @@ fn every_failover_completes_and_every_recoverable_time_is_exact() {
     for round in 0..seed::count(EVENTS.len(), 30) {
         let event = EVENTS[(round + offset) % EVENTS.len()];
         let outage = (round % 3 == 2).then(|| OUTAGES[(round / 3 + offset) % OUTAGES.len()]);
-        let (old, start) = (patroni.leader(), ledger.next());
+        let (old, stored) = (patroni.leader(), ledger.next());
+        hosts.await_protected(SOURCE, NAMES[old]);
+        let start = ledger.next();
         println!(
             "round {round}: {event:?} of {} with outage {outage:?}",
             NAMES[old]
@@ -208,7 +220,10 @@ fn every_failover_completes_and_every_recoverable_time_is_exact() {
             // The new primary never had the WAL from before it was created, so an outage of the agents leaves a gap.
             end = ledger.next();
             hosts.await_protected(SOURCE, NAMES[patroni.leader()]);
-            unstored.extend(commits_in_gaps(&hosts, &ledger));
+            let mut commits = commits_in_gaps(&hosts, &ledger);
+            commits.retain(|mark| !unstored.contains(&mark.id));
+            check_gap(&hosts, &commits, &stored);
+            unstored.extend(commits.iter().map(|mark| mark.id));
         }
 
         // A commit that reached neither a standby nor Holdfast before a crash has left no trace.

@@ -175,16 +175,25 @@ impl Hosts {
 
     /// Restores and starts a copy, and returns the result of a query.
     pub fn query_copy(&self, selection: &str, query: &str) -> String {
+        self.try_query_copy(selection, query).unwrap_or_else(|output| {
+            panic!("cannot restore {selection}:\n{}{}", output.text(), output.stderr)
+        })
+    }
+
+    /// Like [`Self::query_copy`], but returns the output of a restore that fails.
+    pub fn try_query_copy(&self, selection: &str, query: &str) -> Result<String, Output> {
         let base = Server::base();
         let copy = Server::at(&base.path().join("data"), &base.path().join("socket")).adopt();
         let (line, options) = (
             format!("restore {selection} --to {} --start", copy.data().display()),
             copy.options(),
         );
-        let _ = self
+        let output = self
             .cluster
-            .ctl(line.split_whitespace().chain(["--server-options", &options]))
-            .ok();
-        copy.query(query)
+            .ctl(line.split_whitespace().chain(["--server-options", &options]));
+        if output.code != 0 {
+            return Err(output);
+        }
+        Ok(copy.query(query))
     }
 }

@@ -298,10 +298,11 @@ fn a_standby_takes_the_backups_only_while_it_is_current() {
     ));
     hosts.await_protected(SOURCE, "db1");
     // The new settings restart the primary's stream. The primary takes a backup that starts in that interval.
-    wait::until("the standby to take a backup", || {
+    let has_standby_backup = (0..3).any(|_| {
         hosts.await_node("db2", "current", true);
-        (hosts.back_up(SOURCE) == "db2").then_some(())
+        hosts.back_up(SOURCE) == "db2"
     });
+    assert!(has_standby_backup);
     db2.execute("SELECT pg_wal_replay_pause()");
     await_true(&db2, "SELECT pg_get_wal_replay_pause_state() = 'paused'");
     note(&db1, "later");
