@@ -69,7 +69,8 @@ impl Checked {
     pub fn record(&self, findings: &mut Findings) {
         let count_before = findings.count;
         if let Some(failure) = self.failure() {
-            let fix = "check the original with `PRAGMA integrity_check`; repair, restore or exclude it, then repeat the backup and the test";
+            let fix = "check the original with `PRAGMA integrity_check`; repair, restore or exclude it, then repeat the backup and the \
+                       test. If the original is intact and the source uses `read_from`, make the application sync its writes";
             findings.add(CHECK_NAME, failure, fix);
         }
         let mut detail = format!("{} passed `integrity_check`", count_of(self.intact, "database"));
