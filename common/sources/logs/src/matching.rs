@@ -247,7 +247,18 @@ impl<'a> Matcher<'a> {
     /// Matches entries to the candidates that have their known content, such as copies and compressed files.
     fn match_content(&mut self, candidates: &[usize], was_read: bool) -> Result<(), ReadError> {
         let (known, listed) = (self.known, self.listed);
-        for entry_index in self.unmatched_by_read_state(was_read) {
+        let mut unmatched = self.unmatched_by_read_state(was_read);
+        if !was_read {
+            // Such entries can share their first lines. A compressed file keeps the modification time of its original,
+            // so an entry with the time of a candidate comes first.
+            unmatched.sort_by_cached_key(|entry_index| {
+                let modified = known[*entry_index].stamp.modified;
+                !candidates
+                    .iter()
+                    .any(|file_index| listed[*file_index].stamp.modified == modified)
+            });
+        }
+        for entry_index in unmatched {
             let entry = &known[entry_index];
             for &file_index in candidates {
                 let stamp = listed[file_index].stamp;

@@ -124,6 +124,8 @@ fn regression_seeds_store_every_line_once() {
     // Here, a stalled copy is completed just after the listing.
     run(74_805_020_365_611);
     run(74_805_020_367_578);
+    // Here, two unread files have the same first lines, and the older one is compressed.
+    run(180_701_378_754_178);
 }
 
 /// Runs one seeded case. Returns the number of rotations, and whether lines were lost.
