@@ -6,7 +6,7 @@
 mod ctl;
 
 use super::{admin::Admin, role::admits};
-use crate::detect::PostgresServer;
+use crate::detect::{PATRONI_FILE, PostgresServer};
 use ctl::Ctl;
 use holdfast_engine::{
     detect::small_text,
@@ -20,8 +20,6 @@ use std::{
     time::Duration,
 };
 
-/// The copy of the dynamic configuration that Patroni saves in the data directory after it has applied it.
-const CACHE_FILE: &str = "patroni.dynamic.json";
 /// A part of the header of the files that Patroni writes.
 const HEADER: &str = "overwritten by Patroni";
 const SLOTS: &str = "/ignore_slots";
@@ -58,7 +56,7 @@ pub(super) struct Edit {
 
 impl Patroni {
     pub async fn detect(admin: &Admin, server: &PostgresServer) -> Result<Option<Self>> {
-        let cache = server.data_dir.join(CACHE_FILE);
+        let cache = server.data_dir.join(PATRONI_FILE);
         let (ctl, config) = match Ctl::of(server) {
             Some(ctl) => match ctl.show_config().await {
                 Ok(config) => {

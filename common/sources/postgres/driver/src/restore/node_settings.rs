@@ -8,6 +8,7 @@ use super::{
     plan::owner_view::OwnerView,
     saved_config::MAIN_CONF,
 };
+use crate::detect::PATRONI_FILE;
 use holdfast_postgres::{ConfigFiles as _, ConfigSyntax, FlatConfig, SettingsFile};
 use holdfast_restore_core::Result;
 use serde::{Deserialize, Serialize};
@@ -16,8 +17,6 @@ use std::{collections::BTreeMap, os::fd::BorrowedFd, path::Path};
 
 /// The file that holds the settings during a restore.
 pub(super) const FILE: &str = ".holdfast-node";
-/// The file from which Patroni takes the configuration of a cluster whose state was removed.
-pub(super) const PATRONI_FILE: &str = "patroni.dynamic.json";
 pub(super) const LISTEN_ADDRESSES: &str = "listen_addresses";
 pub(super) const SOCKET_DIRECTORIES: &str = "unix_socket_directories";
 const ADDRESSES: [&str; 3] = [LISTEN_ADDRESSES, "port", SOCKET_DIRECTORIES];

@@ -4,11 +4,14 @@
 //! `postgresql.auto.conf` would override Patroni's settings and be copied to new standbys.
 
 use super::{ConfigWriter, invalid_settings, is_same_path};
-use crate::restore::{
-    files,
-    node_settings::{LISTEN_ADDRESSES, PATRONI_FILE, SOCKET_DIRECTORIES, Values},
-    plan::{owner_view::OwnerView, prerequisites::list_entries},
-    saved_config::{FILE_SETTINGS, MAIN_CONF},
+use crate::{
+    detect::PATRONI_FILE,
+    restore::{
+        files,
+        node_settings::{LISTEN_ADDRESSES, SOCKET_DIRECTORIES, Values},
+        plan::{owner_view::OwnerView, prerequisites::list_entries},
+        saved_config::{FILE_SETTINGS, MAIN_CONF},
+    },
 };
 use holdfast_core::limits::PG_SETTINGS_MAX;
 use holdfast_postgres::{SettingsFile, is_recovery_setting};

@@ -5,7 +5,7 @@ use super::{
     concerns::{alter_system, finding, is_filling_disk},
     slot::ServerView,
 };
-use crate::source::Finding;
+use crate::{detect::PATRONI_FILE, source::Finding};
 use holdfast_core::shell;
 use holdfast_engine::detect::small_text;
 use holdfast_net::durable;
@@ -47,7 +47,7 @@ struct PatroniCluster {
 impl PatroniCluster {
     fn of(view: &ServerView) -> Option<Self> {
         let dir = view.data_directory.as_ref()?;
-        let config = serde_json::from_str(&small_text(dir.join("patroni.dynamic.json"))).ok()?;
+        let config = serde_json::from_str(&small_text(dir.join(PATRONI_FILE))).ok()?;
         // A copy of the data directory has Patroni's file, but is not started with its arguments.
         let arguments = small_text(dir.join("postmaster.opts"));
         let (_, rest) = arguments.split_once("--cluster_name=")?;
