@@ -198,6 +198,11 @@ fn a_promoted_node_that_missed_the_slot_limit_is_reported() {
     let status = status.to_string();
     let (_, advice) = status.split_once("`patronictl ").unwrap();
     let (arguments, _) = advice.split_once('`').unwrap();
+    let checked = hosts.ctl(&format!("check {SOURCE}")).text();
+    assert!(
+        checked.contains("patronictl reload") && !checked.contains("ALTER SYSTEM"),
+        "{checked}"
+    );
     // The option answers the question that patronictl asks.
     let _ = patroni.ctl(&format!("{arguments} --force")).ok();
     await_limit("1GB");

@@ -559,6 +559,11 @@ pub(super) async fn check(
     } = streaming_findings(&view, &slot, streaming == "sync");
     problems.extend(warnings);
     problems.extend(settings_findings(&view));
+    if let Some(unapplied) = unapplied_limit_finding(&view) {
+        // The general advice is `ALTER SYSTEM`, which would override Patroni's setting on this node.
+        problems.retain(|problem| problem.what != unapplied.what);
+        problems.push(unapplied);
+    }
     problems.extend(patroni_finding(&view, &slot));
     match ReplicationConnection::connect(settings, AUXILIARY_NAME).await {
         Ok(mut connection) => connection.close().await,
