@@ -162,8 +162,16 @@ fn commits_in_gaps(hosts: &Hosts, ledger: &Ledger) -> Vec<Mark> {
 /// Checks that a gap does not include the commit `stored`, and that a restore to a time in it is refused or exact.
 fn check_gap(hosts: &Hosts, commits: &[Mark], stored: &Mark) {
     assert!(commits.iter().all(|mark| mark.id > stored.id), "{commits:?}");
+    // There is no gap if the new primary still had all the WAL that the agents missed.
+    println!("{} commits are in a gap", commits.len());
     for mark in commits.iter().step_by(commits.len() / 3 + 1) {
-        match hosts.try_query_copy(&format!("{SOURCE} --at {}", mark.at), DIGEST) {
+        let restored = hosts.try_query_copy(&format!("{SOURCE} --at {}", mark.at), DIGEST);
+        println!(
+            "restore to commit {} in the gap succeeded: {}",
+            mark.id,
+            restored.is_ok()
+        );
+        match restored {
             Ok(digest) => assert_eq!(digest, mark.digest, "{mark:?}"),
             Err(output) => assert!(output.stderr.contains("WAL"), "{}", output.stderr),
         }
