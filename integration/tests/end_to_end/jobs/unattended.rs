@@ -22,6 +22,8 @@ const FILES: &str = "web1/data";
 /// A source whose directory is missing for a week.
 const FAILING: &str = "web1/failing";
 const DAY: u64 = 24 * 3600;
+/// One snapshot is deleted per day. The undo period and the longest interval between collections are a week each.
+const DELETED_MAX: usize = 18;
 const POLICY: &str = "kind: Policy\nname: nightly\nschedule: '0 2 * * *'\ntime_zone: UTC\n\
                       keep: {daily: 4, weekly: 2, monthly: 12, at_least: 1, recovery: 3d}\n";
 
@@ -165,6 +167,20 @@ impl UnattendedCluster {
         }
     }
 
+    /// Lets garbage collection and retention catch up with the clock.
+    ///
+    /// On a busy machine, one collection can span weeks of the test's time. The WAL of the snapshots that it removes
+    /// expires in the next evaluation of retention, which is up to six hours later.
+    fn let_retention_catch_up(&mut self) {
+        wait::until("deleted snapshots to be collected", || {
+            let all = self.json(&["get", "snapshots", DATABASE, "--include-deleted"]);
+            let count = all["items"].as_array().unwrap().len();
+            (count <= self.snapshots(DATABASE).len() + DELETED_MAX).then_some(())
+        });
+        self.extra_seconds += DAY / 4;
+        self.set_clock();
+    }
+
     /// Holds the oldest backup until the WAL after it expires. Deleted backups keep that WAL during their undo period.
     fn assert_expired_wal_is_explained(&mut self) {
         let (_, oldest) = self.snapshots(DATABASE).pop().unwrap();
@@ -297,12 +313,20 @@ fn backups_run_unattended_for_weeks() {
             assert!(read(&format!("only-on-{}", day % 3)) == [day as u8; 100_000]);
         }
     }
+    unattended.let_retention_catch_up();
     // Three days of WAL are retained, plus the WAL that each backup needs, including deleted backups that can still be
     // undeleted.
-    let files = wait::until("old WAL to be deleted", || {
+    let files = wait::poll(wait::TIMEOUT, || {
         let journal = unattended.json(&["get", "journal", DATABASE]);
         let files = journal["items"].as_array().unwrap().len();
         (files < 100 && !journal.to_string().contains("000000010000000000000001")).then_some(files)
+    });
+    let files = files.unwrap_or_else(|| {
+        let journal = unattended.cluster().ctl(["get", "journal", DATABASE]);
+        let snapshots = unattended
+            .cluster()
+            .ctl(["get", "snapshots", DATABASE, "--include-deleted"]);
+        panic!("old WAL was not deleted:\n{}{}", journal.text(), snapshots.text())
     });
     println!(
         "{} nights, {files} files of WAL, sizes {sizes:?}",
