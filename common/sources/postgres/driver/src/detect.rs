@@ -13,8 +13,8 @@ use std::{
 
 /// The arguments with which `postgres` is not a server.
 const OTHER_MODES: [&str; 6] = ["--single", "--boot", "--check", "-C", "-V", "--version"];
-/// The copy of its dynamic configuration that Patroni saves in the data directory after applying it. Patroni reads the
-/// file when the cluster's state has been removed.
+/// The copy of its dynamic configuration that Patroni saves in the data directory, even if it could not apply it.
+/// Patroni reads the file when the cluster's state has been removed.
 pub(crate) const PATRONI_FILE: &str = "patroni.dynamic.json";
 
 /// A running PostgreSQL server.

@@ -174,8 +174,10 @@ fn patroni_is_protected_switched_over_without_holdfast_and_rebuilt_twice() {
 }
 
 #[test]
-fn a_promoted_node_that_missed_the_slot_limit_is_reported() {
+fn a_node_that_missed_the_slot_limit_is_reported() {
     const LIMIT: &str = "SHOW max_slot_wal_keep_size";
+    /// The part of the advice that `Patroni::ctl` supplies.
+    const COMMAND: &str = "`patronictl -c FILE ";
     let mut patroni = Patroni::start(2);
     let hosts = Hosts::start(&["db1", "db2"]);
     for (node, block) in [(0, "protect"), (1, "protect"), (0, "add-member")] {
@@ -192,15 +194,17 @@ fn a_promoted_node_that_missed_the_slot_limit_is_reported() {
     fs::write(file, settings.replace("max_slot_wal_keep_size", "#")).unwrap();
     standby.query("SELECT pg_reload_conf()").unwrap();
     await_limit("-1");
+    let await_warning = || hosts.await_status("a warning", |status| status.to_string().contains(COMMAND));
+    await_warning();
     patroni.switch_over(1);
+    hosts.await_status("a new primary", |status| status["streams"][0]["agent"] == "db2");
 
-    let status = hosts.await_status("a warning", |status| status.to_string().contains("`patronictl "));
-    let status = status.to_string();
-    let (_, advice) = status.split_once("`patronictl ").unwrap();
+    let status = await_warning().to_string();
+    let (_, advice) = status.split_once(COMMAND).unwrap();
     let (arguments, _) = advice.split_once('`').unwrap();
     let checked = hosts.ctl(&format!("check {SOURCE}")).text();
     assert!(
-        checked.contains("patronictl reload") && !checked.contains("ALTER SYSTEM"),
+        checked.contains(COMMAND) && !checked.contains("ALTER SYSTEM"),
         "{checked}"
     );
     // The option answers the question that patronictl asks.

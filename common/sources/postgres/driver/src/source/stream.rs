@@ -44,7 +44,7 @@ use holdfast_postgres::{Lsn, ServerIdentity, StandbyNames};
 use holdfast_proto::v1::PostgresSpec;
 use parking_lot::Mutex;
 use slot::{ServerView, SlotState};
-use slot_guard::{is_excessive, patroni_finding, track_limit, unapplied_limit_finding};
+use slot_guard::{is_excessive, patroni_finding, report_unapplied_limit, track_limit};
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
@@ -217,7 +217,9 @@ impl FollowerRun<'_> {
                         self.drop_slot().await?;
                         self.track_slot(host).await;
                     }
-                    self.record_findings(Findings::default(), 0);
+                    let mut found = Findings::default();
+                    report_unapplied_limit(&view, &mut found.warnings);
+                    self.record_findings(found, 0);
                     self.context
                         .report(|report| report.state = FollowerState::Standby);
                     last_reached = Instant::now();
@@ -313,7 +315,7 @@ impl FollowerRun<'_> {
     /// Derives the current warnings and problems from the server's state, and reports them.
     fn report_server_state(&self, view: &ServerView) {
         let mut found = streaming_findings(view, &self.slot_name, self.follower.is_synchronous);
-        found.warnings.extend(unapplied_limit_finding(view));
+        report_unapplied_limit(view, &mut found.warnings);
         track_limit(&self.context.dir, view, &mut found.warnings);
         found.warnings.extend(patroni_finding(view, &self.slot_name));
         self.record_findings(found, view.retained_bytes);
@@ -559,11 +561,7 @@ pub(super) async fn check(
     } = streaming_findings(&view, &slot, streaming == "sync");
     problems.extend(warnings);
     problems.extend(settings_findings(&view));
-    if let Some(unapplied) = unapplied_limit_finding(&view) {
-        // The general advice is `ALTER SYSTEM`, which would override Patroni's setting on this node.
-        problems.retain(|problem| problem.what != unapplied.what);
-        problems.push(unapplied);
-    }
+    report_unapplied_limit(&view, &mut problems);
     problems.extend(patroni_finding(&view, &slot));
     match ReplicationConnection::connect(settings, AUXILIARY_NAME).await {
         Ok(mut connection) => connection.close().await,

@@ -56,24 +56,34 @@ impl PatroniCluster {
     }
 }
 
-/// A finding if the server lacks the limit in Patroni's configuration. Patroni skips changes while a node is starting.
-pub(super) fn unapplied_limit_finding(view: &ServerView) -> Option<Finding> {
+/// Adds a finding if the server lacks the limit in Patroni's configuration. Patroni skips changes while a node is
+/// starting, and omits invalid values.
+///
+/// The finding replaces others about the limit. They advise `ALTER SYSTEM`, which would override Patroni on this node.
+pub(super) fn report_unapplied_limit(view: &ServerView, findings: &mut Vec<Finding>) {
     if view.slot_limit.is_some() {
-        return None;
+        return;
     }
-    let cluster = PatroniCluster::of(view)?;
+    let Some(cluster) = PatroniCluster::of(view) else {
+        return;
+    };
     let limit = &cluster.config["postgresql"]["parameters"][SETTING];
-    (!limit.is_null() && limit != -1 && limit != "-1").then(|| {
-        finding(
-            SETTING,
-            "Patroni's configuration sets it, but this server has no limit: if the agent stops, the slot retains WAL \
-             until the disk is full and the server stops",
-            format!(
-                "run `patronictl reload {}`, and remove the setting from patroni.yml and postgresql.auto.conf if it is there",
-                shell::word(&cluster.name)
-            ),
-        )
-    })
+    if limit.is_null() || limit == -1 || limit == "-1" {
+        return;
+    }
+    findings.retain(|other| other.what != SETTING);
+    findings.push(finding(
+        SETTING,
+        format!(
+            "Patroni's configuration sets it to {limit}, but this server has no limit: if it is the primary and its \
+             agent stops, the slot retains WAL until the disk is full and the server stops"
+        ),
+        format!(
+            "remove the setting from postgresql.auto.conf and from Patroni's configuration file if it is there, then \
+             run `patronictl -c FILE reload {}` with that file; if this message remains, see Patroni's log",
+            shell::word(&cluster.name)
+        ),
+    ));
 }
 
 /// A finding if Patroni manages the server, and drops the slot whenever it is not in use.
