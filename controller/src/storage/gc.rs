@@ -15,6 +15,7 @@
 mod bucket;
 mod condemn;
 mod directory;
+mod duplicates;
 mod execute;
 mod forced;
 mod import;

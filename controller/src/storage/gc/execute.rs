@@ -154,9 +154,7 @@ impl Gc {
             .read_directory(pack, vault, original.len, live)
             .await?
             .entries;
-        wanted.retain(|entry| {
-            live.has(&entry.id) && plan.duplicates.is_kept(&entry.id, entry.check, original.number)
-        });
+        wanted.retain(|entry| live.has(&entry.id) && plan.duplicates.is_kept(entry, original.number));
         let locations: Vec<Location> = wanted
             .iter()
             .map(|entry| Location {

@@ -132,27 +132,6 @@ impl LiveSet {
     }
 }
 
-/// Chooses which pack keeps a live blob that is stored identically in several packs: the newest. A collection that was
-/// interrupted after rewriting leaves such duplicates, and keeping the newer one completes its work.
-///
-/// Maps a blob's ID prefix and checksum to the number of the pack that keeps it.
-#[derive(Default)]
-pub(super) struct KeptDuplicates(HashMap<(IdPrefix, [u8; 16]), u32>);
-
-impl KeptDuplicates {
-    /// Records that pack number `pack` keeps this blob. Returns the pack that kept it before.
-    pub fn claim(&mut self, id: &ChunkId, checksum: [u8; 16], pack: u32) -> Option<u32> {
-        self.0.insert((id_prefix(id), checksum), pack)
-    }
-
-    /// Whether pack number `pack` is the one that keeps this blob.
-    pub fn is_kept(&self, id: &ChunkId, checksum: [u8; 16], pack: u32) -> bool {
-        self.0
-            .get(&(id_prefix(id), checksum))
-            .is_none_or(|kept| *kept == pack)
-    }
-}
-
 impl Gc {
     /// Like [`Self::mark`], but continues after unreadable roots and nodes, and records them in `live`.
     pub(super) async fn mark_readable(

@@ -1,11 +1,7 @@
 //! Plans a garbage collection: which packs to delete, rewrite or keep. The plan is a value that can be printed before
 //! anything changes.
 
-use super::{
-    Gc,
-    mark::{KeptDuplicates, LiveSet},
-    usage::Usage,
-};
+use super::{Gc, duplicates::KeptDuplicates, mark::LiveSet, usage::Usage};
 use crate::{
     catalog::{
         CatalogView, Queries,
@@ -208,6 +204,7 @@ impl Gc {
                 packs.push(pack_plan);
             }
         }
+        self.verify_kept_copies(&duplicates, &packs).await?;
         classify_packs(packs, live, self.small_pack_bytes, &mut grace, &mut plan)?;
         if self.lacks_claim()? {
             plan.kept += std::mem::take(&mut plan.rewrite).len() as u64;
@@ -296,24 +293,15 @@ fn count_blobs(
         }
         plan.chunks_live += 1;
         pack_plan.live += u64::from(entry.len);
-        // Only a pack that a collection wrote (one without a session) replaces an earlier copy of a blob;
-        // `gc/unreadable.rs` relies on that.
-        if !live.is_duplicated(&entry.id)
-            || (pack.session.is_some() && !duplicates.is_kept(&entry.id, entry.check, pack_plan.number))
-        {
+        if !live.is_duplicated(&entry.id) {
             continue;
         }
-        // The older of two identical blobs counts as dead.
-        match duplicates.claim(&entry.id, entry.check, pack_plan.number) {
-            Some(previous) if previous == pack_plan.number => pack_plan.live -= u64::from(entry.len),
-            Some(previous) => {
-                if let Some(previous) = earlier.get_mut(previous as usize) {
-                    previous.live -= u64::from(entry.len);
-                }
-                plan.chunks_live -= 1;
-                plan.chunks_dead += 1;
-            }
-            None => {}
+        // Of two identical blobs, one counts as dead.
+        if let Some(redundant) = duplicates.add(&entry, pack_plan.number, pack.session.is_none()) {
+            let owner = earlier.get_mut(redundant as usize).unwrap_or(&mut *pack_plan);
+            owner.live -= u64::from(entry.len);
+            plan.chunks_live -= 1;
+            plan.chunks_dead += 1;
         }
     }
 }

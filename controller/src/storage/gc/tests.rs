@@ -2,6 +2,7 @@
 
 mod concurrent;
 mod directory;
+mod duplicates;
 mod small_packs;
 mod unknown;
 mod unreadable;

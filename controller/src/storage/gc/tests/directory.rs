@@ -5,7 +5,7 @@ use holdfast_core::ChunkId;
 use std::os::unix::fs::PermissionsExt;
 
 /// Changes one bit of a pack. Calling it again restores the pack.
-fn flip_bit(world: &World, pack: PackId, at: usize) {
+pub(super) fn flip_bit(world: &World, pack: PackId, at: usize) {
     let path = world.pack_file(&pack);
     let mut bytes = std::fs::read(&path).unwrap();
     bytes[at] ^= 1;
