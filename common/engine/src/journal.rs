@@ -8,6 +8,7 @@ mod sender;
 mod session;
 mod shared;
 mod writer;
+mod zeros;
 
 pub use resume::Resume;
 pub(crate) use resume::{journal_end, tail_end};

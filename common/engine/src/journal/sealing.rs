@@ -1,6 +1,7 @@
 //! Compresses and encrypts ("seals") journal files into packs, and uploads them to the controllers. A few threads
 //! process the pieces of the files in parallel, in bounded memory.
 
+use super::zeros;
 use crate::{
     config::Config,
     error::{AgentError, Result},
@@ -18,6 +19,7 @@ use holdfast_restore_core::journal_content;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::{
+    collections::BTreeMap,
     fs::File,
     io,
     os::unix::fs::MetadataExt as _,
@@ -218,6 +220,7 @@ impl Sealing {
             next_piece: AtomicUsize::new(0),
             stop: AtomicBool::new(false),
             ids: Mutex::new(vec![ChunkId([0; 32]); pieces.len()]),
+            zero_chunks: Mutex::default(),
             open_pack: Mutex::new(PackWriter::new(self.keys.vault(), Vec::new())),
             spare: Mutex::default(),
             failure: Mutex::new(None),
@@ -249,6 +252,8 @@ struct SealingRun<'a, F> {
     stop: AtomicBool,
     /// The chunk ID of each piece, filled in as it is sealed.
     ids: Mutex<Vec<ChunkId>>,
+    /// The length of each chunk that consists of zeros. These chunks are added to the last pack.
+    zero_chunks: Mutex<BTreeMap<ChunkId, usize>>,
     open_pack: Mutex<PackWriter>,
     /// The buffer of an uploaded pack, for reuse.
     spare: Mutex<Vec<u8>>,
@@ -277,6 +282,10 @@ impl<F: PageFile> SealingRun<'_, F> {
             read_piece(self.files[piece.file], *piece, &mut raw)?;
             let id = keys.data_id(&raw);
             self.ids.lock()[index] = id;
+            if zeros::is_zeros(&raw) {
+                self.zero_chunks.lock().insert(id, raw.len());
+                continue;
+            }
             let blob = sealer.seal_data(id, &raw)?;
             let mut open_pack = self.open_pack.lock();
             if open_pack.is_empty() {
@@ -315,10 +324,18 @@ impl<F: PageFile> SealingRun<'_, F> {
         }
         let keys = &self.sealing.keys;
         let piece_ids = self.ids.into_inner();
-        let data_pack = self.open_pack.into_inner();
+        let mut data_pack = self.open_pack.into_inner();
         // Nodes go into a separate pack, as they do in backups.
         let mut node_pack = PackWriter::new(keys.vault(), Vec::new());
         let mut sealer = Sealer::new(Arc::clone(keys), self.sealing.level)?;
+        for (id, len) in self.zero_chunks.into_inner() {
+            if data_pack.is_empty() {
+                // A pack needs one new blob. Otherwise it could have the ID of a deleted pack, which cannot be reused.
+                data_pack.push(&sealer.seal_data(id, &vec![0; len])?);
+            } else {
+                data_pack.push_verbatim(&zeros::blob(keys, &mut sealer, id, len)?)?;
+            }
+        }
         let mut sealed = Vec::with_capacity(self.files.len());
         let mut piece_index = 0;
         for (file_index, file) in self.files.iter().enumerate() {
@@ -400,6 +417,81 @@ fn read_piece(file: &impl PageFile, piece: Piece, raw: &mut Vec<u8>) -> Result<(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use holdfast_core::{PackId, VaultId};
+    use holdfast_repo::PackDirectory;
+
+    const VAULT: VaultId = VaultId([4; 16]);
+
+    /// A segment that has this first byte, and zeros after it.
+    struct Segment(u8);
+
+    impl PageFile for Segment {
+        fn name(&self) -> String {
+            "segment".into()
+        }
+
+        fn size(&self) -> u64 {
+            4 * PIECE_MIN
+        }
+
+        fn read_into(&self, out: &mut [u8], offset: u64) -> io::Result<()> {
+            out.fill(0);
+            out[0] = if offset == 0 { self.0 } else { 0 };
+            Ok(())
+        }
+
+        fn about(&self) -> Result<FileMetadata> {
+            Ok(FileMetadata::written_at(0))
+        }
+    }
+
+    #[derive(Default)]
+    struct Uploads(Mutex<Vec<(PackId, Bytes)>>);
+
+    impl Remote for Uploads {
+        fn known(&self, ids: &[ChunkId]) -> Result<Vec<bool>> {
+            Ok(vec![false; ids.len()])
+        }
+
+        fn fetch(&self, ids: &[ChunkId]) -> Result<Vec<Option<Bytes>>> {
+            Ok(vec![None; ids.len()])
+        }
+
+        fn upload(&self, pack: PackId, bytes: Bytes) -> Result<()> {
+            self.0.lock().push((pack, bytes));
+            Ok(())
+        }
+    }
+
+    /// Seals a segment, checks that its only pack has each of its chunks, and returns that pack.
+    fn pack_of(segment: &Segment) -> (PackId, PackDirectory) {
+        let sealing = Sealing {
+            keys: Arc::new(VaultKeys::from_secrets(VAULT, [5; 32], [6; 32])),
+            level: 1,
+            workers: 2,
+        };
+        let uploads = Uploads::default();
+        let sealed = sealing.send(&[segment], &uploads).unwrap().remove(0);
+        assert_eq!(sealed.content, sealing.content_hash(segment).unwrap());
+        let [(pack, bytes)] = uploads.0.into_inner().try_into().unwrap();
+        let directory = PackDirectory::verify(&bytes, pack, VAULT).unwrap();
+        for id in sealed.ids {
+            assert!(directory.entries.iter().any(|entry| entry.id == id));
+        }
+        (pack, directory)
+    }
+
+    #[test]
+    fn the_zeros_of_all_segments_are_one_identical_blob() {
+        let [first, second] = [1, 2].map(|byte| pack_of(&Segment(byte)).1.entries);
+        assert_eq!((first.len(), second.len()), (2, 2));
+        assert_eq!((first[1].id, first[1].check), (second[1].id, second[1].check));
+    }
+
+    #[test]
+    fn a_pack_of_zeros_has_a_new_id() {
+        assert_ne!(pack_of(&Segment(0)).0, pack_of(&Segment(0)).0);
+    }
 
     #[test]
     fn pieces_cover_a_file_once_and_a_default_segment_has_eight() {

@@ -13,8 +13,16 @@ use holdfast_integration::{
     },
     seed, wait,
 };
+use holdfast_repo::{
+    PackDirectory,
+    pack::{TRAILER_LEN, Trailer},
+};
 use serde_json::Value;
-use std::{collections::BTreeSet, fs, path::PathBuf};
+use std::{
+    collections::{BTreeSet, HashMap},
+    fs,
+    path::{Path, PathBuf},
+};
 
 /// The environment variable that names the clock file, and the file's name in the cluster's directory.
 const CLOCK: (&str, &str) = ("HOLDFAST_TEST_CLOCK", "clock");
@@ -251,6 +259,27 @@ fn retained_nights(nights: &[Night]) -> BTreeSet<Night> {
     retained
 }
 
+/// The largest number of blobs in `store` that have the same chunk ID.
+fn most_copies_of_a_chunk(store: &Path) -> usize {
+    let mut copies = HashMap::new();
+    let folders = fs::read_dir(store.join("packs")).unwrap().flatten();
+    for file in folders.flat_map(|folder| fs::read_dir(folder.path()).unwrap().flatten()) {
+        // A collection may have deleted the pack.
+        let Ok(pack) = fs::read(file.path()) else { continue };
+        let (body, trailer) = pack.split_last_chunk::<TRAILER_LEN>().unwrap();
+        let offset = Trailer::decode(trailer, pack.len() as u64)
+            .unwrap()
+            .directory_offset;
+        for entry in PackDirectory::decode(&body[offset as usize..], offset)
+            .unwrap()
+            .entries
+        {
+            *copies.entry(entry.id).or_default() += 1;
+        }
+    }
+    copies.into_values().max().unwrap()
+}
+
 #[test]
 fn backups_run_unattended_for_weeks() {
     let mut unattended = UnattendedCluster::start();
@@ -357,5 +386,9 @@ fn backups_run_unattended_for_weeks() {
     // The store grows only while the number of retained snapshots does.
     let (middle, end) = (sizes[sizes.len() / 2], sizes[sizes.len() - 1]);
     assert!(end < middle * 3 / 2, "the store kept growing: {sizes:?}");
+    // Each segment ends in the same chunk of zeros. Its copies must not outlive their segments.
+    let copies = most_copies_of_a_chunk(&store);
+    println!("the most frequent chunk has {copies} copies");
+    assert!(copies < 100, "a chunk has {copies} copies");
     unattended.assert_expired_wal_is_explained();
 }
