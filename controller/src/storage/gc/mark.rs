@@ -30,7 +30,7 @@ use std::{
 /// Maximum number of live chunks per vault. At about 8 bytes each, marking needs at most about 600 MiB.
 pub(crate) const LIVE_MAX: usize = 64 << 20;
 
-/// Maximum number of duplicated chunks that one run reduces to a single location. Tracking them takes about 15 MiB. Any
+/// Maximum number of duplicated chunks that one run reduces to a single location. Tracking them takes about 40 MiB. Any
 /// further duplicates keep all their locations until a later run.
 const DUPLICATES_MAX: usize = 200_000;
 /// Nodes whose links are held in memory at once: 4 MiB at worst.
