@@ -13,10 +13,7 @@ use holdfast_integration::{
     },
     seed, wait,
 };
-use holdfast_repo::{
-    PackDirectory,
-    pack::{TRAILER_LEN, Trailer},
-};
+use holdfast_repo::PackDirectory;
 use serde_json::Value;
 use std::{
     collections::{BTreeSet, HashMap},
@@ -266,14 +263,7 @@ fn most_copies_of_a_chunk(store: &Path) -> usize {
     for file in folders.flat_map(|folder| fs::read_dir(folder.path()).unwrap().flatten()) {
         // A collection may have deleted the pack.
         let Ok(pack) = fs::read(file.path()) else { continue };
-        let (body, trailer) = pack.split_last_chunk::<TRAILER_LEN>().unwrap();
-        let offset = Trailer::decode(trailer, pack.len() as u64)
-            .unwrap()
-            .directory_offset;
-        for entry in PackDirectory::decode(&body[offset as usize..], offset)
-            .unwrap()
-            .entries
-        {
+        for entry in PackDirectory::salvage(&pack).entries {
             *copies.entry(entry.id).or_default() += 1;
         }
     }
