@@ -2,7 +2,7 @@
 //!
 //! Packs are first *condemned*, that is, announced for deletion. From then on, the check of a new snapshot or journal
 //! page does not count them as stored, and a check that began earlier is repeated. The roots that became visible since
-//! marking are then marked once. Condemned packs that these roots need are *spared*, and the rest are deleted.
+//! marking are then marked once. Condemned packs that hold a newly marked chunk are *spared*, and the rest are deleted.
 //!
 //! **Architecture invariants.** Snapshots are forgotten only before marking. A pack is condemned in the index first and
 //! then in the catalog, while holding the lock [`crate::index::ChunkIndex::verdict`]. An exhaustive search of a model

@@ -30,7 +30,7 @@ use std::{
 /// Maximum number of live chunks per vault. At about 8 bytes each, marking needs at most about 600 MiB.
 pub(crate) const LIVE_MAX: usize = 64 << 20;
 
-/// Maximum number of duplicated chunks that one run reduces to a single location. Tracking them takes about 40 MiB. Any
+/// Maximum number of duplicated chunks that one run reduces to a single location. Tracking them takes about 60 MiB. Any
 /// further duplicates keep all their locations until a later run.
 const DUPLICATES_MAX: usize = 200_000;
 /// Nodes whose links are held in memory at once: 4 MiB at worst.
@@ -63,7 +63,7 @@ pub(super) struct LiveSet {
     skips_unreadable: bool,
     /// The packs that a concurrent run has condemned and is about to delete.
     pub condemned: HashSet<PackId>,
-    /// The condemned packs that hold the only copies of a chunk that was marked after the condemnation.
+    /// The condemned packs that hold a chunk that was marked after the condemnation.
     pub needed: BTreeSet<PackId>,
 }
 
@@ -108,10 +108,10 @@ impl LiveSet {
 
     /// Updates `needed` and `damaged` from the locations of a live chunk.
     fn record_locations(&mut self, locations: &[Location]) {
-        let is_condemned = |location: &Location| self.condemned.contains(&location.pack);
-        if !self.condemned.is_empty() && locations.iter().all(is_condemned) {
-            self.needed.extend(locations.iter().map(|location| location.pack));
-        }
+        // A copy in another pack is no substitute, because it may be damaged.
+        let packs = locations.iter().map(|location| location.pack);
+        self.needed
+            .extend(packs.filter(|pack| self.condemned.contains(pack)));
         if self.damaged.is_empty() {
             return;
         }

@@ -1,8 +1,9 @@
 //! Tests of garbage collection concurrent with backups: in every interleaving, a visible snapshot keeps all its data.
 
-use super::*;
+use super::{directory::flip_bit, *};
 use crate::catalog::model::Session;
 use holdfast_core::ChunkId;
+use holdfast_repo::pack::HEADER_LEN;
 
 const CONCURRENT: GcOptions = GcOptions {
     beside: true,
@@ -190,14 +191,19 @@ async fn begin_and_plan(world: &World, rng: &Rng) -> (u64, Plan, LiveSet) {
         ignore_undo: false,
     };
     assert_eq!(world.propose(forget).await, Reply::Count(1));
+    let (plan, live) = mark_and_plan(world).await;
+    assert_eq!(plan.delete.len(), 3, "two contents and their directory");
+    (fence, plan, live)
+}
+
+async fn mark_and_plan(world: &World) -> (Plan, LiveSet) {
     let view = world.catalog.view();
     let (as_of, mut live) = (view.applied_index(), LiveSet::default());
     let gc = &world.gc;
     gc.mark(&view, VAULT, &HashSet::new(), &mut live).await.unwrap();
     let listed = Presence::list_all(&*world.store).await.unwrap();
     let plan = gc.plan(&view, VAULT, &live, as_of, &listed, false).await.unwrap();
-    assert_eq!(plan.delete.len(), 3, "two contents and their directory");
-    (fence, plan, live)
+    (plan, live)
 }
 
 #[tokio::test]
@@ -215,6 +221,45 @@ async fn chunks_reused_after_marking_are_retained() {
     world.gc.end(fence).await.unwrap();
     gc(&world, IGNORE_UNDO).await.unwrap();
     world.assert_clean().await;
+}
+
+#[tokio::test]
+async fn a_reused_chunk_is_retained_if_its_other_copy_is_damaged() {
+    for is_damage_known in [true, false] {
+        let world = World::new().await;
+        let mut packer = Packer::new(VAULT);
+        let reused = packer.data("reused", 2000);
+        let intact = packer.take();
+        packer.data("reused", 2000);
+        let other = packer.data("other", 9000);
+        let damaged = packer.take();
+        let (intact_id, damaged_id) = (intact.0, damaged.0);
+        let first = packer.node(&[other]);
+        world
+            .back_up(&[damaged, intact, packer.take()], &[first.id])
+            .await;
+        flip_bit(&world, damaged_id, HEADER_LEN + 1000);
+        if is_damage_known {
+            assert_ne!(world.findings(true).await, []);
+        }
+
+        let Reply::Gc { fence } = world.propose(Command::GcBeginBeside).await else {
+            panic!("no run")
+        };
+        let (plan, mut live) = mark_and_plan(&world).await;
+        assert!(plan.delete.iter().any(|pack| pack.id == intact_id));
+        let second = packer.node(&[reused]);
+        world.back_up(&[packer.finish()], &[second.id]).await;
+        world
+            .gc
+            .execute_concurrently(fence, &plan, &mut live)
+            .await
+            .unwrap();
+        assert!(
+            world.pack_ids().contains(&intact_id),
+            "is_damage_known: {is_damage_known}"
+        );
+    }
 }
 
 #[tokio::test]
