@@ -31,7 +31,7 @@ pub const DIRECTORY_MAX: usize = DIRECTORY_HEADER_LEN + PACK_BLOBS_MAX * ENTRY_L
 pub const VERSION: u16 = 1;
 
 /// The entry for one blob in a pack's directory.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct PackEntry {
     pub id: ChunkId,
     /// The offset of the blob's header from the start of the pack.

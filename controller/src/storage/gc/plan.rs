@@ -190,21 +190,18 @@ impl Gc {
                             .try_next()
                             .await?
                             .ok_or_else(|| Error::Internal("a pack was not read".into()))?;
-                        count_blobs(
-                            &pack,
-                            directory,
-                            live,
-                            &mut pack_plan,
-                            &mut packs,
-                            &mut duplicates,
-                            &mut plan,
-                        );
+                        count_blobs(&pack, directory, live, &mut pack_plan, &mut duplicates, &mut plan);
                     }
                 }
                 packs.push(pack_plan);
             }
         }
-        self.verify_kept_copies(&duplicates, &packs).await?;
+        self.verify_kept_copies(&mut duplicates, &packs).await?;
+        for (number, len) in duplicates.redundant_copies() {
+            packs[number as usize].live -= u64::from(len);
+            plan.chunks_live -= 1;
+            plan.chunks_dead += 1;
+        }
         classify_packs(packs, live, self.small_pack_bytes, &mut grace, &mut plan)?;
         if self.lacks_claim()? {
             plan.kept += std::mem::take(&mut plan.rewrite).len() as u64;
@@ -275,13 +272,12 @@ fn is_sparse(live_bytes: u64, all_bytes: u64) -> bool {
     live_bytes * 100 < all_bytes * REWRITE_BELOW_PERCENT
 }
 
-/// Counts the live and dead blobs of a pack into `pack_plan` and `plan`, and resolves duplicates against `earlier` packs.
+/// Counts the live and dead blobs of a pack into `pack_plan` and `plan`, and records its copies of duplicated chunks.
 fn count_blobs(
     pack: &Pack,
     directory: PackDirectory,
     live: &LiveSet,
     pack_plan: &mut PackPlan,
-    earlier: &mut [PackPlan],
     duplicates: &mut KeptDuplicates,
     plan: &mut Plan,
 ) {
@@ -293,15 +289,8 @@ fn count_blobs(
         }
         plan.chunks_live += 1;
         pack_plan.live += u64::from(entry.len);
-        if !live.is_duplicated(&entry.id) {
-            continue;
-        }
-        // Of two identical blobs, one counts as dead.
-        if let Some(redundant) = duplicates.add(&entry, pack_plan.number, pack.session.is_none()) {
-            let owner = earlier.get_mut(redundant as usize).unwrap_or(&mut *pack_plan);
-            owner.live -= u64::from(entry.len);
-            plan.chunks_live -= 1;
-            plan.chunks_dead += 1;
+        if live.is_duplicated(&entry.id) {
+            duplicates.add(&entry, pack_plan.number, pack.session.is_none());
         }
     }
 }

@@ -14,7 +14,7 @@ pub(super) fn flip_bit(world: &World, pack: PackId, at: usize) {
 }
 
 /// The offset of a chunk's ID in the directory of its pack.
-fn offset_of(world: &World, pack: PackId, chunk: ChunkId) -> usize {
+pub(super) fn offset_of(world: &World, pack: PackId, chunk: ChunkId) -> usize {
     let bytes = std::fs::read(world.pack_file(&pack)).unwrap();
     bytes.windows(32).rposition(|window| window == chunk.0).unwrap()
 }

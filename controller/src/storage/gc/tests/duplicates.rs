@@ -1,9 +1,13 @@
 //! Tests of a blob that agents upload repeatedly, as they do with the zeros of WAL segments.
 
-use super::{directory::flip_bit, *};
+use super::{
+    directory::{flip_bit, offset_of},
+    *,
+};
+use futures::FutureExt as _;
 use holdfast_repo::{PackDirectory, PackWriter, pack::HEADER_LEN};
 
-/// Three packs that each have the same live blob, followed by a larger dead one.
+/// Three packs that each have the same live blob, followed by a dead one.
 struct Repeated {
     world: World,
     packs: Vec<PackId>,
@@ -15,7 +19,7 @@ fn only_blob((id, bytes): (PackId, Vec<u8>)) -> Vec<u8> {
     bytes[entry.offset as usize..][..entry.len as usize].to_vec()
 }
 
-/// With `is_first_live`, the first pack has no dead blob, so that it is not rewritten.
+/// With `is_first_live`, the dead blob of the first pack is so small that the pack is not rewritten.
 async fn repeated(is_first_live: bool) -> Repeated {
     let world = World::new().await;
     let mut packer = Packer::new(VAULT);
@@ -25,10 +29,9 @@ async fn repeated(is_first_live: bool) -> Repeated {
     for number in 0..3 {
         let mut writer = PackWriter::new(VAULT, Vec::new());
         writer.push_verbatim(&shared_blob).unwrap();
-        if number > 0 || !is_first_live {
-            packer.data(&format!("dead {number}"), 5_000);
-            writer.push_verbatim(&only_blob(packer.take())).unwrap();
-        }
+        let dead_len = if number == 0 && is_first_live { 20 } else { 5_000 };
+        packer.data(&format!("dead {number}"), dead_len);
+        writer.push_verbatim(&only_blob(packer.take())).unwrap();
         packs.push(writer.finish());
     }
     let ids = packs.iter().map(|(id, _)| *id).collect();
@@ -69,12 +72,28 @@ async fn one_copy_remains() {
 async fn a_damaged_copy_does_not_replace_intact_ones() {
     let Repeated { world, packs, live } = repeated(true).await;
     flip_bit(&world, packs[0], HEADER_LEN + 150);
-    let error = gc(&world, IGNORE_UNDO).await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Corrupt, "{error}");
-    assert_eq!(copies(&world, live[0]), 3);
+    // The collection continues, because a full store may have no space to repair the pack.
+    assert_eq!(gc(&world, IGNORE_UNDO).await.unwrap().packs_rewritten, 2);
+    assert_eq!(world.index.suspected().now_or_never(), Some(packs[0]));
+    assert!(copies(&world, live[0]) > 1);
 
     assert_ne!(world.findings(true).await, []);
     gc(&world, IGNORE_UNDO).await.unwrap();
+    gc(&world, IGNORE_UNDO).await.unwrap();
+    assert!(!world.pack_ids().contains(&packs[0]));
+    assert_intact(&world, &live).await;
+}
+
+#[tokio::test]
+async fn a_copy_with_a_changed_id_does_not_replace_intact_ones() {
+    let Repeated { world, packs, live } = repeated(true).await;
+    // Marking compares only the start of a leaf's ID, so the blob still counts as live.
+    let last_byte = offset_of(&world, packs[0], live[0].id) + 31;
+    flip_bit(&world, packs[0], last_byte);
+    gc(&world, IGNORE_UNDO).await.unwrap();
+    assert_eq!(copies(&world, live[0]), 2, "the changed copy and an intact one");
+
+    assert_ne!(world.findings(true).await, []);
     gc(&world, IGNORE_UNDO).await.unwrap();
     assert!(!world.pack_ids().contains(&packs[0]));
     assert_intact(&world, &live).await;
