@@ -58,9 +58,10 @@ impl KeptDuplicates {
         self.redundant.entry(key(entry)).or_default().push(redundant);
     }
 
-    /// Whether pack number `pack` keeps this blob.
+    /// Whether pack number `pack` keeps this blob. A rewritten pack can have several copies of one blob.
     pub fn is_kept(&self, entry: &PackEntry, pack: u32) -> bool {
-        self.kept.get(&key(entry)).is_none_or(|kept| kept.pack == pack)
+        let kept = self.kept.get(&key(entry));
+        kept.is_none_or(|kept| kept.pack == pack && kept.offset == entry.offset)
     }
 
     /// The pack number and the length of each copy that is discarded.

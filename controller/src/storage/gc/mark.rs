@@ -108,7 +108,7 @@ impl LiveSet {
 
     /// Updates `needed` and `damaged` from the locations of a live chunk.
     fn record_locations(&mut self, locations: &[Location]) {
-        // A copy in another pack is no substitute, because it may be damaged.
+        // A copy in another pack may be damaged, so it cannot replace this one.
         let packs = locations.iter().map(|location| location.pack);
         self.needed
             .extend(packs.filter(|pack| self.condemned.contains(pack)));

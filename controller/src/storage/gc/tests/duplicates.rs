@@ -7,7 +7,7 @@ use super::{
 use futures::FutureExt as _;
 use holdfast_repo::{PackDirectory, PackWriter, pack::HEADER_LEN};
 
-/// Three packs that each have the same live blob, followed by a dead one.
+/// Four packs that each have the same live blob, followed by a dead one.
 struct Repeated {
     world: World,
     packs: Vec<PackId>,
@@ -26,7 +26,7 @@ async fn repeated(is_first_live: bool) -> Repeated {
     let shared = packer.data("shared", 200);
     let shared_blob = only_blob(packer.take());
     let mut packs = Vec::new();
-    for number in 0..3 {
+    for number in 0..4 {
         let mut writer = PackWriter::new(VAULT, Vec::new());
         writer.push_verbatim(&shared_blob).unwrap();
         let dead_len = if number == 0 && is_first_live { 20 } else { 5_000 };
@@ -62,7 +62,7 @@ async fn one_copy_remains() {
         )
         .await
         .unwrap();
-        assert_eq!((report.packs_deleted, report.packs_rewritten), (2, 1));
+        assert_eq!((report.packs_deleted, report.packs_rewritten), (3, 1));
         assert_eq!(copies(&world, live[0]), 1);
         assert_intact(&world, &live).await;
     }
@@ -73,7 +73,7 @@ async fn a_damaged_copy_does_not_replace_intact_ones() {
     let Repeated { world, packs, live } = repeated(true).await;
     flip_bit(&world, packs[0], HEADER_LEN + 150);
     // The collection continues, because a full store may have no space to repair the pack.
-    assert_eq!(gc(&world, IGNORE_UNDO).await.unwrap().packs_rewritten, 2);
+    assert_eq!(gc(&world, IGNORE_UNDO).await.unwrap().packs_rewritten, 3);
     assert_eq!(world.index.suspected().now_or_never(), Some(packs[0]));
     assert!(copies(&world, live[0]) > 1);
 
@@ -81,6 +81,7 @@ async fn a_damaged_copy_does_not_replace_intact_ones() {
     gc(&world, IGNORE_UNDO).await.unwrap();
     gc(&world, IGNORE_UNDO).await.unwrap();
     assert!(!world.pack_ids().contains(&packs[0]));
+    assert_eq!(copies(&world, live[0]), 1);
     assert_intact(&world, &live).await;
 }
 
