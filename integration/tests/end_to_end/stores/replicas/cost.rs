@@ -11,8 +11,10 @@ use std::{
     },
 };
 
-/// The number of seconds between two availability probes of a bucket. A day has 144 such intervals.
+/// The number of seconds between two availability probes of a bucket.
 const PROBE_INTERVAL: u64 = 600;
+const PROBES_AN_HOUR: usize = 6;
+const PROBES_A_DAY: usize = 24 * PROBES_AN_HOUR;
 /// Clock steps after which a replication round has finished. After each, the store is `ok` only once it has responded
 /// again: to the start of that round, to the separate copy of the audit log, and to the start of the next round.
 const HOURS_TO_SETTLE: [u64; 3] = [3600; 3];
@@ -70,25 +72,26 @@ fn a_bucket_gets_few_requests_and_needs_no_permission_to_delete() {
 
 /// Backups that are not replicated to the bucket cause no requests, and an idle day needs at most 500.
 fn idle_bucket_gets_few_requests(cluster: &Cluster, clock: &mut BucketClock, other_root: &Path) {
-    for n in 0..3 {
+    let probes = seed::count(PROBES_AN_HOUR, PROBES_A_DAY);
+    let mut intervals = Vec::new();
+    for n in 0..probes {
         fs::write(other_root.join("file"), n.to_string()).unwrap();
         let _ = cluster.backup("web2/data").ok();
+        intervals.push(clock.advance(cluster, PROBE_INTERVAL));
     }
-    let probes = seed::count(3, 144);
-    let lines: Vec<_> = (0..probes)
-        .flat_map(|_| clock.advance(cluster, PROBE_INTERVAL))
-        .collect();
-    let daily = [DAY, 3600, 3600]
-        .map(|seconds| clock.advance(cluster, seconds))
-        .concat();
-    let total = lines.len() * 144 / probes + daily.len();
-    eprintln!(
-        "{} requests in {probes} probe intervals, {} for the daily listing",
-        lines.len(),
-        daily.len()
-    );
-    assert!(total <= 500, "{total} requests a day: {lines:#?} {daily:#?}");
-    assert_eq!(catalog_uploads(&lines) + catalog_uploads(&daily), 0);
+    let daily = clock.advance(cluster, DAY);
+    let hours = [3600; 4].map(|seconds| clock.advance(cluster, seconds));
+    // Some work happens only once, such as examining the bucket after its first pack, and can fall into any step. The
+    // rest of the day is therefore estimated from the steps with the fewest requests.
+    let fewest = |steps: &[Vec<String>]| steps.iter().map(Vec::len).min().unwrap();
+    let (per_probe, per_hour) = (fewest(&intervals), fewest(&hours));
+    assert_eq!(per_probe, 1, "{intervals:#?}");
+    let lines = [intervals.concat(), daily, hours.concat()].concat();
+    let remaining_hours = (PROBES_A_DAY - probes) / PROBES_AN_HOUR;
+    let total = lines.len() + remaining_hours * (per_hour + (PROBES_AN_HOUR - 1) * per_probe);
+    eprintln!("{total} requests a day, {per_hour} for an hourly check");
+    assert!(total <= 500, "{total} requests a day: {lines:#?}");
+    assert_eq!(catalog_uploads(&lines), 0);
 }
 
 /// Returns the last snapshot.
