@@ -43,6 +43,8 @@ fn min_replicas_holds_after_a_promotion_and_after_a_change() {
     let (agent, name) = SOURCE.split_once('/').unwrap();
     let marker = format!("followers/{name}/data/uncounted");
     std::fs::remove_file(cluster.agent(agent).state_dir.join(marker)).unwrap();
+    // The warning does not prove a new link, because it can remain from the previous one.
+    server.wait_for("min_slaves_good_slaves", "1");
     wait_status(&cluster, "the agent counts as a replica");
     server.run("SET key third");
 }
