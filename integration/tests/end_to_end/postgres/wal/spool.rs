@@ -418,23 +418,26 @@ fn temporarily_unreadable_spool_file_is_archived_later() {
     fixture.wait_drained();
     fixture.cluster.kill_controller();
     let name = fixture.archive_segment();
+    // Make the spooled file temporarily unreadable by replacing it with a symlink loop. The replacement is atomic,
+    // because the agent treats a missing file as damaged.
+    let (path, saved) = (fixture.spool().join(&name), fixture.path("elsewhere"));
+    let temporary = fixture.spool().join("replacement");
+    fs::copy(&path, &saved).unwrap();
+    symlink(&path, &temporary).unwrap();
+    rustix::fs::rename(&temporary, &path).unwrap();
     fixture.server.stop();
     fs::remove_file(fixture.pg_wal_path(&name)).unwrap();
-    // Make the spooled file temporarily unreadable by replacing it with a symlink loop.
-    let (path, saved) = (fixture.spool().join(&name), fixture.path("elsewhere"));
-    fs::copy(&path, &saved).unwrap();
-    fs::remove_file(&path).unwrap();
-    symlink(&path, &path).unwrap();
+    // The controller starts only after the read error, because an earlier attempt may still have the original open.
+    // If that attempt's failure was logged, the read error is logged a minute later.
+    let agent = fixture.cluster.agent_process(AGENT);
+    let read_error = agent.wait_for_line(0, wait::TIMEOUT, |line| line.contains("symbolic links"));
+    assert!(read_error.is_some(), "{}", agent.tail(40));
     fixture.start_controller_again();
-    wait::until("the agent to fail to read the file", || {
-        let log = fixture.cluster.agent_process(AGENT).tail(40);
-        log.contains("symbolic links").then_some(())
-    });
+    fixture.cluster.wait_connected(AGENT);
     assert!(!fixture.archived_names().contains(&name));
     let aside = fs::read_dir(fixture.spool().join("aside")).unwrap().count();
     assert_eq!(aside, 0);
     // Put the original content back.
-    let temporary = fixture.spool().join("back");
     fs::copy(&saved, &temporary).unwrap();
     rustix::fs::rename(&temporary, &path).unwrap();
     wait::until("the file to arrive", || {
