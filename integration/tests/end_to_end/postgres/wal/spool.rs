@@ -430,7 +430,8 @@ fn temporarily_unreadable_spool_file_is_archived_later() {
     // The controller starts only after the read error, because an earlier attempt may still have the original open.
     // If that attempt's failure was logged, the read error is logged a minute later.
     let agent = fixture.cluster.agent_process(AGENT);
-    let read_error = agent.wait_for_line(0, wait::TIMEOUT, |line| line.contains("symbolic links"));
+    let is_retried = |line: &str| line.contains("retrying") && line.contains("symbolic links");
+    let read_error = agent.wait_for_line(0, wait::TIMEOUT, is_retried);
     assert!(read_error.is_some(), "{}", agent.tail(40));
     fixture.start_controller_again();
     fixture.cluster.wait_connected(AGENT);
